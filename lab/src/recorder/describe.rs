@@ -109,7 +109,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::TakeOver { last, .. } => at_position(Kind::TakeOver, *last),
         Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
-        Body::DiskFull => content(Kind::Heartbeat, "disk full"),
+        Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),
         Body::MoveProbe(_) => content(Kind::Move, "confirm"),
         _ => content(Kind::Other, ""),

@@ -99,7 +99,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
                 | Body::MoveProbe(_)
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
-                | Body::DiskFull
+                | Body::DiskFull { .. }
                 | Body::Damaged { .. }
                 | Body::Intact
         )

@@ -34,6 +34,17 @@ const WORK_PER_ITERATION: usize = 32_768;
 const WORK_RESERVED: usize = 64;
 /// Clients count as writing for this long after a write.
 const WRITING_FOR: Duration = Duration::from_secs(2);
+/// The journal may lag by the spare disk space divided by this number, so that the admitted writes fit.
+const STAGED_SPACE_DIVISOR: u64 = 4;
+/// It may always lag by this many bytes.
+const STAGED_BYTES_MIN: u64 = 256 * 1024;
+
+/// A peer's report that its disk is full.
+pub(crate) struct FullPeer {
+    /// When the report expires.
+    pub(crate) until: Mono,
+    pub(crate) is_exhausted: bool,
+}
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
@@ -57,8 +68,8 @@ pub(crate) struct NodeContext {
     pub(crate) reply_shares: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
-    /// The peers whose disks are full, each with the time at which that report expires.
-    pub(crate) full_peers: BTreeMap<NodeId, Mono>,
+    /// The peers whose disks are full.
+    pub(crate) full_peers: BTreeMap<NodeId, FullPeer>,
     /// The work of the entries and reads of this iteration.
     pub(crate) work: usize,
 }
@@ -111,23 +122,42 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Rejects writes while the journal lags, and writes that add data while a replica of the group has a full disk.
+    /// Rejects writes that add data while a replica of the group has a full disk, and deletes while that disk is
+    /// exhausted. Rejects all writes while the journal lags.
     pub(crate) fn check_room<'a>(
         &self,
         group: GroupId,
-        mut mutations: impl Iterator<Item = &'a Mutation>,
+        mutations: impl Iterator<Item = &'a Mutation>,
     ) -> Result<(), RequestError> {
-        if self.io.store.pending_bytes() > self.settings.staged_bytes_max {
-            return Err(RequestError::Overloaded);
+        if let Some(node) = self.full_node(group) {
+            let mut has_deletes = false;
+            for mutation in mutations {
+                match mutation {
+                    Mutation::Renew { .. } => {}
+                    Mutation::Delete => has_deletes = true,
+                    _ => return Err(RequestError::DiskFull { node }),
+                }
+            }
+            // Merges usually make room within seconds, so the client should retry.
+            if has_deletes && self.has_exhausted_node(group) {
+                return Err(RequestError::Overloaded);
+            }
         }
 
-        let adds_data = |mutation| !matches!(mutation, &Mutation::Delete | &Mutation::Renew { .. });
-        if let Some(node) = self.full_node(group)
-            && mutations.any(adds_data)
-        {
-            return Err(RequestError::DiskFull { node });
-        }
-        Ok(())
+        if self.is_journal_behind() { Err(RequestError::Overloaded) } else { Ok(()) }
+    }
+
+    fn is_journal_behind(&self) -> bool {
+        let pending = self.io.store.pending_bytes();
+        let is_large = pending as u64 > STAGED_BYTES_MIN;
+        pending > self.settings.staged_bytes_max
+            || (is_large && pending as u64 > self.io.store.spare_bytes() / STAGED_SPACE_DIVISOR)
+    }
+
+    fn has_exhausted_node(&self, group: GroupId) -> bool {
+        let has_replica = |node| self.map.as_ref().is_some_and(|map| map.replicas(group).contains(node));
+        self.io.store.fullness() == Fullness::Exhausted
+            || self.full_peers.iter().any(|(node, peer)| peer.is_exhausted && has_replica(node))
     }
 
     /// Returns a node of the group whose disk is full.

@@ -309,6 +309,15 @@ pub enum Observation {
         /// Id of the transfer.
         transfer: TransferId,
     },
+    /// The disk has no room for a snapshot, so the replica cannot catch up.
+    SnapshotLacksSpace {
+        /// The group.
+        group: GroupId,
+        /// The estimated size of the snapshot.
+        bytes: u64,
+        /// The space for new data.
+        spare_bytes: u64,
+    },
     /// A received snapshot replaced the state.
     SnapshotInstalled {
         /// The group.

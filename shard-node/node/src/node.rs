@@ -30,6 +30,7 @@ mod quiescence;
 mod readiness;
 mod restart;
 mod scrub;
+mod snapshot_admission;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -98,6 +99,7 @@ pub struct Node {
     /// When keyspaces with `fsync = interval` are synced next.
     next_sync: Mono,
     full_disk: full_disk::FullDiskAnnouncer,
+    snapshots: snapshot_admission::SnapshotAdmission,
     ticks: u64,
     /// Why the node must stop, if it must.
     fatal: Option<String>,
@@ -149,6 +151,7 @@ impl Node {
             disk_version,
             next_sync,
             full_disk: Default::default(),
+            snapshots: Default::default(),
             ticks: 0,
             fatal: None,
         })
@@ -271,6 +274,7 @@ impl Node {
         self.dismiss_retained();
         self.tick_damage(now);
         self.full_disk.tick(&mut self.context, now.mono);
+        self.tick_snapshots(now);
         self.tend_disk_version(now.mono);
         self.sync_if_due(now.mono);
         self.tick_scrubs(now);
@@ -296,12 +300,12 @@ impl Node {
             Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
             Body::Intact => return self.note_intact_peer(now.mono, group),
-            Body::DiskFull => return self.note_full_peer(now.mono, from),
+            Body::DiskFull { is_exhausted } => return self.note_full_peer(now.mono, from, is_exhausted),
             _ => {}
         }
 
         let is_wanted = !self.quiescence.is_redundant(group, &message) && !self.is_isolated(group);
-        if !is_wanted || !self.has_room_for(&message.body) {
+        if !is_wanted || !self.has_room_for(&message.body) || !self.admit_snapshot(now, from, group, &message) {
             return;
         }
 

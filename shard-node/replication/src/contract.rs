@@ -12,7 +12,7 @@ mod status;
 pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
 pub use input::{
     CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState, SnapshotChunk, SnapshotMeta,
-    TransferId,
+    SnapshotOffer, TransferId,
 };
 pub use message::{Header, Message};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};

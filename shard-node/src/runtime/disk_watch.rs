@@ -14,7 +14,7 @@ use fulcrum_storage::{
 };
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -177,7 +177,11 @@ impl DiskWatch {
     }
 
     fn run_probe(&self) {
-        let result = self.write_probe();
+        let result = match self.write_probe() {
+            // The first probe needs a block. A disk that refuses it has answered, and the node must serve reads.
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+            other => other,
+        };
         if let Err(error) = &result {
             let file = self.probe_file.display();
             tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
@@ -240,6 +244,18 @@ impl<B: Backend> Backend for WatchedBackend<B> {
 
     fn fullness(&self) -> Fullness {
         self.backend.fullness()
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.backend.spare_bytes()
+    }
+
+    fn want_space(&mut self) {
+        self.backend.want_space();
+    }
+
+    fn state_bytes(&self, group: GroupId) -> u64 {
+        self.backend.state_bytes(group)
     }
 
     fn take_damage(&mut self) -> Vec<StorageError> {
@@ -323,6 +339,17 @@ mod tests {
         }
         let space = watch.space().unwrap();
         assert!(space.free <= space.size && space.size > 0, "{space:?}");
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_full_disk_is_healthy() {
+        let clock = clock();
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/dev/full", directory.path().join(PROBE_FILE)).unwrap();
+        let watch = watch(&clock, directory.path());
+        watch.run_probe();
+        assert!(watch.is_healthy(clock.now().mono));
     }
 
     #[tokio::test]

@@ -224,6 +224,7 @@ impl NodeMetrics {
 
             // These are only logged.
             Observation::SnapshotEnded { .. }
+            | Observation::SnapshotLacksSpace { .. }
             | Observation::Damaged { .. }
             | Observation::NewData { .. }
             | Observation::MajorityChanged { .. }

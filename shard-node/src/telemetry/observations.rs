@@ -67,6 +67,15 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
         Observation::Rebuilding { group, reason } => {
             tracing::warn!(%group, keyspace, reason, "rebuilding this replica from its peers");
         }
+        Observation::SnapshotLacksSpace { group, bytes, spare_bytes } => {
+            tracing::error!(
+                %group,
+                keyspace,
+                bytes,
+                spare_bytes,
+                "no room for a snapshot; this replica stays out of sync; free disk space or enlarge the volume"
+            );
+        }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
         Observation::DataDiscarded { group } => {
             tracing::warn!(
@@ -109,6 +118,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::DivergenceRecorded { group, .. }
         | Observation::SnapshotStarted { group, .. }
         | Observation::SnapshotEnded { group, .. }
+        | Observation::SnapshotLacksSpace { group, .. }
         | Observation::SnapshotInstalled { group, .. }
         | Observation::Damaged { group, .. }
         | Observation::Rebuilding { group, .. }

@@ -66,7 +66,7 @@ pub trait Backend: Reader + Send {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool);
 
     /// Whether the store should now submit a batch and then call [`Backend::checkpoint`] with these deferred changes.
-    /// The store asks in every iteration in which no batch is in flight.
+    /// The store asks in every iteration, and ignores the answer while a batch is in flight.
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool;
 
     /// Adds deferred changes to the batch that was just submitted. They become durable later, all at once, and not
@@ -94,6 +94,15 @@ pub trait Backend: Reader + Send {
 
     /// How much room the disk has.
     fn fullness(&self) -> Fullness;
+
+    /// The bytes that new data can take until the disk is full.
+    fn spare_bytes(&self) -> u64;
+
+    /// Tells the backend that the node waits for space, so that even a little garbage is worth removing for a while.
+    fn want_space(&mut self) {}
+
+    /// The bytes that all generations of a group's state take, including their garbage.
+    fn state_bytes(&self, group: GroupId) -> u64;
 
     /// Returns a [`StorageError::Unreadable`] for each table that was found to be damaged since the last call.
     fn take_damage(&mut self) -> Vec<StorageError>;

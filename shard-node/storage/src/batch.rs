@@ -115,6 +115,25 @@ impl Batch {
         copy
     }
 
+    /// Size of the changes to one group's state, in bytes.
+    pub(super) fn state_bytes(&self, group: GroupId) -> u64 {
+        self.spaces[Space::State as usize].by_group.get(&group.0).map_or(0, |part| part.bytes() as u64)
+    }
+
+    /// Whether the batch clears state, as the drop of a replica and the installation of a snapshot do.
+    pub(super) fn clears_state(&self) -> bool {
+        self.clears_within(Space::State, &[], &[]).next().is_some()
+    }
+
+    /// Returns a batch with only the clears of this one.
+    pub(super) fn only_clears(&self) -> Batch {
+        let mut clears = Batch::default();
+        for (space, range) in self.clears() {
+            clears.clear(space, range.clone());
+        }
+        clears
+    }
+
     /// Whether the batch has no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {

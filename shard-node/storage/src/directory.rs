@@ -235,7 +235,7 @@ fn create_durably(path: &Path) -> io::Result<()> {
 }
 
 /// Whether the device is full or a quota is exceeded.
-fn is_full(error: &io::Error) -> bool {
+pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

@@ -20,7 +20,7 @@ use super::reader::{Reader, RecordIter};
 use super::salvage::set_aside_folder;
 use super::space::Space;
 use super::tables::Tables;
-use super::writer::{Job, StorageThreads};
+use super::writer::{Job, Resumed, StorageThreads};
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use std::path::Path;
@@ -49,6 +49,8 @@ pub struct DiskBackend {
     tables: Tables,
     /// Number of checkpoints begun since the backend was opened.
     checkpoints_begun: u64,
+    /// [`Batch::footprint`] of the store's deferred changes at the end of the last iteration.
+    deferred_bytes: u64,
     schedule: CheckpointSchedule,
 }
 
@@ -71,7 +73,7 @@ impl CheckpointSchedule {
 
     fn record_batch(&mut self, batch: &Batch) {
         self.submitted_bytes += batch.footprint();
-        self.has_cleared |= batch.clears().any(|(space, _)| space == Space::State);
+        self.has_cleared |= batch.clears_state();
         if self.has_cleared || batch.bytes_in(Space::State) + batch.bytes_in(Space::Log) > 0 {
             self.idle_checkpoints = IDLE_CHECKPOINTS;
         }
@@ -86,12 +88,12 @@ impl CheckpointSchedule {
 
     fn is_due(&self, engine: &Engine, deferred: &Batch) -> bool {
         let reserve = &engine.reserve;
-        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes {
+        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes() {
             return true;
         }
 
         // An operator may be waiting for the disk space.
-        let is_urgent = self.has_cleared || reserve.fullness() != Fullness::Normal;
+        let is_urgent = self.has_cleared || reserve.is_full();
         let idle_after = engine.idle_after;
         let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_IDLE_PERIODS };
         let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
@@ -117,18 +119,21 @@ impl DiskBackend {
         if os().exists(&set_aside_folder(path)) {
             engine.files.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
         }
-        let threads = StorageThreads::start(engine.clone(), notifier)?;
+        let (threads, Resumed { checkpointing, recent }) = StorageThreads::start(engine.clone(), notifier)?;
         let tables = engine.published.lock().take().expect("the recovery publishes the tables");
+        let mut schedule = CheckpointSchedule::new();
+        schedule.record_batch(&recent);
 
         let backend = DiskBackend {
             engine,
             threads,
             last_batch: None,
-            recent: Batch::default(),
-            checkpointing: Vec::new(),
+            recent,
+            checkpoints_begun: u64::from(checkpointing.is_some()),
+            checkpointing: Vec::from_iter(checkpointing),
             tables,
-            checkpoints_begun: 0,
-            schedule: CheckpointSchedule::new(),
+            deferred_bytes: 0,
+            schedule,
         };
         Ok((backend, clean))
     }
@@ -154,10 +159,10 @@ impl DiskBackend {
         let published = self.engine.published.lock().take();
         if let Some(tables) = published {
             let old_tables = std::mem::replace(&mut self.tables, tables);
-            self.threads.send(Job::Free(Box::new(old_tables)));
+            self.threads.free(old_tables);
         }
         if is_finished && !self.checkpointing.is_empty() {
-            self.threads.send(Job::Free(Box::new(std::mem::take(&mut self.checkpointing))));
+            self.threads.free(std::mem::take(&mut self.checkpointing));
         }
         is_finished
     }
@@ -176,20 +181,20 @@ impl Backend for DiskBackend {
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
         // The store asks regularly, so this is also where the backend picks up the results of maintenance.
         let is_finished = self.adopt_published_tables();
+        self.deferred_bytes = deferred.footprint();
         is_finished && self.schedule.is_due(&self.engine, deferred)
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
         // The changes stay readable in `checkpointing`, newest first, until the tables have them.
         let recent = Arc::new(std::mem::take(&mut self.recent));
-        let mut changes = vec![deferred];
-        changes.extend(self.last_batch.take());
-        changes.push(recent);
-        self.checkpointing.splice(..0, changes.iter().cloned());
+        let journaled: Vec<_> = self.last_batch.take().into_iter().chain([recent]).collect();
+        self.checkpointing.splice(..0, [&deferred].into_iter().chain(&journaled).cloned());
+        self.deferred_bytes = 0;
 
         self.checkpoints_begun += 1;
         self.schedule.record_checkpoint();
-        self.threads.send(Job::Checkpoint(changes));
+        self.threads.send(Job::Checkpoint { deferred, journaled });
     }
 
     fn forget(&mut self, space: Space, range: &KeyRange) {
@@ -226,7 +231,23 @@ impl Backend for DiskBackend {
     }
 
     fn fullness(&self) -> Fullness {
-        self.engine.reserve.fullness()
+        let reserve = &self.engine.reserve;
+        if !reserve.is_full() {
+            return Fullness::Normal;
+        }
+        reserve.fullness_after(self.deferred_bytes + self.layers().map(Batch::footprint).sum::<u64>())
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.engine.reserve.spare_bytes()
+    }
+
+    fn want_space(&mut self) {
+        self.engine.reserve.want_space_until(os().now() + self.engine.idle_after);
+    }
+
+    fn state_bytes(&self, group: GroupId) -> u64 {
+        self.tables.state_bytes(group) + self.layers().map(|layer| layer.state_bytes(group)).sum::<u64>()
     }
 
     fn take_damage(&mut self) -> Vec<StorageError> {

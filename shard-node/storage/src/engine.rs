@@ -9,7 +9,7 @@ use super::fetch::Pool;
 use super::os::os;
 use super::pace::Urgency;
 use super::pins::{Pin, PinId};
-use super::reserve::Reserve;
+use super::reserve::{Claim, Reserve};
 use super::tables::{TableFiles, Tables, Trees};
 use parking_lot::Mutex;
 use std::any::Any;
@@ -55,7 +55,7 @@ pub(super) struct Engine {
     pub(super) files: Arc<TableFiles>,
     /// The threads that load blocks for the event loop.
     pub(super) pool: Arc<Pool>,
-    pub(super) reserve: Reserve,
+    pub(super) reserve: Arc<Reserve>,
     /// See [`DiskOptions::idle_after`].
     pub(super) idle_after: Duration,
     pub(super) is_temporary: bool,
@@ -82,7 +82,7 @@ pub(super) struct Engine {
 impl Engine {
     pub(super) fn new(directory: Directory, options: DiskOptions, wake: Arc<dyn Fn() + Send + Sync>) -> Self {
         Engine {
-            reserve: Reserve::new(&directory, options.checkpoint_bytes),
+            reserve: Arc::new(Reserve::new(&directory, options.checkpoint_bytes)),
             files: Arc::new(TableFiles::new(directory, options.cache_bytes)),
             pool: Pool::new(options.cache_bytes, wake),
             idle_after: options.idle_after,
@@ -130,39 +130,38 @@ impl Engine {
         }
     }
 
-    /// Repeats `write` while it finds no space on the disk.
+    /// Repeats `write`, of about `bytes`, while it finds no space on the disk.
     pub(super) fn retry_while_full(
         &self,
+        claim: Claim,
+        bytes: u64,
         mut write: impl FnMut() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut has_released = false;
         loop {
-            match write() {
-                Err(StorageError::Full { .. }) if !self.is_stopping.load(Ordering::Relaxed) => self.reserve.measure(),
-                other => return other,
+            let result = write();
+            if !matches!(result, Err(StorageError::Full { .. })) {
+                return result;
             }
 
-            // The first retry needs no pause, because deleting the ballast file makes room.
+            let has_released = self.reserve.release(claim, bytes);
             if has_released {
-                os().sleep(RETRY_FULL_EVERY);
+                continue;
             }
-            self.reserve.release_ballast();
-            has_released = true;
+            if self.is_stopping.load(Ordering::Relaxed) {
+                return result;
+            }
+            os().sleep(RETRY_FULL_EVERY);
         }
     }
 
-    /// Waits until this many checkpoints are finished, or the storage has failed. They run at full speed meanwhile.
-    pub(super) fn await_checkpoints(&self, count: u64) {
-        while self.checkpoints_finished.load(Ordering::Acquire) < count && self.health().is_ok() {
+    /// Waits while `must_wait` holds, unless the storage has failed. Checkpoints run at full speed meanwhile.
+    pub(super) fn hurry_checkpoints_while(&self, must_wait: impl Fn() -> bool) {
+        while must_wait() && self.health().is_ok() {
             self.checkpoint_urgency.raise();
             os().sleep(POLL_EVERY);
 
-            // On a full disk, the same work fails again and again.
             let has_progressed = self.checkpoint_urgency.take_progress() || self.merge_urgency.take_progress();
-            if has_progressed
-                && !self.reserve.is_exhausted()
-                && let Some(on_throttle) = self.on_throttle.get()
-            {
+            if has_progressed && let Some(on_throttle) = self.on_throttle.get() {
                 on_throttle();
             }
         }

@@ -15,7 +15,8 @@ pub enum Fullness {
     Normal,
     /// The node uses its reserve. It accepts only writes that add no data.
     Full,
-    /// Three quarters of the reserve are gone. The node also refuses data from its peers.
+    /// The rest of the reserve belongs to the work that frees space. The node also refuses deletes, and data from its
+    /// peers.
     Exhausted,
 }
 

@@ -77,6 +77,8 @@ pub(super) struct Journal {
     tag: u64,
     /// The buffer in which each frame is built.
     frame: Vec<u8>,
+    /// Changes that the next frame holds before those of its batch. See [`Journal::resume`].
+    carried: Option<Batch>,
     /// The system call that syncs batches. See [`Journal::use_plain_fsync`].
     sync_file: fn(&File) -> io::Result<()>,
 }
@@ -88,11 +90,13 @@ struct JournalFile {
 
 /// The result of reading the journal at startup.
 pub(super) struct Recovery {
-    /// The changes of all batches after the checkpoint.
+    /// The changes of the batches in the newest file.
     pub(super) changes: Batch,
+    /// The changes in the other file, and the number of their last batch, if their checkpoint had not finished.
+    pub(super) earlier: Option<(Batch, u64)>,
     /// Whether unreadable data follows the last batch. It can be a torn write, or an acknowledged batch with damage.
     pub(super) has_dropped_tail: bool,
-    /// The reopened journal. Call [`Journal::clear`] before the first append.
+    /// The reopened journal. Call [`Journal::clear`] or [`Journal::resume`] before the first append.
     pub(super) journal: Journal,
 }
 
@@ -107,10 +111,14 @@ impl Journal {
         let mut unread = [first_bytes, second_bytes];
 
         let mut changes = Batch::default();
+        let mut earlier = None;
         let mut last = checkpointed;
         let mut newest_file = 0;
         for file in READ_ORDER {
             while let Some(payload) = take_frame(&mut unread[file], last + 1, tag) {
+                if file != newest_file && last > checkpointed {
+                    earlier = Some((std::mem::take(&mut changes), last));
+                }
                 decode(payload, &mut changes)
                     .map_err(|error| directory.corrupt(&directory.file(FILES[file]), error.to_string()))?;
                 last += 1;
@@ -131,18 +139,21 @@ impl Journal {
 
         // The files may be new.
         directory.sync().map_err(failed)?;
+        let files = [first, second];
+        let end = files[newest_file].length - unread[newest_file].len() as u64;
         let journal = Journal {
-            files: [first, second],
-            active: 0,
-            end: 0,
-            synced_end: 0,
+            files,
+            active: newest_file,
+            end,
+            synced_end: end,
             last,
             synced,
             tag,
             frame: Vec::new(),
+            carried: None,
             sync_file: |file| file.sync_data(),
         };
-        Ok(Recovery { changes, has_dropped_tail, journal })
+        Ok(Recovery { changes, earlier, has_dropped_tail, journal })
     }
 
     /// Moves everything after the last readable batch into `folder`, and appends `record` as the next batch.
@@ -176,7 +187,7 @@ impl Journal {
 
         // The frame has no end marker, so recovery also reports a dropped tail.
         let mut frame = Vec::new();
-        encode_frame(&mut frame, record, last + 1, last, tag);
+        encode_frame(&mut frame, [record], last + 1, last, tag);
         let JournalFile { file, length } = &files[newest_file];
         file.write_all_at(&frame, *length).map_err(failed)?;
         file.sync_all().map_err(failed)?;
@@ -191,6 +202,11 @@ impl Journal {
         self.last
     }
 
+    /// Size of the larger file, in bytes.
+    pub(super) fn largest_file_bytes(&self) -> u64 {
+        self.files[0].length.max(self.files[1].length)
+    }
+
     /// Syncs both files.
     pub(super) fn sync_all(&mut self) -> io::Result<()> {
         self.files.iter().try_for_each(|file| file.file.sync_data())?;
@@ -200,6 +216,9 @@ impl Journal {
     /// Empties both files after recovery. Otherwise, a later recovery could mistake an old intact frame that follows a
     /// torn frame for a new batch with the same number.
     pub(super) fn clear(&mut self) -> io::Result<()> {
+        self.active = 0;
+        self.end = 0;
+        self.synced_end = 0;
         for JournalFile { file, length } in self.files.iter_mut().filter(|file| file.length > 0) {
             file.set_len(0)?;
             *length = 0;
@@ -208,9 +227,29 @@ impl Journal {
         self.files.iter().try_for_each(|file| file.file.sync_all())
     }
 
+    /// Prepares to continue behind the recovered batches. It needs no disk space.
+    ///
+    /// `tail_record` is the record of a dropped tail, if there is one. The tail is removed for the same reason as in
+    /// [`Journal::clear`], and so is the end marker. Each recovery thus reports a dropped tail until the next frame,
+    /// which holds the record, is durable.
+    pub(super) fn resume(&mut self, tail_record: Option<Batch>, is_other_file_needed: bool) -> io::Result<()> {
+        if tail_record.is_none() {
+            return Ok(());
+        }
+        self.carried = tail_record;
+
+        // An empty file would count as intact.
+        self.files[self.active].truncate(self.end.max(1))?;
+        if is_other_file_needed {
+            return Ok(());
+        }
+        self.files[1 - self.active].truncate(0)
+    }
+
     /// Passes a batch to the operating system. The call may be repeated if the disk was full.
     pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
-        encode_frame(&mut self.frame, batch, self.last + 1, self.synced.through(), self.tag);
+        let batches = self.carried.iter().chain([batch]);
+        encode_frame(&mut self.frame, batches, self.last + 1, self.synced.through(), self.tag);
 
         // The same write adds the end marker, and the zeros by which the file grows.
         let JournalFile { file, length } = &mut self.files[self.active];
@@ -228,6 +267,7 @@ impl Journal {
         *length = (*length).max(self.end + self.frame.len() as u64);
         self.end = end;
         self.last += 1;
+        self.carried = None;
         Ok(())
     }
 
@@ -296,6 +336,12 @@ impl JournalFile {
         self.file.set_len(self.length)?;
         self.file.sync_all()
     }
+
+    fn truncate(&mut self, length: u64) -> io::Result<()> {
+        self.file.set_len(length)?;
+        self.length = length;
+        self.file.sync_all()
+    }
 }
 
 /// The header of a frame. The default value is the end marker.
@@ -339,12 +385,20 @@ impl Header {
 }
 
 /// Replaces the content of `frame` with the frame of batch `number`. `synced` is the last batch known to be synced.
-fn encode_frame(frame: &mut Vec<u8>, batch: &Batch, number: u64, synced: u64, tag: u64) {
+fn encode_frame<'a>(
+    frame: &mut Vec<u8>,
+    batches: impl IntoIterator<Item = &'a Batch>,
+    number: u64,
+    synced: u64,
+    tag: u64,
+) {
     // The header has the checksum of the changes, so it is filled in last.
     frame.clear();
     frame.shrink_to(BUFFER_BYTES);
     frame.resize(HEADER_BYTES, 0);
-    encode(batch, frame);
+    for batch in batches {
+        encode(batch, frame);
+    }
 
     let (head, payload) = frame.split_at_mut(HEADER_BYTES);
     let header = Header { number, synced, length: payload.len() as u64, payload_checksum: checksum(tag, payload) };

@@ -14,10 +14,13 @@
 //! | obsolete | the manifest no longer lists it, but a snapshot or a running read may use it |
 //! | unused | nothing refers to it, and it waits for the deleter thread |
 
+mod blocked;
 mod checkpoint;
 mod garbage;
 mod merge;
 mod scrub;
+
+pub(super) use blocked::Checkpoint;
 
 use super::batch::Batch;
 use super::deleter::UnusedFile;
@@ -25,7 +28,9 @@ use super::engine::Engine;
 use super::error::StorageError;
 use super::os::{Receiver, os, scaled};
 use super::pins::Pin;
+use super::reserve::Claim;
 use super::tables::{FileSummary, FileWriter, Manifest, TreeId, Trees};
+use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
 use garbage::Growth;
 use merge::MergeId;
@@ -46,8 +51,10 @@ const TICKS_UNTIL_IDLE: u32 = 20;
 
 /// Work for the thread.
 pub(super) enum Job {
-    /// Writes changes to the tables. `changes` is ordered newest first, and ends with the batch `through`.
-    Checkpoint { changes: Vec<Arc<Batch>>, through: u64 },
+    /// Writes changes to the tables.
+    Checkpoint(Checkpoint),
+    /// Announces the clears of a synced batch that follows the last checkpoint.
+    Clear(Batch),
     /// Drops values that the event loop no longer needs. That would block the loop for tens of milliseconds.
     Free(Box<dyn Send>),
 }
@@ -64,6 +71,9 @@ pub(super) struct Maintenance {
     deleter: Sender<UnusedFile>,
     /// The trees that have changed since their garbage was last estimated while they were idle.
     growth: BTreeMap<TreeId, Growth>,
+    blocked: Option<BlockedCheckpoint>,
+    /// Whether the disk was full at the last step.
+    was_full: bool,
     /// Whether a tree may need a merge.
     may_merge: bool,
     /// The running merge whose turn was last.
@@ -101,7 +111,7 @@ impl Maintenance {
         // If a listed file is missing, the manifest may be an old copy. The other files then hold data.
         if listed.len() == manifest.files.len() {
             for file in &unlisted {
-                engine.files.delete(*file);
+                discard(&engine, &deleter, *file);
             }
         }
 
@@ -114,6 +124,8 @@ impl Maintenance {
             obsolete: Vec::new(),
             deleter,
             growth: manifest.trees.iter().map(|(id, tree)| (*id, Growth::new(now, tree.bytes()))).collect(),
+            blocked: None,
+            was_full: false,
             may_merge: true,
             last_turn: None,
             is_step_in_turn: false,
@@ -133,22 +145,19 @@ impl Maintenance {
         let mut last_step = os().now();
         loop {
             // Jobs come first, but a queue that is never empty must not stop the background work.
-            let is_step_overdue = os().now().since(last_step) >= engine.idle_after && !engine.reserve.is_exhausted();
+            let is_step_overdue = os().now().since(last_step) >= engine.idle_after;
             let job = if is_step_overdue { Err(RecvTimeoutError::Timeout) } else { jobs.recv_timeout(wait) };
             wait = Duration::ZERO;
 
             match job {
-                Ok(Job::Checkpoint { changes, through }) => {
+                Ok(Job::Checkpoint(checkpoint)) => {
                     // After a failure, the changes stay in memory, and the next batch reports the error.
-                    let result = engine.guard(|| {
+                    let _ = engine.guard(|| {
                         self.yield_to_merges()?;
-                        engine.retry_while_full(|| self.checkpoint(&changes, through))
+                        self.attempt_checkpoint(checkpoint)
                     });
-                    drop(changes);
-                    if result.is_ok() {
-                        engine.checkpoints_finished.fetch_add(1, Ordering::Release);
-                    }
                 }
+                Ok(Job::Clear(clears)) => self.note_clears(Arc::new(clears)),
                 Ok(Job::Free(unused)) => drop(unused),
                 Err(RecvTimeoutError::Timeout) => {
                     // `guard` records an error, and the next batch reports it.
@@ -158,52 +167,62 @@ impl Maintenance {
                         wait = tick;
                     }
                 }
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => break,
             }
         }
+
+        // `guard` records the error, so that the store does not count as closed cleanly.
+        let _ = engine.guard(|| self.tend_blocked_checkpoint());
     }
 
     /// Does one step of background work. Returns whether more may be due.
     fn background_step(&mut self) -> Result<bool, StorageError> {
         self.store_pins()?;
         self.delete_obsolete();
-        self.engine.reserve.restore_ballast();
+        self.tend_blocked_checkpoint()?;
         let now = os().now();
         self.scrub.step(&self.engine, &self.manifest, now);
-
-        match self.reclaim_space(now) {
-            // The failed edit has changed nothing, and a later step tries again.
-            Err(StorageError::Full { .. }) => Ok(false),
-            other => other,
-        }
+        self.reclaim_space(now)
     }
 
     /// Takes one step of each kind of work that frees disk space. Returns whether more may be due.
     fn reclaim_space(&mut self, now: Mono) -> Result<bool, StorageError> {
-        let has_rewritten = self.rewrite_files(now)?;
+        let has_rewritten = unless_full(self.rewrite_sparse_files(now))?;
         let has_more_to_sample = self.begin_garbage_merges(now)?;
-        let has_merged = self.merge_step()?;
-        Ok(has_rewritten || has_more_to_sample || has_merged)
+        let has_merged = unless_full(self.merge_step())?;
+        if has_rewritten || has_more_to_sample || has_merged {
+            return Ok(true);
+        }
+
+        // The obsolete files may be enough, and they are usually free within milliseconds.
+        if self.engine.reserve.is_exhausted() && self.obsolete.is_empty() {
+            return unless_full(self.remove_any_garbage());
+        }
+        Ok(false)
     }
 
-    /// Passes the files that have lost their last reader to the deleter, and measures the free space.
+    /// Deletes the files that have lost their last reader, restores the ballast, and measures the available space.
     fn delete_obsolete(&mut self) {
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
-            // If the thread has ended, the next start deletes the file.
-            let _ = self.deleter.send(UnusedFile { number, unused_since: os().now() });
+            discard(&self.engine, &self.deleter, number);
         }
-        self.engine.reserve.measure();
+        self.engine.reserve.restore_ballast();
     }
 
     fn step_bytes(&self) -> u64 {
-        self.engine.reserve.checkpoint_bytes.clamp(scaled(STEP_BYTES_MIN), STEP_BYTES_MAX)
+        let bytes = self.engine.reserve.checkpoint_bytes().min(STEP_BYTES_MAX);
+        if self.engine.reserve.is_full() { bytes } else { bytes.max(scaled(STEP_BYTES_MIN)) }
     }
 
     /// Runs `change` and commits the result. After [`StorageError::Full`], nothing has changed.
-    fn edit(&mut self, change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>) -> Result<(), StorageError> {
+    fn edit(
+        &mut self,
+        claim: Claim,
+        change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let number = self.next_file;
         self.next_file += 1;
-        let result = self.write_edit(number, change);
+        let result = self.write_edit(number, claim, change);
 
         let is_file_unused = match &result {
             Ok(manifest) => !manifest.files.contains_key(&number),
@@ -214,6 +233,7 @@ impl Maintenance {
         if is_file_unused {
             self.engine.files.delete(number);
         }
+        self.engine.reserve.restore_ballast();
 
         self.publish(result?);
         Ok(())
@@ -223,11 +243,13 @@ impl Maintenance {
     fn write_edit(
         &self,
         number: u64,
+        claim: Claim,
         change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
     ) -> Result<Manifest, StorageError> {
         let files = &self.engine.files;
         let failed = |error| files.directory.io_error(error);
-        let file = FileWriter::create(&files.path(number), number).map_err(failed)?;
+        let reserve = &self.engine.reserve;
+        let file = FileWriter::create(&files.path(number), number, reserve.clone(), claim).map_err(failed)?;
         let mut edit = Edit { manifest: self.manifest.clone(), file };
         change(self, &mut edit)?;
         let Edit { mut manifest, file } = edit;
@@ -247,8 +269,12 @@ impl Maintenance {
             files.keep_open(number, file);
         }
 
-        manifest.store(&files.directory)?;
-        Ok(manifest)
+        loop {
+            match manifest.store(&files.directory) {
+                Err(StorageError::Full { .. }) if reserve.release(Claim::Freeing, 0) => {}
+                result => return result.map(|()| manifest),
+            }
+        }
     }
 
     /// Makes a manifest that is durable the current one.
@@ -260,6 +286,7 @@ impl Maintenance {
             self.usage.insert(file, FileUsage { written_at, used_bytes });
         }
 
+        self.engine.reserve.set_largest_table(manifest.files.values().map(|file| file.bytes).max().unwrap_or(0));
         let most_runs = manifest.trees.values().map(|tree| tree.depth()).max().unwrap_or(0);
         let merge_debt = manifest.trees.iter().map(|(id, tree)| self.merge_debt_bytes(*id, tree)).sum();
         let counters = &self.engine.files.counters;
@@ -275,6 +302,15 @@ impl Maintenance {
         self.obsolete.extend(old_manifest.files);
         self.obsolete.retain(|(file, _)| !self.manifest.files.contains_key(file));
     }
+}
+
+/// Passes an unused file to the deleter. On a full disk, deletes it at once, so that the ballast can take its space.
+fn discard(engine: &Engine, deleter: &Sender<UnusedFile>, number: u64) {
+    if engine.reserve.is_full() {
+        return engine.files.delete(number);
+    }
+    // If the thread has ended, the next start deletes the file.
+    let _ = deleter.send(UnusedFile { number, unused_since: os().now() });
 }
 
 /// Returns the numbers of the table files in a folder.
@@ -295,6 +331,14 @@ fn used_bytes<'a>(trees: impl IntoIterator<Item = &'a Trees>) -> BTreeMap<u64, u
         *used.entry(table.file).or_default() += table.bytes();
     }
     used
+}
+
+/// Treats a step that has found no space as one without progress. It has changed nothing, and a later one tries again.
+fn unless_full(has_progressed: Result<bool, StorageError>) -> Result<bool, StorageError> {
+    match has_progressed {
+        Err(StorageError::Full { .. }) => Ok(false),
+        other => other,
+    }
 }
 
 /// Treats a damaged table as a reason to skip one tree. The read has already reported the damage.

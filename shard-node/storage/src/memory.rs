@@ -16,6 +16,7 @@ use super::changes::group_of;
 use super::error::StorageError;
 use super::fetch::{self, PendingRead};
 use super::health::Fullness;
+use super::keys::group_range;
 use super::log::record_of;
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
@@ -55,6 +56,8 @@ struct Disk {
     /// Whether the disk was opened, and not closed cleanly since.
     is_dirty: bool,
     fullness: Fullness,
+    /// The disk is also full once the state takes this many bytes.
+    capacity: Option<u64>,
     /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
     held_reads: Option<Vec<PendingRead>>,
     blocking_reads: u64,
@@ -197,6 +200,11 @@ impl MemoryDisk {
         self.lock().fullness = fullness;
     }
 
+    /// Makes the disk report that it is full while its state takes at least this many bytes.
+    pub fn set_capacity(&self, bytes: u64) {
+        self.lock().capacity = Some(bytes);
+    }
+
     /// Treats the state on this disk as not in memory, until [`MemoryDisk::release_reads`].
     pub fn hold_reads(&self) {
         self.lock().held_reads = Some(Vec::new());
@@ -321,6 +329,19 @@ impl Disk {
         check_readable(&self.unreadable, space, key)
     }
 
+    fn state_bytes(&self, range: &KeyRange) -> u64 {
+        let records = self.spaces[Space::State as usize].range(bounds(range));
+        records.map(|(key, value)| (key.len() + value.len()) as u64).sum()
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        match self.capacity {
+            _ if self.fullness != Fullness::Normal => 0,
+            Some(capacity) => capacity.saturating_sub(self.state_bytes(&KeyRange::default())),
+            None => u64::MAX,
+        }
+    }
+
     /// Undoes the newest unsynced batch.
     fn roll_back(&mut self) {
         for Undo { space, key, old } in self.undo_log.pop().unwrap_or_default().into_iter().rev() {
@@ -423,7 +444,16 @@ impl Backend for MemoryBackend {
     }
 
     fn fullness(&self) -> Fullness {
-        self.disk.lock().fullness
+        let disk = self.disk.lock();
+        if disk.spare_bytes() == 0 { disk.fullness.max(Fullness::Full) } else { Fullness::Normal }
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.disk.lock().spare_bytes()
+    }
+
+    fn state_bytes(&self, group: GroupId) -> u64 {
+        self.disk.lock().state_bytes(&group_range(group))
     }
 
     fn take_damage(&mut self) -> Vec<StorageError> {

@@ -90,9 +90,9 @@ pub(crate) trait OpenFile: Send + Sync {
     /// Calls `fsync`, which does not flush the drive's cache on macOS.
     fn plain_fsync(&self) -> io::Result<()>;
 
-    /// Reserves disk space for an empty file.
-    fn allocate(&self, length: u64) -> io::Result<()> {
-        self.write_all_at(&vec![0; length as usize], 0)
+    /// Extends the file from its end at `offset`, and reserves the disk space for that.
+    fn allocate(&self, offset: u64, length: u64) -> io::Result<()> {
+        self.write_all_at(&vec![0; length as usize], offset)
     }
 
     /// Fills `bytes` from the page cache. Returns false if that would wait for the disk.
@@ -205,8 +205,8 @@ impl OpenFile for RealFile {
     }
 
     #[cfg(any(target_os = "linux", target_os = "macos"))]
-    fn allocate(&self, length: u64) -> io::Result<()> {
-        Ok(rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, length)?)
+    fn allocate(&self, offset: u64, length: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), offset, length)?)
     }
 
     #[cfg(target_os = "linux")]

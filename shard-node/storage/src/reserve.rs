@@ -1,12 +1,29 @@
-//! The disk space that a node keeps free, so that it can always delete, drop and merge.
+//! The disk space that a node keeps for itself, so that it can always start, delete, drop and merge.
 //!
-//! Another program can fill the disk beyond the reserve. The node therefore also holds a ballast file, which it deletes
-//! when a write finds no space. A write that still finds no space waits for it.
+//! The *reserve* is the space that no new data may use. Another program could take it, so the node holds its last part,
+//! the *working space*, in the `ballast` file. The *available* space is the free space plus that file. A write that
+//! finds no space shrinks the file by what it needs, and the file grows again as soon as the node frees space.
+//!
+//! Freeing space needs space. Each kind of write therefore stops while the next kind still has room:
+//!
+//! | stops | when the available space falls to |
+//! | --- | --- |
+//! | requests that add data | the reserve |
+//! | deletes | 2/3 of the working space |
+//! | checkpoints | 1/3 |
+//! | merges | 1/4 |
+//! | rewrites of sparse files | 1/12 |
+//! | batches | 1/24 |
+//! | batches that drop a replica, and the manifest | 0 |
+
+mod ballast;
 
 use super::directory::Directory;
 use super::health::Fullness;
-use super::os::{OpenMode, os};
+use super::os::{os, scaled};
 use crate::DiskSpace;
+use ballast::Ballast;
+use fulcrum_types::Mono;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 
@@ -17,17 +34,53 @@ const RESERVED_CHECKPOINTS: u64 = 8;
 const DISK_DIVISOR: u64 = 8;
 /// On a large disk, the reserve is at least this large. It covers the requests that were admitted before.
 const RESERVE_MIN: u64 = 256 * MIB;
-/// The disk has ample space while this many times the reserve is free.
+/// The disk has ample space while this many times the reserve is available.
 const AMPLE_FACTOR: u64 = 4;
-const BALLAST_MAX: u64 = 8 * MIB;
+
+/// The working space holds this many copies of the largest file.
+const WORKING_FILES: u64 = 3;
+/// Beside small files, it holds this many checkpoints, up to [`SMALL_WORKING_BYTES`].
+const WORKING_CHECKPOINTS: u64 = 6;
+const SMALL_WORKING_BYTES: u64 = 8 * MIB;
+/// The working space has this many shares. On a full disk, a checkpoint or a merge step has the size of one.
+const SHARES: u64 = 24;
+/// The disk is exhausted below this many shares.
+const EXHAUSTED_SHARES: u64 = 16;
+/// The ballast leaves this many bytes to the small files that the node writes outside the engine. It also shrinks by at
+/// least as many.
+const SLACK_BYTES: u64 = 128 * 1024;
+
+/// A kind of write. Its value is the number of shares of the working space that it must leave.
+#[derive(Clone, Copy)]
+pub(super) enum Claim {
+    Checkpoint = 8,
+    Merge = 6,
+    Rewrite = 2,
+    Batch = 1,
+    /// A write after which files are unused.
+    Freeing = 0,
+}
 
 /// The size of the reserve, and how much of it is left.
 pub(super) struct Reserve {
     /// The size of a checkpoint that suits the disk, in bytes.
-    pub(super) checkpoint_bytes: u64,
+    checkpoint_bytes: u64,
     bytes: u64,
     directory: PathBuf,
-    fullness: Mutex<Fullness>,
+    ballast: Ballast,
+    state: Mutex<State>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct State {
+    /// The result of the last measurement.
+    available_bytes: u64,
+    is_full: bool,
+    is_checkpoint_blocked: bool,
+    largest_table_bytes: u64,
+    largest_journal_bytes: u64,
+    /// Until this time, the node waits for more space than the disk has.
+    wanted_until: Mono,
 }
 
 impl Reserve {
@@ -38,73 +91,144 @@ impl Reserve {
             checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
             bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
-            fullness: Mutex::default(),
+            ballast: Ballast::open(directory.file("ballast")),
+            state: Mutex::new(State { available_bytes: u64::MAX, ..State::default() }),
         };
         reserve.measure();
         reserve
     }
 
-    /// The result of the last measurement.
-    pub(super) fn fullness(&self) -> Fullness {
-        *self.fullness.lock()
+    fn state(&self) -> State {
+        *self.state.lock()
+    }
+
+    /// The size of this many shares of the working space, in bytes.
+    fn shares(&self, state: &State, count: u64) -> u64 {
+        let for_files = WORKING_FILES * state.largest_table_bytes.max(state.largest_journal_bytes);
+        let least = self.checkpoint_bytes.saturating_mul(WORKING_CHECKPOINTS).min(scaled(SMALL_WORKING_BYTES));
+        for_files.max(least).min(self.bytes / 4 * 3) / SHARES * count
+    }
+
+    /// The size from which changes need a checkpoint, in bytes.
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        let state = self.state();
+        if state.is_full { self.checkpoint_bytes.min(self.shares(&state, 1)) } else { self.checkpoint_bytes }
+    }
+
+    /// How much room the disk has left once checkpoints have written `unwritten_bytes`.
+    pub(super) fn fullness_after(&self, unwritten_bytes: u64) -> Fullness {
+        let state = self.state();
+        if state.is_checkpoint_blocked {
+            return Fullness::Exhausted;
+        }
+        if !state.is_full {
+            return Fullness::Normal;
+        }
+
+        let left_bytes = state.available_bytes.saturating_sub(unwritten_bytes);
+        if left_bytes < self.shares(&state, EXHAUSTED_SHARES) { Fullness::Exhausted } else { Fullness::Full }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.fullness_after(0) != Fullness::Normal
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
-        self.fullness() == Fullness::Exhausted
+        self.fullness_after(0) == Fullness::Exhausted
+    }
+
+    /// Whether even a little garbage is worth removing: the disk is almost full, or the node waits for space.
+    pub(super) fn is_short(&self) -> bool {
+        self.spare_bytes() < self.bytes || os().now() < self.state().wanted_until
     }
 
     /// Whether the disk has so much room that unused files can wait.
     pub(super) fn is_ample(&self) -> bool {
-        space(&self.directory).is_none_or(|space| space.free / AMPLE_FACTOR >= self.bytes)
+        !self.is_short() && space(&self.directory).is_none_or(|space| space.free / AMPLE_FACTOR >= self.bytes)
     }
 
-    /// Measures the free space. Logs when the disk becomes full, and when it has room again.
+    pub(super) fn available_bytes(&self) -> u64 {
+        self.state().available_bytes
+    }
+
+    /// The space for new data, in bytes.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        if self.is_full() { 0 } else { self.available_bytes().saturating_sub(self.bytes) }
+    }
+
+    /// The space for one kind of write, in bytes.
+    pub(super) fn room_for(&self, claim: Claim) -> u64 {
+        let state = self.state();
+        state.available_bytes.saturating_sub(self.shares(&state, claim as u64))
+    }
+
+    pub(super) fn is_checkpoint_blocked(&self) -> bool {
+        self.state().is_checkpoint_blocked
+    }
+
+    pub(super) fn set_checkpoint_blocked(&self, is_blocked: bool) {
+        self.state.lock().is_checkpoint_blocked = is_blocked;
+    }
+
+    pub(super) fn set_largest_table(&self, bytes: u64) {
+        self.state.lock().largest_table_bytes = bytes;
+    }
+
+    pub(super) fn set_largest_journal(&self, bytes: u64) {
+        self.state.lock().largest_journal_bytes = bytes;
+    }
+
+    pub(super) fn want_space_until(&self, until: Mono) {
+        self.state.lock().wanted_until = until;
+    }
+
+    /// Measures the available space. Logs when the disk becomes full, and when it has room again.
     pub(super) fn measure(&self) {
         let Some(DiskSpace { free, .. }) = space(&self.directory) else { return };
-        let before = self.fullness();
+        let available = free + self.ballast.bytes();
 
         // Writes resume a little later than they stop, so that they do not alternate.
-        let needed = if before == Fullness::Normal { self.bytes } else { self.bytes + self.bytes / 2 };
-        let fullness = if free < self.bytes / 4 {
-            Fullness::Exhausted
-        } else if free < needed {
-            Fullness::Full
-        } else {
-            Fullness::Normal
-        };
-        *self.fullness.lock() = fullness;
+        let mut state = self.state.lock();
+        let was_full = state.is_full;
+        let is_full = available < if was_full { self.bytes + self.bytes / 2 } else { self.bytes };
+        state.available_bytes = available;
+        state.is_full = is_full;
+        drop(state);
 
-        match (before, fullness) {
-            (Fullness::Normal, Fullness::Full | Fullness::Exhausted) => tracing::error!(
-                free,
+        match (was_full, is_full) {
+            (false, true) => tracing::error!(
+                available,
                 reserve = self.bytes,
                 "the disk is full; rejecting writes that add data; delete data or enlarge the volume"
             ),
-            (Fullness::Full | Fullness::Exhausted, Fullness::Normal) => {
-                tracing::info!(free, "the disk has room again; accepting all writes");
-            }
+            (true, false) => tracing::info!(available, "the disk has room again; accepting all writes"),
             _ => {}
         }
     }
 
-    /// Deletes the ballast file. Call it only when a write needs the space at once, or the other program takes it.
-    pub(super) fn release_ballast(&self) {
-        // The file may be gone already.
-        let _ = os().remove(&self.ballast());
+    /// Frees about `bytes` of the ballast for a write that has found no space. Returns false if the write must wait.
+    pub(super) fn release(&self, claim: Claim, bytes: u64) -> bool {
+        let kept_bytes = self.shares(&self.state(), claim as u64);
+        let has_released = self.ballast.shrink(bytes.max(scaled(SLACK_BYTES)), kept_bytes);
+        self.measure();
+        has_released
     }
 
-    /// Creates the ballast file if it is missing and the disk has room. The node also works without it.
+    /// Makes the ballast hold the working space, as far as the disk allows. Then measures the available space.
     pub(super) fn restore_ballast(&self) {
-        if self.fullness() == Fullness::Normal
-            && let Ok(file) = os().open(&self.ballast(), OpenMode::CreateNew)
-        {
-            let bytes = self.checkpoint_bytes.min(BALLAST_MAX);
-            let _ = file.allocate(bytes);
-        }
-    }
+        let wanted_bytes = self.shares(&self.state(), SHARES);
+        let held_bytes = self.ballast.bytes();
 
-    fn ballast(&self) -> PathBuf {
-        self.directory.join("ballast")
+        if held_bytes < wanted_bytes {
+            let free = space(&self.directory).map_or(0, |space| space.free);
+            let added_bytes = (wanted_bytes - held_bytes).min(free.saturating_sub(scaled(SLACK_BYTES)));
+            if added_bytes > 0 {
+                self.ballast.grow(added_bytes);
+            }
+        } else if held_bytes > 2 * wanted_bytes && self.is_ample() {
+            self.ballast.shrink(u64::MAX, wanted_bytes);
+        }
+        self.measure();
     }
 }
 

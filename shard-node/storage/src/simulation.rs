@@ -12,6 +12,8 @@ mod driver;
 #[cfg(test)]
 mod faults;
 mod file_system;
+#[cfg(test)]
+mod full_disk;
 mod machine;
 #[cfg(test)]
 mod model;
@@ -55,6 +57,7 @@ fn run(seed: u64) -> Option<Mono> {
     let scenario = match seed % 100 {
         0 => steady::run_overwrites,
         1 => steady::run_flood,
+        _ if seed % 10 == 3 => full_disk::run,
         _ => faults::run,
     };
     let result = std::panic::catch_unwind(|| {

@@ -5,6 +5,8 @@
 //! more if a single record is larger. The sender reads from a store snapshot, so all parts show the state at one
 //! applied index while writes continue.
 //!
+//! A state that needs several parts begins with an empty one. It carries an *offer*, which tells the receiver the size.
+//!
 //! The receiver stores the parts under a new generation. One small write makes that generation current. Without that
 //! write, the received data has no effect.
 
@@ -19,7 +21,7 @@ use super::record::{add_checksum, strip_checksum};
 use super::space::Space;
 use super::store::{Store, StoreSnapshot};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, TransferId};
+use fulcrum_replication::contract::{SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 use fulcrum_types::GroupId;
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::range::successor;
@@ -31,12 +33,16 @@ pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 const WASTED_PER_PART: usize = 8_192;
 /// Estimated size of the kind and the lengths of an encoded record.
 const RECORD_OVERHEAD_BYTES: usize = 8;
+/// Estimated size of a record in a table, without the key and the value of the client.
+const STORED_OVERHEAD_BYTES: u64 = 32;
 
 /// Reads a group's state part by part. It holds a store snapshot, so drop it when the transfer ends.
 pub struct SnapshotSource {
     snapshot: StoreSnapshot,
     group: GroupId,
     generation: Generation,
+    /// See [`Store::state_bytes`].
+    stored_bytes: u64,
     /// First key not sent yet. `None` once all are sent.
     next_key: Option<Bytes>,
     /// Number of the next part.
@@ -54,6 +60,7 @@ impl SnapshotSource {
             snapshot: store.snapshot_of(group),
             group,
             generation,
+            stored_bytes: store.state_bytes(group),
             next_key: Some(generation_range(group, generation).start),
             number: 0,
             part_bytes: SNAPSHOT_PART_BYTES,
@@ -74,11 +81,20 @@ impl SnapshotSource {
     }
 
     /// Returns the next part, or `None` after the last one. The last part carries the snapshot's position. A part
-    /// ends at the first record that is not in memory.
+    /// ends at the first record that is not in memory. The result is also `None` while the first part waits for the disk.
     pub fn next_part(&mut self) -> Result<Option<SnapshotChunk>, StorageError> {
         let Some(start) = self.next_key.clone() else {
             return Ok(None);
         };
+
+        if self.number == 0 {
+            let attempt = self.fetch.attempt(|| Applied::read(&self.snapshot, self.group, self.generation));
+            let Some(applied) = attempt.transpose()? else { return Ok(None) };
+            if let Some(offer) = self.offer(applied) {
+                self.number = 1;
+                return Ok(Some(SnapshotChunk { number: 0, data: add_checksum(&[]), last: None, offer: Some(offer) }));
+            }
+        }
 
         // An attempt that misses a block has no result, but the records before the miss still form a part.
         let mut part = Part { content: BytesMut::new(), next_key: Some(start) };
@@ -98,13 +114,28 @@ impl SnapshotSource {
         self.number += 1;
 
         let last = match applied {
-            Some(Applied { position, time, .. }) if self.next_key.is_none() => {
-                Some(SnapshotMeta { position, time, epoch_starts: Vec::new() })
-            }
+            Some(applied) if self.next_key.is_none() => Some(meta_of(applied)),
             _ => None,
         };
-        Ok(Some(SnapshotChunk { number, data: add_checksum(&part.content), last }))
+        Ok(Some(SnapshotChunk { number, data: add_checksum(&part.content), last, offer: None }))
     }
+
+    /// Returns the offer, unless the data fits into one part.
+    fn offer(&self, applied: Applied) -> Option<Box<SnapshotOffer>> {
+        let data_bytes = applied.size.bytes + applied.size.keys * STORED_OVERHEAD_BYTES;
+        if data_bytes <= self.part_bytes as u64 {
+            return None;
+        }
+
+        // The first size ignores compression, and the second one includes garbage.
+        let bytes = data_bytes.min(self.stored_bytes);
+        Some(Box::new(SnapshotOffer { bytes, meta: meta_of(applied), is_dispensable: false }))
+    }
+}
+
+/// The core adds the starts of the epochs.
+fn meta_of(applied: Applied) -> SnapshotMeta {
+    SnapshotMeta { position: applied.position, time: applied.time, epoch_starts: Vec::new() }
 }
 
 /// A part that is being read.

@@ -271,10 +271,12 @@ impl Store {
     ///
     /// Call it at the end of every iteration, even if the only event was a [`BatchDone`](super::BatchDone).
     pub fn close_iteration(&mut self) -> Option<BatchId> {
+        // The call also releases old tables, for whose space the batch in flight may wait.
+        let wants_checkpoint = self.backend.wants_checkpoint(&self.deferred);
         if self.in_flight.is_some() {
             return None;
         }
-        if self.backend.wants_checkpoint(&self.deferred) {
+        if wants_checkpoint {
             return Some(self.submit_with_checkpoint());
         }
         if self.open_durability == Durability::Lazy {
@@ -333,6 +335,23 @@ impl Store {
     #[must_use]
     pub fn fullness(&self) -> Fullness {
         self.backend.fullness()
+    }
+
+    /// See [`Backend::spare_bytes`].
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.backend.spare_bytes()
+    }
+
+    /// See [`Backend::want_space`].
+    pub fn want_space(&mut self) {
+        self.backend.want_space();
+    }
+
+    /// Like [`Backend::state_bytes`], with the changes that the backend does not have yet.
+    #[must_use]
+    pub fn state_bytes(&self, group: GroupId) -> u64 {
+        self.backend.state_bytes(group) + self.deferred.state_bytes(group) + self.open.state_bytes(group)
     }
 
     /// See [`Backend::take_damage`].

@@ -62,6 +62,12 @@ impl TreeId {
         Self { space, group: GroupId(group_of(key)), generation: u32::from_be_bytes(generation) }
     }
 
+    /// Returns the ids of all generations of a group's state.
+    fn of_state(group: GroupId) -> RangeInclusive<Self> {
+        let id = |generation| Self { space: Space::State, group, generation };
+        id(0)..=id(u32::MAX)
+    }
+
     /// Returns the ids of all trees that can have keys from `start` to `end`. An empty `end` means no end.
     pub(super) fn within(space: Space, start: &[u8], end: &[u8]) -> RangeInclusive<Self> {
         let last_key = if end.is_empty() { &[u8::MAX; GENERATION_END] } else { end.max(start) };
@@ -82,13 +88,17 @@ pub(super) struct Tables {
 impl Tables {
     /// Returns the trees of one group's state, or all trees.
     pub(super) fn snapshot(&self, group: Option<GroupId>) -> Self {
-        let id = |group, generation| TreeId { space: Space::State, group, generation };
         let trees = match group {
-            Some(group) => self.trees.range(id(group, 0)..=id(group, u32::MAX)),
+            Some(group) => self.trees.range(TreeId::of_state(group)),
             None => self.trees.range(..),
         };
         let trees = trees.map(|(id, tree)| (*id, tree.clone())).collect();
         Self { trees, files: self.files.clone(), pool: self.pool.clone() }
+    }
+
+    /// Size of the tables of one group's state, in bytes.
+    pub(super) fn state_bytes(&self, group: GroupId) -> u64 {
+        self.trees.range(TreeId::of_state(group)).map(|(_, tree)| tree.bytes()).sum()
     }
 
     /// Returns the space of the table with this id and this key, if a tree still uses the table.

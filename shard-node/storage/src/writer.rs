@@ -18,8 +18,9 @@ use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::journal::{Journal, Recovery};
-use super::maintenance::{self, Maintenance};
-use super::os::{JoinHandle, Receiver, channel, os};
+use super::maintenance::{self, Checkpoint, Maintenance};
+use super::os::{JoinHandle, Receiver, channel, os, scaled};
+use super::reserve::Claim;
 use super::tables::Manifest;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,10 +38,17 @@ const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
 pub(super) enum Job {
     /// Appends a batch, and reports the result to the notifier.
     Write { id: BatchId, batch: Arc<Batch>, sync: bool },
-    /// Writes all changes since the previous checkpoint to the tables. They are ordered newest first.
-    Checkpoint(Vec<Arc<Batch>>),
-    /// See [`maintenance::Job::Free`].
-    Free(Box<dyn Send>),
+    /// Writes all changes since the previous checkpoint to the tables. See [`Checkpoint::new`].
+    Checkpoint { deferred: Arc<Batch>, journaled: Vec<Arc<Batch>> },
+}
+
+/// The recovered changes that are not in the tables. There are none unless their checkpoint had to wait.
+#[derive(Default)]
+pub(super) struct Resumed {
+    /// The changes of the checkpoint that the threads begin with, if there is one.
+    pub(super) checkpointing: Option<Arc<Batch>>,
+    /// The changes that belong to the next checkpoint.
+    pub(super) recent: Batch,
 }
 
 /// Handle of the storage threads. Dropping it stops them without a clean close, as in a crash. The batch in flight may
@@ -53,6 +61,7 @@ pub(super) struct StorageThreads {
 
 struct ThreadHandles {
     jobs: Sender<Job>,
+    maintenance_jobs: Sender<maintenance::Job>,
     journal: JoinHandle<Journal>,
     maintenance: JoinHandle<()>,
     deleter: JoinHandle<()>,
@@ -60,13 +69,14 @@ struct ThreadHandles {
 
 impl StorageThreads {
     /// Recovers the store of a directory and starts its threads. Fails if synced data is missing.
-    pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<Self, StorageError> {
+    pub(super) fn start(engine: Arc<Engine>, notifier: Notifier) -> Result<(Self, Resumed), StorageError> {
         // The deleter starts first, because the recovery may need the space of the files that it replaces.
         let (unused, unused_inbox) = channel();
         let deleter_engine = engine.clone();
         let deleter = spawn(&engine, "storage-deleter", move || deleter::run(&deleter_engine, &unused_inbox))?;
 
-        let (maintenance, journal) = match recover(&engine, unused) {
+        let (maintenance_jobs, maintenance_inbox) = channel();
+        let (maintenance, journal, resumed) = match recover(&engine, unused, &maintenance_jobs) {
             Ok(recovered) => recovered,
             Err(error) => {
                 // The thread keeps the directory locked until it ends. Its result must not hide the error.
@@ -76,21 +86,21 @@ impl StorageThreads {
         };
 
         let (jobs, inbox) = channel();
-        let (maintenance_jobs, maintenance_inbox) = channel();
         let writer = JournalWriter {
             engine: engine.clone(),
             journal,
-            bytes_since_checkpoint: 0,
-            maintenance_jobs,
-            checkpoints_begun: 0,
+            bytes_since_checkpoint: resumed.recent.footprint(),
+            maintenance_jobs: maintenance_jobs.clone(),
+            checkpoints_begun: u64::from(resumed.checkpointing.is_some()),
         };
         let threads = ThreadHandles {
             maintenance: spawn(&engine, "storage-tables", move || maintenance.run(&maintenance_inbox))?,
             journal: spawn(&engine, "storage-writer", move || writer.run(&inbox, &notifier))?,
             jobs,
+            maintenance_jobs,
             deleter,
         };
-        Ok(Self { engine, threads: Some(threads) })
+        Ok((Self { engine, threads: Some(threads) }, resumed))
     }
 
     /// Queues a job for the journal writer.
@@ -98,6 +108,14 @@ impl StorageThreads {
         if let Some(threads) = &self.threads {
             // The send fails only if the journal thread has panicked. `DiskWatch` then reports the batch as overdue.
             let _ = threads.jobs.send(job);
+        }
+    }
+
+    /// See [`maintenance::Job::Free`]. The job bypasses the journal writer, which may be waiting for disk space.
+    pub(super) fn free(&self, unused: impl Send + 'static) {
+        if let Some(threads) = &self.threads {
+            // The receiver lives until `stop`.
+            let _ = threads.maintenance_jobs.send(maintenance::Job::Free(Box::new(unused)));
         }
     }
 
@@ -116,7 +134,7 @@ impl StorageThreads {
     fn stop(&mut self) -> Option<Journal> {
         let threads = self.threads.take()?;
         self.engine.is_stopping.store(true, Ordering::Relaxed);
-        drop(threads.jobs);
+        drop((threads.jobs, threads.maintenance_jobs));
         let journal = threads.journal.join().ok();
 
         // Finish the remaining work at full speed.
@@ -146,36 +164,56 @@ fn spawn<T: Send + 'static>(
 
 /// Moves the batches of the journal into the tables, and empties the journal. A crash at any point is harmless, because
 /// the next start writes the same batches again.
-fn recover(engine: &Arc<Engine>, deleter: Sender<UnusedFile>) -> Result<(Maintenance, Journal), StorageError> {
+///
+/// A start waits neither for disk space nor for merges. It then resumes the journal where the last process has left it.
+fn recover(
+    engine: &Arc<Engine>,
+    deleter: Sender<UnusedFile>,
+    jobs: &Sender<maintenance::Job>,
+) -> Result<(Maintenance, Journal, Resumed), StorageError> {
     let directory = engine.directory();
-    if engine.reserve.is_exhausted() {
-        // The checkpoint below needs space. The ballast is a file that exists only to be deleted in such a case.
-        engine.reserve.release_ballast();
-    }
-
     let manifest = Manifest::open(directory)?;
-    let Recovery { mut changes, has_dropped_tail, mut journal } = Journal::recover(directory, manifest.through)?;
+    let Recovery { mut changes, earlier, has_dropped_tail, mut journal } =
+        Journal::recover(directory, manifest.through)?;
+    engine.reserve.set_largest_journal(journal.largest_file_bytes());
+    let mut tail_record = None;
     if has_dropped_tail {
         tracing::warn!(
             "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
              the replicas compare their logs with those of their peers before they take part in an election"
         );
         // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
-        note_dropped_tail(&mut changes, os().random_u64());
+        let id = os().random_u64();
+        note_dropped_tail(&mut changes, id);
+        note_dropped_tail(tail_record.insert(Batch::default()), id);
     }
 
     let failed = |error| directory.io_error(error);
     let mut maintenance = Maintenance::open(engine.clone(), manifest, deleter).map_err(failed)?;
     // Sync the journal first. After a process crash, it can contain batches that have not reached the device yet.
     journal.sync_all().map_err(failed)?;
-    engine.checkpoint_urgency.raise();
-    engine.guard(|| maintenance.checkpoint(&[Arc::new(changes)], journal.last()))?;
-    journal.clear().map_err(failed)?;
-
     if engine.is_temporary && cfg!(target_vendor = "apple") {
         journal.use_plain_fsync();
     }
-    Ok((maintenance, journal))
+
+    let changes = Arc::new(changes);
+    let earlier = earlier.map(|(batch, through)| (Arc::new(batch), through));
+    let all = Vec::from_iter([&changes].into_iter().chain(earlier.iter().map(|(batch, _)| batch)).cloned());
+    engine.checkpoint_urgency.raise();
+    if engine.guard(|| maintenance.checkpoint_unless_it_waits(&all, journal.last()))? {
+        journal.clear().map_err(failed)?;
+        return Ok((maintenance, journal, Resumed::default()));
+    }
+    drop(all);
+
+    journal.resume(tail_record, earlier.is_some()).map_err(failed)?;
+    let checkpointing = earlier.map(|(batch, through)| {
+        // The caller holds the receiver.
+        let _ = jobs.send(maintenance::Job::Checkpoint(Checkpoint::new(Arc::default(), vec![batch.clone()], through)));
+        let _ = jobs.send(maintenance::Job::Clear(changes.only_clears()));
+        batch
+    });
+    Ok((maintenance, journal, Resumed { checkpointing, recent: Arc::unwrap_or_clone(changes) }))
 }
 
 /// The state of the thread that appends to the journal.
@@ -201,8 +239,7 @@ impl JournalWriter {
                     drop(batch);
                     notifier(done);
                 }
-                Job::Checkpoint(changes) => self.begin_checkpoint(changes),
-                Job::Free(unused) => self.send_to_maintenance(maintenance::Job::Free(unused)),
+                Job::Checkpoint { deferred, journaled } => self.begin_checkpoint(deferred, journaled),
             }
         }
         self.journal
@@ -214,12 +251,17 @@ impl JournalWriter {
         let bytes_before = self.bytes_since_checkpoint;
         self.apply_backpressure(batch);
 
+        // The running checkpoint may need the space that the batch frees. Only a durable clear may be applied early.
+        let has_early_clears = self.is_checkpoint_running() && batch.clears_state();
+        let claim = if batch.clears_state() { Claim::Freeing } else { Claim::Batch };
+
         let Self { engine, journal, .. } = self;
         let failed = |error| engine.directory().io_error(error);
-        let mut result = engine.guard(|| engine.retry_while_full(|| journal.append(batch).map_err(failed)));
+        let append = || journal.append(batch).map_err(failed);
+        let mut result = engine.guard(|| engine.retry_while_full(claim, batch.footprint(), append));
         let written = os().now();
 
-        let must_sync = sync || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
+        let must_sync = sync || has_early_clears || journal.unsynced_bytes() >= UNSYNCED_BYTES_MAX;
         let mut sync_time = None;
         if must_sync && result.is_ok() {
             result = engine.guard(|| journal.sync().map_err(failed));
@@ -227,21 +269,31 @@ impl JournalWriter {
         }
 
         let is_measurement_due =
-            bytes_before / MEASURE_EVERY_BYTES != self.bytes_since_checkpoint / MEASURE_EVERY_BYTES;
+            bytes_before / scaled(MEASURE_EVERY_BYTES) != self.bytes_since_checkpoint / scaled(MEASURE_EVERY_BYTES);
         if is_measurement_due {
+            engine.reserve.set_largest_journal(journal.largest_file_bytes());
             engine.reserve.measure();
+        }
+        if has_early_clears && result.is_ok() {
+            self.send_to_maintenance(maintenance::Job::Clear(batch.only_clears()));
         }
         BatchDone { id, result, write: written.since(start), sync: sync_time }
     }
 
+    fn is_checkpoint_running(&self) -> bool {
+        self.engine.checkpoints_finished.load(Ordering::Acquire) < self.checkpoints_begun
+    }
+
     /// Counts a batch towards the size limit of the journal. At the limit, it first waits for the running checkpoint.
     /// Well before the limit, it makes that checkpoint run at full speed.
+    ///
+    /// No batch waits for a blocked checkpoint, because votes and drops must pass. The node rejects writes meanwhile.
     fn apply_backpressure(&mut self, batch: &Batch) {
-        let bytes_max = 2 * self.engine.reserve.checkpoint_bytes;
-        let is_checkpoint_running = self.engine.checkpoints_finished.load(Ordering::Acquire) < self.checkpoints_begun;
-        if self.bytes_since_checkpoint >= bytes_max && is_checkpoint_running {
+        let bytes_max = 2 * self.engine.reserve.checkpoint_bytes();
+        let must_wait = || self.is_checkpoint_running() && !self.engine.reserve.is_checkpoint_blocked();
+        if self.bytes_since_checkpoint >= bytes_max && must_wait() {
             self.engine.files.counters.write_stalls.fetch_add(1, Ordering::Relaxed);
-            self.engine.await_checkpoints(self.checkpoints_begun);
+            self.engine.hurry_checkpoints_while(must_wait);
         }
 
         self.bytes_since_checkpoint += batch.footprint();
@@ -251,10 +303,10 @@ impl JournalWriter {
     }
 
     /// Switches to the other journal file, and passes the changes of the old one to the maintenance thread.
-    fn begin_checkpoint(&mut self, changes: Vec<Arc<Batch>>) {
-        let Self { engine, journal, .. } = self;
+    fn begin_checkpoint(&mut self, deferred: Arc<Batch>, journaled: Vec<Arc<Batch>>) {
         // The other journal file is free only after the previous checkpoint.
-        engine.await_checkpoints(self.checkpoints_begun);
+        self.engine.hurry_checkpoints_while(|| self.is_checkpoint_running());
+        let Self { engine, journal, .. } = self;
 
         // If the switch fails, skip the checkpoint. The next batch reports the error.
         let switched = engine.guard(|| journal.switch().map_err(|error| engine.directory().io_error(error)));
@@ -264,10 +316,12 @@ impl JournalWriter {
 
         self.bytes_since_checkpoint = 0;
         self.checkpoints_begun += 1;
+        engine.reserve.set_largest_journal(journal.largest_file_bytes());
         engine.checkpoint_urgency.clear();
         // The checkpoint cannot start before the running merge step ends, so hurry that step.
         engine.merge_urgency.raise();
-        self.send_to_maintenance(maintenance::Job::Checkpoint { changes, through: self.journal.last() });
+        let checkpoint = Checkpoint::new(deferred, journaled, self.journal.last());
+        self.send_to_maintenance(maintenance::Job::Checkpoint(checkpoint));
     }
 
     fn send_to_maintenance(&self, job: maintenance::Job) {

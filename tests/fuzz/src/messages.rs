@@ -58,5 +58,7 @@ fn stage_snapshot_part(records: &[u8]) -> bool {
     let data = [&[codec::FORMAT], &crc32fast::hash(records).to_be_bytes()[..], records].concat().into();
     let mut store = Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0));
     let mut replica = GroupStore::open(&store, GroupId(1)).expect("an empty disk is readable").storage;
-    replica.stage_snapshot(&mut store, TransferId(1), &SnapshotChunk { number: 0, data, last: None }).is_ok()
+    replica
+        .stage_snapshot(&mut store, TransferId(1), &SnapshotChunk { number: 0, data, last: None, offer: None })
+        .is_ok()
 }

@@ -5,6 +5,7 @@
 //! and [`Transfers::next_input`] delivers one when all of this holds:
 //!
 //! - The disk is not still loading its records.
+//! - The peer has accepted the offer, if the snapshot has one.
 //! - The pages that the peer has not confirmed leave room in the transfer's share of the node's memory.
 //! - The replica has read no other page in this iteration of the event loop.
 //!
@@ -33,6 +34,8 @@ struct OutgoingSnapshot {
     source: SnapshotSource,
     /// Number of parts that the core has asked for, and has not received yet.
     wanted_parts: u64,
+    /// Whether the last part was the offer. Until the peer confirms it, the transfer takes no memory from the others.
+    is_offered: bool,
 }
 
 /// Reads evicted entries for one peer.
@@ -51,7 +54,7 @@ impl Transfers {
     /// Begins a snapshot.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
         let source = SnapshotSource::new(&io.store, self.group, store.generation());
-        self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted_parts: 1 });
+        self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted_parts: 1, is_offered: false });
         self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
     }
@@ -70,8 +73,10 @@ impl Transfers {
         }
     }
 
+    /// The peers of the transfers that need memory.
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.snapshots.keys().map(|(peer, _)| peer).chain(self.readers.keys()).copied()
+        let running = self.snapshots.iter().filter(|(_, snapshot)| !snapshot.is_offered);
+        running.map(|((peer, _), _)| peer).chain(self.readers.keys()).copied()
     }
 
     /// Records that the core asks for evicted entries.
@@ -119,7 +124,7 @@ impl Transfers {
     fn due_snapshot(&self, io: &NodeIo, core: &dyn Replica) -> Option<(NodeId, TransferId)> {
         self.snapshots
             .iter()
-            .find(|((to, _), snapshot)| snapshot.is_due() && self.has_room(io, core, *to))
+            .find(|((to, _), snapshot)| snapshot.is_due(core, *to) && self.has_room(io, core, *to))
             .map(|(key, _)| *key)
     }
 
@@ -182,8 +187,15 @@ impl Transfers {
         snapshot.wanted_parts -= 1;
         snapshot.source.part_bytes = page_bytes;
         let Some(chunk) = snapshot.source.next_part()? else {
+            // The core asks for no part after the last one, so the first part waits for the disk.
+            snapshot.wanted_parts += 1;
             return Ok(None);
         };
+
+        if snapshot.is_offered {
+            self.is_counted = false;
+        }
+        snapshot.is_offered = chunk.offer.is_some();
         self.count_excess_bytes(io, to, chunk.data.len());
         Ok(Some(Input::SnapshotPart { to, transfer, chunk }))
     }
@@ -196,8 +208,9 @@ impl Transfers {
 }
 
 impl OutgoingSnapshot {
-    fn is_due(&self) -> bool {
-        self.wanted_parts > 0 && !self.source.is_reading()
+    fn is_due(&self, core: &dyn Replica, to: NodeId) -> bool {
+        let awaits_admission = self.is_offered && core.unconfirmed_bytes(to) > 0;
+        self.wanted_parts > 0 && !awaits_admission && !self.source.is_reading()
     }
 }
 

@@ -1,12 +1,13 @@
 //! A full disk stops the writes that add data, in all groups of the node.
 //!
 //! A node with a full disk tells all other nodes, and they reject such writes too ([`NodeContext::check_room`]). The
-//! replicas thus stay in sync, and deletes can still reach a quorum.
+//! replicas thus stay in sync, and deletes can still reach a quorum. A delete needs space until a merge has removed the
+//! old record, so deletes pause in the same way while a disk is exhausted.
 //!
 //! [`NodeContext::check_room`]: crate::context::NodeContext::check_room
 
 use super::Node;
-use crate::context::NodeContext;
+use crate::context::{FullPeer, NodeContext};
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::Fullness;
 use fulcrum_types::{GroupId, Mono, NodeId};
@@ -16,20 +17,24 @@ use std::time::Duration;
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 /// A peer counts as full for this long after its last message. A node that is down thus blocks no write.
 const FULL_FOR: Duration = Duration::from_secs(1);
-/// With [`Fullness::Exhausted`], the node still accepts this much data per message. That is enough for deletes.
+/// With [`Fullness::Exhausted`], the node still accepts this much data per message. It covers the entries
+/// that were on their way, and those of the replicas themselves.
 const SMALL_BYTES: usize = 64 * 1024;
 
 /// Limits how often a node tells its peers that its disk is full.
 #[derive(Default)]
 pub(super) struct FullDiskAnnouncer {
     next_announcement: Mono,
+    announced: Fullness,
 }
 
 impl FullDiskAnnouncer {
     /// Forgets old reports of peers, and tells all nodes if this disk is full.
     pub(super) fn tick(&mut self, context: &mut NodeContext, now: Mono) {
-        context.full_peers.retain(|_, until| *until > now);
-        if context.io.store.fullness() == Fullness::Normal || now < self.next_announcement {
+        context.full_peers.retain(|_, peer| peer.until > now);
+        let fullness = context.io.store.fullness();
+        let has_changed = fullness != std::mem::replace(&mut self.announced, fullness);
+        if fullness == Fullness::Normal || (now < self.next_announcement && !has_changed) {
             return;
         }
         self.next_announcement = now + ANNOUNCE_EVERY;
@@ -37,14 +42,14 @@ impl FullDiskAnnouncer {
         let Some(map) = context.map.clone() else { return };
         let own = context.settings.node;
         for &to in map.nodes().keys().filter(|node| **node != own) {
-            context.notify_peer(to, GroupId::ZERO, Body::DiskFull);
+            context.notify_peer(to, GroupId::ZERO, Body::DiskFull { is_exhausted: fullness == Fullness::Exhausted });
         }
     }
 }
 
 impl Node {
-    pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId) {
-        self.context.full_peers.insert(peer, now + FULL_FOR);
+    pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId, is_exhausted: bool) {
+        self.context.full_peers.insert(peer, FullPeer { until: now + FULL_FOR, is_exhausted });
     }
 
     /// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
@@ -61,7 +66,8 @@ impl Node {
             }
             Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES || has_reserve(),
             Body::Snapshot { .. } if store.pending_bytes() > self.context.settings.staged_bytes_max => false,
-            // The first part can be the whole snapshot, which then frees the old state.
+            // The first part can be the whole snapshot, which then frees the old state. So can an offer.
+            Body::Snapshot { chunk, .. } if chunk.offer.is_some() => true,
             Body::Snapshot { chunk, .. } if chunk.number == 0 => has_reserve(),
             Body::Snapshot { .. } => store.fullness() == Fullness::Normal,
             _ => true,

@@ -130,6 +130,19 @@ pub struct SnapshotChunk {
     pub data: Bytes,
     /// Set only on the last chunk. Describes the whole snapshot.
     pub last: Option<SnapshotMeta>,
+    /// Set only on the first chunk of a large snapshot. That chunk has no records.
+    pub offer: Option<Box<SnapshotOffer>>,
+}
+
+/// Announces a snapshot. The receiver's runner drops the chunk until its disk has room.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotOffer {
+    /// The estimated size on the receiver's disk, in bytes.
+    pub bytes: u64,
+    /// The same as in the last chunk.
+    pub meta: SnapshotMeta,
+    /// Whether the primary commits without the receiver now. The core sets this whenever it repeats the chunk.
+    pub is_dispensable: bool,
 }
 
 /// An event that the runner passes to a core.
@@ -227,6 +240,16 @@ pub enum Input {
         /// The chunk.
         chunk: SnapshotChunk,
     },
+    /// The disk has no room for a snapshot beside the current state. The core deletes that state if the group can
+    /// spare it.
+    MakeRoom {
+        /// The sender of the snapshot.
+        from: NodeId,
+        /// The message with the [`SnapshotOffer`].
+        offer: Message,
+    },
+    /// The snapshot that this replica receives has filled the disk. The core gives it up.
+    AbandonSnapshot,
     /// An operator has changed the keyspace.
     Alter {
         /// The new value of [`super::Options::min_in_sync`].

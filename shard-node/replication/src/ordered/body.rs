@@ -242,7 +242,10 @@ pub enum Body {
     /// Like [`Body::Leaderless`], but the runner handles it. It confirms a step of a slot move.
     MoveProbe(bytes::Bytes),
     /// Node to node: the sender's disk is full. The runner handles this message.
-    DiskFull,
+    DiskFull {
+        /// Whether the disk has no room for deletes either.
+        is_exhausted: bool,
+    },
     /// The sender's replica has an unreadable table, so it cannot rebuild another. The runner handles this message.
     Damaged {
         /// Whether the replica has stopped applying entries, so that it could serve nothing as primary.

@@ -63,6 +63,8 @@ impl OrderedReplica {
             (Input::SnapshotPart { to, transfer, chunk }, _) => {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
+            (Input::MakeRoom { from, offer }, None) => self.backup.make_room(local, from, &offer, effects),
+            (Input::AbandonSnapshot, _) => self.backup.abandon_snapshot(),
             (Input::DiskChecked { reverted }, _) => self.on_disk_checked(reverted, effects),
             (Input::StateDamaged, _) => local.note_damaged_state(),
             (Input::Repair { to }, Some(primary)) => primary.begin_repair(local, now.mono, to, effects),
@@ -84,7 +86,7 @@ impl OrderedReplica {
 
             // The role or the configuration has changed since the runner decided on these inputs.
             (Input::ExpiryTick { .. } | Input::Entries { .. } | Input::HandOver { .. }, None) => {}
-            (Input::ForcePromotion { .. }, _) | (Input::Repair { .. }, None) => {}
+            (Input::ForcePromotion { .. } | Input::MakeRoom { .. }, _) | (Input::Repair { .. }, None) => {}
         }
     }
 

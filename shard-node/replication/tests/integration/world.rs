@@ -248,6 +248,7 @@ impl World {
             epoch_starts: Vec::new(),
         };
         let chunk = SnapshotChunk {
+            offer: None,
             number,
             data: bytes::Bytes::from(vec![id.0 as u8; 10]),
             last: (number == 2).then_some(meta),

@@ -7,13 +7,14 @@
 //! way, but to its own copy of the group's trees.
 
 use super::garbage::Growth;
-use super::{Edit, Maintenance};
+use super::{Edit, Maintenance, unless_full};
 use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::layers::records_through;
 use crate::os::os;
 use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
+use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
@@ -24,14 +25,14 @@ use std::sync::atomic::Ordering;
 
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
-    pub(crate) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
+    pub(super) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
         // Pins come first. After this checkpoint, a restart no longer replays the log entries that created them.
         self.store_pins()?;
         self.delete_obsolete();
         self.catch_up_on_merges()?;
 
         let mut changed_trees = Vec::new();
-        self.edit(|this, edit| {
+        self.edit(Claim::Checkpoint, |this, edit| {
             edit.manifest.through = through;
             let trees = &mut edit.manifest.trees;
             changed_trees = apply_clears(trees, changes);
@@ -78,12 +79,7 @@ impl Maintenance {
             return Ok(false);
         }
 
-        let has_merged = match self.merge_step() {
-            // The merge stays due, so the background work repeats it.
-            Err(StorageError::Full { .. }) => false,
-            other => other?,
-        };
-
+        let has_merged = unless_full(self.merge_step())?;
         self.delete_obsolete();
         self.scrub.step(&self.engine, &self.manifest, os().now());
         Ok(has_merged)
@@ -97,7 +93,7 @@ impl Maintenance {
         }
 
         let wanted = self.engine.pins.lock().clone();
-        let result = self.edit(|this, edit| this.write_pins(wanted, edit));
+        let result = self.edit(Claim::Checkpoint, |this, edit| this.write_pins(wanted, edit));
         self.free_layers_of_stored_pins();
 
         match result {
@@ -148,8 +144,11 @@ impl Maintenance {
         // The keys of a tree are consecutive, so each round writes the table of one tree.
         while let Some(first) = records.peek() {
             let id = TreeId::of(space, &first.key);
-            // A later merge rewrites these tables soon, so compressing them would waste CPU time.
-            let mut table = TableWriter::new(file, Compression::None);
+            // A merge soon rewrites most tables, so compressing them would waste CPU time. Sorted data such as a snapshot
+            // stays as it is, and must not take more space than at its sender.
+            let is_sorted =
+                space == Space::State && trees.get(&id).is_some_and(|tree| tree.is_sorted_before(&first.key));
+            let mut table = TableWriter::new(file, if is_sorted { Compression::Lz4 } else { Compression::None });
             while let Some(record) = records.next_if(|record: &Record| TreeId::of(space, &record.key) == id) {
                 pacer.pace();
                 table.add(&record).map_err(|error| directory.io_error(error))?;
@@ -165,7 +164,7 @@ impl Maintenance {
 }
 
 /// Removes the cleared ranges from the tables. Returns the trees that they concern.
-fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
+pub(super) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
     let mut changed_trees = Vec::new();
     for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
         for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {

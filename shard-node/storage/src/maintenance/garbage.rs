@@ -5,17 +5,18 @@
 //!
 //! **Within a file,** garbage is the tables that no tree uses. The thread copies the other tables to a new file.
 //!
-//! The [`Thresholds`] tolerate much garbage in recent data, less in settled data, and very little on a full disk.
+//! The [`Thresholds`] tolerate much garbage in recent data, less in settled data, and very little on a full disk. An
+//! exhausted disk rejects deletes until it has more room, so it tolerates almost none.
 
 use super::merge::{Tombstones, begin_merge};
 use super::{FileUsage, Maintenance, unless_damaged};
 use crate::error::StorageError;
-use crate::health::Fullness;
 use crate::os::scaled;
+use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, Run, Table, TableWriter, Tree, TreeId};
 use fulcrum_types::Mono;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Number of records that one estimate reads.
@@ -30,8 +31,12 @@ const GARBAGE_BYTES_MIN: u64 = 16 * 1024;
 const GROWTH_BYTES_MIN: u64 = 256 * 1024;
 /// A busy tree of that size is also sampled after this many times `idle_after`, because deletes hardly make it grow.
 const RESAMPLE_IDLE_PERIODS: u32 = 3;
+/// An idle tree with so few runs is merged only for its garbage.
+const SETTLED_RUNS: usize = 2;
 /// A file is rewritten below this used share.
 const USED_PERCENT: Thresholds = Thresholds { recent: 30, settled: 75, full_disk: 88 };
+/// On an exhausted disk without other work, a file is rewritten below this used share.
+const EXHAUSTED_USED_PERCENT: u64 = 98;
 /// A file is old after this many times `idle_after`. Most tables of a checkpoint are merged before that.
 const OLD_FILE_IDLE_PERIODS: u32 = 3;
 
@@ -49,6 +54,7 @@ struct DueTree {
     id: TreeId,
     /// The share of garbage from which the tree is merged.
     merge_percent: u64,
+    is_idle: bool,
 }
 
 /// The changes of a tree since it was last sampled.
@@ -74,7 +80,7 @@ impl Maintenance {
     /// more trees are due.
     pub(super) fn begin_garbage_merges(&mut self, now: Mono) -> Result<bool, StorageError> {
         let due = self.take_due_for_sampling(now);
-        for DueTree { id, merge_percent } in &due {
+        for DueTree { id, merge_percent, is_idle } in &due {
             let Some(tree) = self.manifest.trees.get(id) else { continue };
             // Only a merge of all runs drops the garbage.
             if self.first_mergeable_run(tree) > 0 {
@@ -85,16 +91,33 @@ impl Maintenance {
             if garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= merge_percent * tree.bytes() {
                 // The merge may leave out the newest runs, so the tree needs another sample afterwards.
                 self.growth.entry(*id).or_insert_with(|| Growth::new(now, tree.bytes()));
-                self.manifest.trees.entry(*id).and_modify(|tree| begin_merge(Arc::make_mut(tree), 0));
-                self.may_merge = true;
+                self.begin_merge_of(*id, 0);
+            } else if *is_idle && let Some(first) = self.oldest_run_to_settle(*id, tree) {
+                self.begin_merge_of(*id, first);
             }
         }
         Ok(due.len() == TREES_PER_STEP)
     }
 
+    /// Returns the oldest run that an idle tree merges only to make reads cheaper.
+    fn oldest_run_to_settle(&self, id: TreeId, tree: &Tree) -> Option<usize> {
+        if id.space != Space::State || tree.depth() <= SETTLED_RUNS || self.engine.reserve.is_short() {
+            return None;
+        }
+        self.oldest_outgrown_run(tree, 1)
+    }
+
     /// Returns the trees to sample, and restarts or ends the tracking of their [`Growth`].
     fn take_due_for_sampling(&mut self, now: Mono) -> Vec<DueTree> {
-        let is_full = self.engine.reserve.fullness() != Fullness::Normal;
+        let is_full = self.engine.reserve.is_full();
+        if is_full && !self.was_full {
+            // Earlier samples have tolerated more garbage.
+            for (id, tree) in &self.manifest.trees {
+                self.growth.entry(*id).or_insert_with(|| Growth::new(now, tree.bytes()));
+            }
+        }
+        self.was_full = is_full;
+
         let mut due = Vec::new();
         let mut finished = Vec::new();
 
@@ -115,7 +138,7 @@ impl Maintenance {
             let is_idle = now.since(growth.changed_at) >= self.engine.idle_after;
             if is_full || is_idle {
                 let merge_percent = if is_full { GARBAGE_PERCENT.full_disk } else { GARBAGE_PERCENT.settled };
-                due.push(DueTree { id: *id, merge_percent });
+                due.push(DueTree { id: *id, merge_percent, is_idle });
                 finished.push(*id);
                 continue;
             }
@@ -125,7 +148,7 @@ impl Maintenance {
             let is_overdue = bytes >= scaled(GROWTH_BYTES_MIN)
                 && now.since(growth.sampled_at) >= self.engine.idle_after * RESAMPLE_IDLE_PERIODS;
             if (has_grown || is_overdue) && id.space != Space::Log {
-                due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent });
+                due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent, is_idle });
                 growth.sampled_at = now;
                 growth.lowest_bytes = bytes;
             } else {
@@ -165,64 +188,116 @@ impl Maintenance {
         Ok(garbage)
     }
 
-    /// Copies the tables out of files that are damaged or mostly unused. Returns whether there were any.
-    pub(super) fn rewrite_files(&mut self, now: Mono) -> Result<bool, StorageError> {
-        let files_to_rewrite = self.files_to_rewrite(now);
-        if files_to_rewrite.is_empty() {
+    /// The last resort on an exhausted disk. Rewrites files with little garbage, or begins to merge the tree whose newer
+    /// runs are largest in relation to it. Samples miss their deletes in a large tree. Returns whether it found work.
+    pub(super) fn remove_any_garbage(&mut self) -> Result<bool, StorageError> {
+        if self.rewrite_files(|_| EXHAUSTED_USED_PERCENT)? {
+            return Ok(true);
+        }
+        if self.may_merge {
             return Ok(false);
         }
 
+        let newer_bytes = |tree: &Tree| tree.runs().iter().skip(1).map(Run::bytes).sum::<u64>();
+        let candidates = self.manifest.trees.iter().filter(|(id, tree)| {
+            id.space == Space::State
+                && newer_bytes(tree) >= scaled(GARBAGE_BYTES_MIN)
+                && self.first_mergeable_run(tree) == 0
+        });
+        let Some((&id, _)) = candidates.min_by_key(|(_, tree)| tree.bytes() / newer_bytes(tree)) else {
+            return Ok(false);
+        };
+        self.begin_merge_of(id, 0);
+        Ok(true)
+    }
+
+    fn begin_merge_of(&mut self, id: TreeId, first_run: usize) {
+        self.manifest.trees.entry(id).and_modify(|tree| begin_merge(Arc::make_mut(tree), first_run));
+        self.may_merge = true;
+    }
+
+    /// Copies the tables out of files that are damaged or mostly unused. Returns whether there were any.
+    pub(super) fn rewrite_sparse_files(&mut self, now: Mono) -> Result<bool, StorageError> {
+        let is_short = self.engine.reserve.is_short();
+        let old_after = self.engine.idle_after * OLD_FILE_IDLE_PERIODS;
+        self.rewrite_files(|usage| {
+            if is_short {
+                USED_PERCENT.full_disk
+            } else if now.since(usage.written_at) >= old_after {
+                USED_PERCENT.settled
+            } else {
+                USED_PERCENT.recent
+            }
+        })
+    }
+
+    /// Rewrites files that are damaged, or used to less than `percent`. Returns whether there were any.
+    fn rewrite_files(&mut self, percent: impl Fn(&FileUsage) -> u64) -> Result<bool, StorageError> {
+        let files_to_rewrite = self.files_to_rewrite(percent)?;
+        if files_to_rewrite.is_empty() {
+            return Ok(false);
+        }
+        if self.engine.reserve.is_short() {
+            self.engine.merge_urgency.raise();
+        }
+
         let is_moved = |table: &Table| files_to_rewrite.contains(&table.file);
-        self.edit(|this, edit| {
+        let result = self.edit(Claim::Rewrite, |this, edit| {
             for tree in edit.manifest.trees.values_mut().filter(|tree| tree.tables().any(is_moved)) {
                 Arc::make_mut(tree).rewrite_tables(|table| {
                     if is_moved(&table) { this.rewrite(table, &mut edit.file) } else { Ok(Some(table)) }
                 })?;
             }
             Ok(())
-        })?;
-        Ok(true)
+        });
+        self.engine.merge_urgency.clear();
+        result.map(|()| true)
     }
 
-    /// Chooses the files that one edit rewrites.
-    fn files_to_rewrite(&self, now: Mono) -> BTreeSet<u64> {
-        let is_full = self.engine.reserve.fullness() != Fullness::Normal;
+    /// Chooses the files that one edit rewrites. Those that need the least space come first.
+    fn files_to_rewrite(&self, percent: impl Fn(&FileUsage) -> u64) -> Result<BTreeSet<u64>, StorageError> {
+        let merged_bytes = if self.engine.reserve.is_full() { self.merged_bytes()? } else { BTreeMap::new() };
         let mut damage = self.engine.files.damage.lock();
         // Forget the damage of files that no tree uses any more.
         damage.files.retain(|file| self.usage.contains_key(file));
         damage.tables.retain(|table| self.usage.contains_key(&table.file));
 
-        let mut files = BTreeSet::new();
-        let mut bytes = 0;
+        let mut due = Vec::new();
         for (&file, usage) in &self.usage {
-            let needs_rewrite = self.is_sparse(file, usage, is_full, now) || damage.files.contains(&file);
+            let used_bytes = usage.used_bytes.saturating_sub(merged_bytes.get(&file).copied().unwrap_or(0));
+            let size = self.manifest.files.get(&file).map_or(0, |summary| summary.bytes);
+            let needs_rewrite = 100 * used_bytes < size * percent(usage) || damage.files.contains(&file);
             // A file with an unreadable table stays until the replica is rebuilt.
-            if !needs_rewrite || damage.has_unreadable_table(file) {
-                continue;
-            }
-
-            files.insert(file);
-            bytes += usage.used_bytes;
-            if bytes >= self.step_bytes() {
-                break;
+            if needs_rewrite && !damage.has_unreadable_table(file) {
+                due.push((used_bytes, file));
             }
         }
-        files
+        due.sort_unstable();
+
+        let room = self.engine.reserve.room_for(Claim::Rewrite);
+        let mut files = BTreeSet::new();
+        let mut bytes = 0;
+        for (used_bytes, file) in due {
+            if bytes >= self.step_bytes() || bytes + used_bytes > room {
+                break;
+            }
+            files.insert(file);
+            bytes += used_bytes;
+        }
+        Ok(files)
     }
 
-    /// Whether the trees use too little of a file.
-    fn is_sparse(&self, file: u64, usage: &FileUsage, is_full: bool, now: Mono) -> bool {
-        let is_old = now.since(usage.written_at) >= self.engine.idle_after * OLD_FILE_IDLE_PERIODS;
-        let percent = if is_full {
-            USED_PERCENT.full_disk
-        } else if is_old {
-            USED_PERCENT.settled
-        } else {
-            USED_PERCENT.recent
-        };
-
-        let size = self.manifest.files.get(&file).map_or(0, |summary| summary.bytes);
-        100 * usage.used_bytes < size * percent
+    /// Returns how many bytes the running merges have copied from the tables that each file still holds for them.
+    fn merged_bytes(&self) -> Result<BTreeMap<u64, u64>, StorageError> {
+        let mut merged = BTreeMap::new();
+        for tree in self.manifest.trees.values() {
+            let inputs = tree.merges().flat_map(|output| tree.merge_inputs(output));
+            for table in inputs.filter_map(|run| run.tables.first()) {
+                let bytes = unless_damaged(table.skipped_bytes(&self.engine.files))?;
+                *merged.entry(table.file).or_default() += bytes.unwrap_or(0);
+            }
+        }
+        Ok(merged)
     }
 
     /// Returns a copy of a table, or the table itself if it is unreadable. Returns `None` if clears have left no

@@ -6,13 +6,15 @@
 //! A run is *due* once the newer runs are together 4 times as large. With runs of 100, 1, 1, 1, 1 and 1 MiB, oldest
 //! first, the five small runs are merged and the large one stays.
 //!
+//! An idle tree merges a run once the newer runs are as large. That leaves few runs for a scan, which reads them all.
+//!
 //! A step serves the newest merges of the trees with the most runs, because they help reads soonest. Steady writes
 //! keep adding such merges, so every second step instead continues all running merges in turn.
 
 use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
-use crate::health::Fullness;
 use crate::os::scaled;
+use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, TreeId, walk_runs};
 use bytes::Bytes;
@@ -88,14 +90,19 @@ impl Maintenance {
             return Ok(false);
         };
         let most_runs = self.manifest.trees[first].depth();
-        if most_runs >= RUNS_URGENT || self.engine.reserve.fullness() != Fullness::Normal {
+        let reserve = &self.engine.reserve;
+        if reserve.room_for(Claim::Merge) < self.step_bytes() {
+            return Ok(false);
+        }
+        if most_runs >= RUNS_URGENT || reserve.is_short() {
             self.engine.merge_urgency.raise();
         }
 
         let mut last_turn = self.last_turn;
         let is_any_running = self.manifest.trees.values().any(|tree| tree.is_merging());
-        self.is_step_in_turn = is_any_running && !self.is_step_in_turn;
-        let result = self.edit(|this, edit| {
+        // Each unfinished merge holds some data twice, so a full disk finishes one after the other.
+        self.is_step_in_turn = is_any_running && !self.is_step_in_turn && !reserve.is_full();
+        let result = self.edit(Claim::Merge, |this, edit| {
             if this.is_step_in_turn { this.merge_in_turn(&mut last_turn, edit) } else { this.merge_trees(&due, edit) }
         });
         self.last_turn = last_turn;
@@ -195,7 +202,7 @@ impl Maintenance {
     }
 
     /// Returns the oldest mergeable run whose newer runs are together `ratio` times as large.
-    fn oldest_outgrown_run(&self, tree: &Tree, ratio: u64) -> Option<usize> {
+    pub(super) fn oldest_outgrown_run(&self, tree: &Tree, ratio: u64) -> Option<usize> {
         let mut newer_bytes = 0;
         let mut oldest = None;
         for (position, run) in tree.runs().iter().enumerate().skip(self.first_mergeable_run(tree)).rev() {

@@ -2,7 +2,7 @@
 //!
 //! A wrong result panics. An error of the store is returned, and the scenario decides whether a fault excuses it.
 
-use super::file_system::{ROOT, SharedInode};
+use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
 use super::machine::with_disk;
 use super::model::{Change, Model, Progress, Records};
 use crate::os::{Receiver, channel, os};
@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(400);
-pub(super) const PAGE_BYTES: usize = 4096;
 /// Each step writes its number to both groups, so that a recovered store tells which steps it holds.
 const JOURNALED_STEP_GROUP: u64 = 101;
 const DEFERRED_STEP_GROUP: u64 = 100;

@@ -5,7 +5,8 @@
 //! 2. The faults end. The idle store must repair all damage and free its garbage.
 //! 3. Any file gets any damage. The store may report it, but must never return wrong data.
 
-use super::driver::{Driver, IDLE_AFTER, Outcome, PAGE_BYTES, check_walk, files_in, key, table_bytes};
+use super::driver::{Driver, IDLE_AFTER, Outcome, check_walk, files_in, key, table_bytes};
+use super::file_system::PAGE_BYTES;
 use super::machine::{INJECTED, with_disk};
 use super::model::{Change, Records};
 use crate::*;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 /// The folder that always exists.
 pub(super) const ROOT: &str = "/data";
+pub(super) const PAGE_BYTES: usize = 4096;
 const SECTOR_BYTES: usize = 512;
 
 pub(super) type SharedInode = Arc<Mutex<Inode>>;
@@ -66,6 +67,12 @@ fn write(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     content.append(&mut vec![0; end.saturating_sub(content.len())]);
     content[offset..end].copy_from_slice(bytes);
+}
+
+/// The bytes of a file that take no space. The padding and parity of a table would dominate such small files.
+pub(super) fn uncounted_bytes(path: &Path) -> u64 {
+    let is_table = path.parent().is_some_and(|folder| folder.ends_with("tables"));
+    if is_table { 2 * PAGE_BYTES as u64 } else { 0 }
 }
 
 impl Inode {
@@ -136,7 +143,10 @@ impl FileSystem {
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
-        self.names.values().map(|inode| inode.lock().bytes.len() as u64).sum()
+        let used = |(path, inode): (&PathBuf, &SharedInode)| {
+            (inode.lock().bytes.len() as u64).saturating_sub(uncounted_bytes(path))
+        };
+        self.names.iter().map(used).sum()
     }
 
     pub(super) fn change(&mut self, change: NameChange) {

@@ -1,6 +1,6 @@
 //! The simulated operating system. Each operation of its disk takes a random time, and can fail.
 
-use super::file_system::{FileChange, FileSystem, NameChange, ROOT, SharedInode};
+use super::file_system::{FileChange, FileSystem, NameChange, ROOT, SharedInode, uncounted_bytes};
 use super::threads::Scheduler;
 use crate::DiskSpace;
 use crate::os::{File, OpenFile, OpenMode, Os, RealOs};
@@ -85,6 +85,8 @@ pub(super) struct Disk {
     /// Until this time, another program leaves only `bytes_while_full` to the files.
     full_until: Mono,
     bytes_while_full: u64,
+    /// The size of the disk, if it is not [`DISK_BYTES`].
+    size: Option<u64>,
 }
 
 impl Disk {
@@ -102,8 +104,18 @@ impl Disk {
         self.crash_at.is_some_and(|first| first <= self.operations)
     }
 
+    /// Leaves `free_bytes` for some time. In half of the cases, the space of the ballast is lost too, as under a quota.
     pub(super) fn fill(&mut self, free_bytes: u64, duration: Duration) {
+        let ballast = self.files.find(&Path::new(ROOT).join("ballast"));
+        let lost_bytes = if self.random.bool() { ballast.map_or(0, |file| file.lock().bytes.len() as u64) } else { 0 };
         self.full_until = os().now() + duration;
+        self.bytes_while_full = self.files.used_bytes() - lost_bytes + free_bytes;
+    }
+
+    /// Sets the size of the disk. Another program takes all but `free_bytes` of its free space, and keeps them.
+    pub(super) fn limit(&mut self, size: u64, free_bytes: u64) {
+        self.size = Some(size);
+        self.full_until = Mono(u64::MAX);
         self.bytes_while_full = self.files.used_bytes() + free_bytes;
     }
 
@@ -114,7 +126,9 @@ impl Disk {
     pub(super) fn end_faults(&mut self) {
         self.error_at = None;
         self.crash_at = None;
-        self.full_until = self.full_until.min(os().now());
+        if self.size.is_none() {
+            self.full_until = self.full_until.min(os().now());
+        }
     }
 
     fn free_bytes(&self) -> u64 {
@@ -210,7 +224,7 @@ impl Os for SimulatedOs {
     }
 
     fn space(&self, _: &Path) -> io::Result<DiskSpace> {
-        Ok(DiskSpace { free: with_disk(|disk| disk.free_bytes()), size: DISK_BYTES })
+        Ok(with_disk(|disk| DiskSpace { free: disk.free_bytes(), size: disk.size.unwrap_or(DISK_BYTES) }))
     }
 }
 
@@ -251,7 +265,8 @@ impl OpenFile for SimulatedFile {
     /// On a full disk, writes as much as fits.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         operate(1, |disk| {
-            let room = (self.length()? + disk.free_bytes()).saturating_sub(offset) as usize;
+            let length = self.length()?.max(uncounted_bytes(&self.path));
+            let room = (length + disk.free_bytes()).saturating_sub(offset) as usize;
             let written = bytes[..room.min(bytes.len())].to_vec();
             self.inode.lock().change(FileChange::Write { offset: offset as usize, bytes: written });
             if room < bytes.len() { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }

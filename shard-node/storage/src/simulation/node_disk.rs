@@ -190,6 +190,18 @@ impl Backend for MirroredBackend {
         self.process.enter().fullness()
     }
 
+    fn spare_bytes(&self) -> u64 {
+        self.process.enter().spare_bytes()
+    }
+
+    fn want_space(&mut self) {
+        self.process.enter_mut().want_space();
+    }
+
+    fn state_bytes(&self, group: GroupId) -> u64 {
+        self.process.enter().state_bytes(group)
+    }
+
     fn take_damage(&mut self) -> Vec<StorageError> {
         self.process.enter_mut().take_damage()
     }

@@ -122,10 +122,11 @@ fn the_counts_show_a_flood_and_its_end() {
     let busy = driver.store().counts();
     assert!(busy.write_stalls > 0 && busy.merge_debt_bytes > 0 && busy.most_runs > 5, "{busy:?}");
 
-    driver.idle(5 * IDLE_AFTER).unwrap();
+    driver.idle(8 * IDLE_AFTER).unwrap();
     driver.check_all().unwrap();
     let idle = driver.store().counts();
     assert_eq!((idle.merge_debt_bytes, idle.write_stalls), (0, busy.write_stalls));
+    assert!(idle.most_runs <= 3, "{idle:?}");
     assert!(idle.cache_misses > 0 && idle.scrub_age > IDLE_AFTER, "{idle:?}");
 
     driver.check_all().unwrap();

@@ -9,7 +9,9 @@
 //! ```
 
 use super::block::Handle;
+use crate::directory::is_full;
 use crate::os::{File, OpenMode, os, scaled};
+use crate::reserve::{Claim, Reserve};
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -60,9 +62,11 @@ pub(crate) struct FileWriter {
 }
 
 impl FileWriter {
-    pub(crate) fn create(path: &Path, number: u64) -> io::Result<Self> {
-        let file = os().open(path, OpenMode::CreateNew)?;
-        let file = BufWriter::with_capacity(scaled(BUFFER_BYTES) as usize, Appender { file, offset: 0 });
+    /// Creates the file. On a full disk, its writes take space from `reserve`, as far as `claim` allows.
+    pub(crate) fn create(path: &Path, number: u64, reserve: Arc<Reserve>, claim: Claim) -> io::Result<Self> {
+        let file = with_reserve(&reserve, claim, 0, || os().open(path, OpenMode::CreateNew))?;
+        let appender = Appender { file, offset: 0, reserve, claim };
+        let file = BufWriter::with_capacity(scaled(BUFFER_BYTES) as usize, appender);
         Ok(Self { number, users: Arc::default(), file, length: 0, parity: Vec::new(), checksum: Default::default() })
     }
 
@@ -123,17 +127,34 @@ impl FileWriter {
 struct Appender {
     file: File,
     offset: u64,
+    reserve: Arc<Reserve>,
+    claim: Claim,
 }
 
 impl Write for Appender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write_all_at(bytes, self.offset)?;
+        with_reserve(&self.reserve, self.claim, bytes.len(), || self.file.write_all_at(bytes, self.offset))?;
         self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Repeats an operation that needs `bytes` while it finds no space, and the reserve releases some.
+fn with_reserve<T>(
+    reserve: &Reserve,
+    claim: Claim,
+    bytes: usize,
+    operation: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
+    loop {
+        match operation() {
+            Err(error) if is_full(&error) && reserve.release(claim, bytes as u64) => {}
+            result => return result,
+        }
     }
 }
 

@@ -2,13 +2,16 @@
 
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
 use super::{FileWriter, Manifest, TableWriter, Tree, TreeId};
+use crate::directory::{DataDirectoryOwner, Directory};
 use crate::reader::Record;
 use crate::record::add_checksum;
+use crate::reserve::{Claim, Reserve};
 use crate::simulation::on_new_machine;
 use crate::space::Space;
 use bytes::Bytes;
-use fulcrum_types::codec;
+use fulcrum_types::{NodeId, codec};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Reads `input` as a stored block of data or of an index. Returns whether it is valid.
 pub fn read_block(input: &[u8]) -> bool {
@@ -53,7 +56,10 @@ pub fn read_manifest(input: &[u8]) -> bool {
 pub fn manifest_sample() -> Vec<u8> {
     let key = Bytes::from_static(b"\0\0\0\0\0\0\0\x01\0\0\0\0key");
     let (table, summary) = on_new_machine(|| -> std::io::Result<_> {
-        let mut file = FileWriter::create("1".as_ref(), 1)?;
+        let owner = DataDirectoryOwner { cluster: "fuzz".into(), node: NodeId(1) };
+        let (directory, _) = Directory::open("/data".as_ref(), &owner).map_err(std::io::Error::other)?;
+        let reserve = Arc::new(Reserve::new(&directory, 0));
+        let mut file = FileWriter::create(&directory.file("1"), 1, reserve, Claim::Checkpoint)?;
         let mut writer = TableWriter::new(&mut file, Compression::None);
         writer.add(&Record::new(key.clone(), None))?;
         Ok((writer.finish()?, file.finish()?.1))

@@ -124,6 +124,17 @@ impl Table {
             .ok_or_else(|| files.report_unreadable(self, "an index block is malformed"))
     }
 
+    /// Size of the blocks before the first key that reads can see.
+    pub(crate) fn skipped_bytes(&self, files: &TableFiles) -> Result<u64, StorageError> {
+        let mut handle = self.root;
+        for _ in 0..self.depth {
+            let block = files.block(self, handle, Access::Maintenance)?;
+            let position = block.seek(&self.keys.start).min(block.len() - 1);
+            (handle, _) = self.child(files, &block, position)?;
+        }
+        Ok(handle.offset.saturating_sub(self.start))
+    }
+
     /// Returns a record of the block that lies `offset` bytes into the table.
     pub(crate) fn sample(&self, files: &TableFiles, offset: u64) -> Result<Record, StorageError> {
         let mut block = files.block(self, self.root, Access::Maintenance)?;

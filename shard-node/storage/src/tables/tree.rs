@@ -134,6 +134,11 @@ impl Tree {
         }
     }
 
+    /// Whether the tree is one run that ends before `key`. A table from that key on probably needs no merge.
+    pub(crate) fn is_sorted_before(&self, key: &[u8]) -> bool {
+        matches!(&self.runs[..], [run] if run.tables_from(key).is_empty())
+    }
+
     /// Removes the records of a range.
     pub(crate) fn clear(&mut self, range: &KeyRange) {
         for run in &mut self.runs {

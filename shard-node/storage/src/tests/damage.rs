@@ -233,7 +233,7 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         bytes[at] ^= 1 + (at % 255) as u8;
         fs::write(&store.journal, &bytes).unwrap();
         match Journal::recover(&directory, 0) {
-            Ok(Recovery { changes, has_dropped_tail, journal }) => {
+            Ok(Recovery { changes, has_dropped_tail, journal, .. }) => {
                 assert!(has_dropped_tail, "byte {at}");
                 assert!(at >= synced, "damage to synced byte {at} was not detected");
                 let kept: usize = if at < store.ends[4] { 4 } else { 5 };

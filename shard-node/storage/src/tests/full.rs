@@ -50,7 +50,6 @@ fn fill_up(disk: &Path) {
     let (mut store, done) = open_eager(&data, 64 << 20);
     assert_eq!(records(&store, GROUP), written as usize);
     // Another program takes the reserve.
-    eventually(&mut store, |store| store.fullness() != Fullness::Normal || data.join("ballast").exists());
     fs::write(&foreign, vec![1; 24 << 20]).unwrap_err();
     let removal = std::thread::spawn(move || {
         (0..written).step_by(2).for_each(|record| store.delete(Space::State, key(GROUP, record)));

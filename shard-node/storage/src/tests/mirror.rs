@@ -127,6 +127,14 @@ impl Backend for Mirror {
         self.disk.fullness()
     }
 
+    fn spare_bytes(&self) -> u64 {
+        self.disk.spare_bytes()
+    }
+
+    fn state_bytes(&self, group: GroupId) -> u64 {
+        self.disk.state_bytes(group)
+    }
+
     fn take_damage(&mut self) -> Vec<StorageError> {
         self.disk.take_damage()
     }

@@ -12,6 +12,7 @@ mod readiness;
 mod rebuilds;
 mod restarts;
 mod scrub;
+mod space;
 mod storage;
 mod transactions;
 mod transfers;

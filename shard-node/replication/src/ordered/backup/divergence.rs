@@ -163,7 +163,7 @@ impl Backup {
     }
 
     /// Deletes all data, so that the primary rebuilds this replica as a learner.
-    fn drop_state(&mut self, local: &mut LocalState, effects: &mut Vec<Effect>) {
+    pub(super) fn drop_state(&mut self, local: &mut LocalState, effects: &mut Vec<Effect>) {
         self.matched = Index::ZERO;
         self.stop_following();
         local.delete_data(effects);

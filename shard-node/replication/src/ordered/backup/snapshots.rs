@@ -10,7 +10,7 @@
 //! | a voter that has elected this replica (`paxos`) | send one snapshot, with the id [`FROM_VOTER`] |
 
 use super::Backup;
-use crate::contract::{Effect, Message, SnapshotChunk, SnapshotMeta, TransferId};
+use crate::contract::{Effect, Message, SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, TransferSource};
@@ -25,6 +25,38 @@ impl Backup {
     /// Ends a stalled transfer if this replica has caught up from a log instead.
     pub(crate) fn end_abandoned_incoming(&mut self, now: Mono) {
         self.incoming.take_if(|incoming| incoming.is_abandoned(now, self.matched, self.leader_commit));
+    }
+
+    /// Gives up the incoming snapshot. Its sender learns that from the answer to its next chunk.
+    pub(crate) fn abandon_snapshot(&mut self) {
+        self.incoming.take_if(|incoming| !incoming.is_complete());
+    }
+
+    /// Deletes the state and the log before the offered snapshot arrives, if that is safe.
+    ///
+    /// The replica takes a new data id, so no election relies on the deleted entries. The group must work without it,
+    /// and lost writes must be recorded as for an installation. Outside `raft` and `paxos`, it must not be a member.
+    pub(crate) fn make_room(
+        &mut self,
+        local: &mut LocalState,
+        from: NodeId,
+        offer: &Message,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Message { header, body: Body::Snapshot { transfer, chunk, .. } } = offer else { return };
+        let Some(SnapshotOffer { meta, is_dispensable, .. }) = chunk.offer.as_deref() else { return };
+
+        let is_current = header.epoch == local.epoch() && header.version == local.configuration().version;
+        let is_from_leader = is_current && self.leader == Some(from);
+        let last = local.log().last().index;
+        let has_outdated_state = last > Index::ZERO && last < meta.position.index;
+        let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.changes().is_settled();
+        let is_spare = *is_dispensable && !may_be_promoted;
+
+        if is_from_leader && has_outdated_state && is_spare && self.may_install(local, *transfer, meta) {
+            self.prepare_for_snapshot(local, meta, effects);
+            self.drop_state(local, effects);
+        }
     }
 
     /// Starts or continues the limited wait for a former primary's next chunk. Returns the index that its snapshot

@@ -25,6 +25,9 @@ impl Primary {
         // On a full disk, a transfer continues even if the entries after it are gone. Each new transfer doubles the
         // log's size limit there, so quick restarts would use up the disk.
         let may_restart = local.options().serves_absent_peers();
+        // A peer that receives a snapshot does not follow the log.
+        let is_sending = self.peers.values().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
+        let are_receivers_dispensable = is_sending && self.has_quorum_on_log(local, now.mono);
 
         for peer in self.peers.values_mut() {
             let silence = peer.silence(now.mono);
@@ -35,6 +38,7 @@ impl Primary {
                     if (needs_new_snapshot && may_restart) || silence > absence_max {
                         peer.abort_transfer(effects);
                     } else if silence <= silent_after {
+                        outgoing.set_dispensable(are_receivers_dispensable);
                         outgoing.resend(now.mono, resend_timeout(local.options()), envelope, effects);
                     }
                 }
@@ -108,9 +112,14 @@ impl Primary {
 
     /// Whether the peers that follow the log in memory are too few for writes.
     pub(super) fn awaits_catch_up(&self, local: &LocalState, now: Mono) -> bool {
+        self.needs_slow_replicas(local, now) || !self.has_quorum_on_log(local, now)
+    }
+
+    /// Whether the members that follow the log in memory can commit.
+    fn has_quorum_on_log(&self, local: &LocalState, now: Mono) -> bool {
         let compacted = local.log().compacted().index;
         let follows_log = |peer: &PeerProgress| peer.is_responsive(now, local.options()) && peer.next > compacted;
-        self.needs_slow_replicas(local, now) || !self.has_quorum(local, follows_log)
+        self.has_quorum(local, follows_log)
     }
 
     /// Size of the snapshot chunks or evicted entries that a peer has not confirmed, in bytes.

@@ -131,7 +131,7 @@ impl OrderedReplica {
             | Body::MoveProbe(_)
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
-            | Body::DiskFull
+            | Body::DiskFull { .. }
             | Body::Damaged { .. }
             | Body::Intact => {}
         }

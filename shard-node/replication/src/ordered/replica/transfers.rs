@@ -78,7 +78,7 @@ impl OrderedReplica {
         mut chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
-        if let Some(meta) = &mut chunk.last {
+        for meta in chunk.last.iter_mut().chain(chunk.offer.as_mut().map(|offer| &mut offer.meta)) {
             meta.epoch_starts = self.local.log().starts_through(meta.position.index);
         }
 

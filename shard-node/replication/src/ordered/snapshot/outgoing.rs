@@ -108,6 +108,14 @@ impl Outgoing {
         self.unconfirmed.push_back(chunk);
     }
 
+    /// Updates [`SnapshotOffer::is_dispensable`](crate::contract::SnapshotOffer::is_dispensable), unless the peer has
+    /// accepted the offer.
+    pub(crate) fn set_dispensable(&mut self, is_dispensable: bool) {
+        if let Some(offer) = self.unconfirmed.front_mut().and_then(|chunk| chunk.offer.as_mut()) {
+            offer.is_dispensable = is_dispensable;
+        }
+    }
+
     /// Sends the chunks that wait.
     pub(crate) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
         let in_flight = (self.next_to_send - self.confirmed) as usize;

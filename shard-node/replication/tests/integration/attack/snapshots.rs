@@ -20,7 +20,7 @@ fn part(transfer: u64, number: u64, last: Option<u64>) -> Body {
     };
     Body::Snapshot {
         transfer: TransferId(transfer),
-        chunk: SnapshotChunk { number, data: Bytes::from_static(b"part"), last: last.map(meta) },
+        chunk: SnapshotChunk { number, data: Bytes::from_static(b"part"), last: last.map(meta), offer: None },
         covers: Index(1),
     }
 }
@@ -88,6 +88,7 @@ impl SlowLearner {
     /// Completes a transfer and installs the snapshot.
     fn install(&mut self, rig: &mut Rig, transfer: TransferId, end: u64) -> Vec<Effect> {
         let chunk = SnapshotChunk {
+            offer: None,
             number: 0,
             data: Bytes::from_static(b"all"),
             last: Some(SnapshotMeta { position: at(end, 1), time: ReplicatedTime(end), epoch_starts: Vec::new() }),

@@ -3,20 +3,20 @@
 use super::*;
 use fulcrum_storage::{Fullness, Reader, Space};
 
-const ORDERED: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
-const VALUE_BYTES: usize = 32 * 1024;
-const KEYS: usize = 256;
+pub(super) const ORDERED: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
+pub(super) const VALUE_BYTES: usize = 32 * 1024;
+pub(super) const KEYS: usize = 256;
 const LOG_BYTES: usize = 64 * 1024;
 
 /// A group with one replica that has lost its disk.
-struct Rebuild {
-    world: World,
-    writer: NodeId,
-    learner: NodeId,
+pub(super) struct Rebuild {
+    pub(super) world: World,
+    pub(super) writer: NodeId,
+    pub(super) learner: NodeId,
 }
 
 impl Rebuild {
-    fn new(mode: Mode) -> Self {
+    pub(super) fn new(mode: Mode) -> Self {
         let mut rebuild = Self::with_intact_disk(mode);
         rebuild.world.disks.insert(rebuild.learner, MemoryDisk::new());
         rebuild
@@ -26,7 +26,7 @@ impl Rebuild {
         self.world.observed.iter().filter(|(_, seen)| matches!(seen, Observation::SnapshotStarted { .. })).count()
     }
 
-    fn with_intact_disk(mode: Mode) -> Self {
+    pub(super) fn with_intact_disk(mode: Mode) -> Self {
         let mut world = World::new(options(mode, Fsync::Always));
         world.until_in_sync(3);
         world.pass(500);
@@ -39,14 +39,14 @@ impl Rebuild {
         rebuild
     }
 
-    fn limit_nodes(&mut self) {
+    pub(super) fn limit_nodes(&mut self) {
         for context in self.world.nodes.values_mut().map(|node| &mut node.context) {
             context.io.transfer_bytes = VALUE_BYTES;
             (context.settings.log_bytes, context.settings.log_bytes_max) = (Some(LOG_BYTES), 2 * LOG_BYTES);
         }
     }
 
-    fn write(&mut self, key: usize) {
+    pub(super) fn write(&mut self, key: usize) {
         let op = WriteOp::new(format!("key{key}"), Mutation::put(vec![key as u8; VALUE_BYTES]));
         self.world.ask(self.writer, write(vec![op])).unwrap();
     }

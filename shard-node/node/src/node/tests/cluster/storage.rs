@@ -59,6 +59,22 @@ fn a_full_disk_of_any_replica_stops_only_the_writes_that_add_data() {
 }
 
 #[test]
+fn an_exhausted_disk_of_any_replica_pauses_deletes() {
+    for (mode, exhausted) in MODES.into_iter().flat_map(|mode| (1..=3).map(move |node| (mode, NodeId(node)))) {
+        let (mut world, node) = stored(mode);
+        let delete = || write(vec![WriteOp::new("a", Mutation::Delete)]);
+        world.disks[&exhausted].set_fullness(Fullness::Exhausted);
+        world.pass(100);
+        assert_eq!(world.ask(node, delete()).unwrap_err(), RequestError::Overloaded, "{mode}");
+        world.ask(node, get("b", Level::Session)).unwrap();
+
+        world.disks[&exhausted].set_fullness(Fullness::Full);
+        world.pass(100);
+        world.ask(node, delete()).unwrap();
+    }
+}
+
+#[test]
 fn an_async_write_counts_no_round_although_the_disks_of_the_backups_are_faster() {
     let (mut world, node) = stored(Mode::Async);
     world.stalled = Some(node);

@@ -168,7 +168,7 @@ fn a_rebuild_continues_after_a_stall_of_either_side_and_after_a_partition() {
 
 #[test]
 fn a_new_primary_sends_its_own_snapshot_if_the_former_one_does_not_return() {
-    for (is_killed, within_ms) in [(true, 1_500), (false, 7_000)] {
+    for (is_killed, within_ms) in [(true, 1_600), (false, 7_000)] {
         let mut run = CatchUp::under_way(Mode::Sync);
         let former = run.sender();
         if is_killed {

@@ -1,0 +1,156 @@
+//! Admits the snapshots that this node receives, so that they do not fill its disk.
+//!
+//! A replica stores a snapshot beside its old state. A large snapshot therefore begins with an *offer*, which states
+//! its size. The node drops an offer that it has no room for, and the sender repeats it about once per second.
+//!
+//! | situation | the node |
+//! | --- | --- |
+//! | the running snapshots and the new one take half of the spare space | admits it |
+//! | none is running, and the new one takes three quarters | admits it |
+//! | otherwise, and the spare space has not grown for 3 s | asks the replica to delete its old state, if that helps |
+//! | the same for 10 s | admits the snapshot if it fits at all, or reports that it waits |
+//! | the disk has been full for 15 s | abandons the running snapshots, so that writes resume |
+//!
+//! The replica's core decides whether deleting the old state is safe.
+
+use super::Node;
+use crate::event::Observation;
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Input, Message};
+use fulcrum_storage::Fullness;
+use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const DELETE_STATE_AFTER: Duration = Duration::from_secs(3);
+const ADMIT_TIGHT_AFTER: Duration = Duration::from_secs(10);
+const ABANDON_AFTER: Duration = Duration::from_secs(15);
+/// A shortage is over if no offer was dropped for this long.
+const SHORTAGE_LIFETIME: Duration = Duration::from_secs(5);
+/// The node reports a shortage at most this often.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// The snapshots that this node receives.
+#[derive(Default)]
+pub(super) struct SnapshotAdmission {
+    running: BTreeMap<GroupId, RunningSnapshot>,
+    /// The least size of the next snapshot of each group whose last one was abandoned. Its offer may be too low again.
+    least_bytes: BTreeMap<GroupId, u64>,
+    shortage: Option<Shortage>,
+    full_since: Option<Mono>,
+    next_report: Mono,
+}
+
+struct RunningSnapshot {
+    /// The expected size.
+    bytes: u64,
+    /// The size of the replica's state before the snapshot.
+    old_bytes: u64,
+}
+
+/// A time in which offers wait although no snapshot is running.
+struct Shortage {
+    /// The most spare space so far, and when the disk reached it.
+    spare_bytes: u64,
+    grown_at: Mono,
+    last_offer: Mono,
+}
+
+impl SnapshotAdmission {
+    /// Records an offer that waits. Returns for how long the spare space has not grown.
+    fn note_shortage(&mut self, now: Mono, spare_bytes: u64) -> Duration {
+        self.shortage.take_if(|shortage| {
+            spare_bytes > shortage.spare_bytes || now.since(shortage.last_offer) > SHORTAGE_LIFETIME
+        });
+        let shortage = self.shortage.get_or_insert(Shortage { spare_bytes, grown_at: now, last_offer: now });
+        shortage.last_offer = now;
+        now.since(shortage.grown_at)
+    }
+}
+
+impl Node {
+    /// Decides whether a message may reach its replica. Only an offer can be refused.
+    pub(super) fn admit_snapshot(&mut self, now: Now, from: NodeId, group: GroupId, message: &Message) -> bool {
+        let Body::Snapshot { chunk, .. } = &message.body else { return true };
+        let Some(offer) = &chunk.offer else { return true };
+        // A new snapshot takes the place of the running one.
+        if self.snapshots.running.contains_key(&group) || !self.replicas.contains_key(&group) {
+            return true;
+        }
+
+        let bytes = offer.bytes.max(self.snapshots.least_bytes.get(&group).copied().unwrap_or(0));
+        let spare_bytes = self.context.io.store.spare_bytes();
+        let is_admitted = if self.snapshots.running.is_empty() {
+            bytes <= spare_bytes / 4 * 3 || self.resolve_shortage(now, from, group, message, bytes)
+        } else {
+            let running = self.snapshots.running.values().map(|snapshot| snapshot.bytes);
+            running.fold(bytes, u64::saturating_add) <= spare_bytes / 2
+        };
+
+        let store = &mut self.context.io.store;
+        if is_admitted {
+            self.snapshots.running.insert(group, RunningSnapshot { bytes, old_bytes: store.state_bytes(group) });
+            self.snapshots.least_bytes.remove(&group);
+            self.snapshots.shortage = None;
+        } else {
+            store.want_space();
+        }
+        is_admitted
+    }
+
+    /// Handles an offer of `bytes` that leaves too little room even alone. Returns whether to admit it all the same.
+    fn resolve_shortage(&mut self, now: Now, from: NodeId, group: GroupId, message: &Message, bytes: u64) -> bool {
+        let spare_bytes = self.context.io.store.spare_bytes();
+        let waited = self.snapshots.note_shortage(now.mono, spare_bytes);
+        if waited >= ADMIT_TIGHT_AFTER && bytes <= spare_bytes {
+            return true;
+        }
+
+        let old_bytes = self.context.io.store.state_bytes(group);
+        if waited >= DELETE_STATE_AFTER && bytes <= spare_bytes.saturating_add(old_bytes) {
+            self.make_room(now, from, group, message.clone());
+        }
+        if waited >= ADMIT_TIGHT_AFTER && now.mono >= self.snapshots.next_report {
+            self.snapshots.next_report = now.mono + REPORT_EVERY;
+            self.context.observe(Observation::SnapshotLacksSpace { group, bytes, spare_bytes });
+        }
+        false
+    }
+
+    /// Asks a replica to delete its old state, and reports if it has done so.
+    fn make_room(&mut self, now: Now, from: NodeId, group: GroupId, offer: Message) {
+        let before = self.data_id(group);
+        self.control(now, group, Input::MakeRoom { from, offer });
+        if self.data_id(group) != before {
+            let reason = "deleted the outdated state, because the disk has no room for a snapshot beside it";
+            self.context.observe(Observation::NewData { group, reason });
+        }
+    }
+
+    fn data_id(&self, group: GroupId) -> Option<DataId> {
+        Some(self.replicas.get(&group)?.storage().last_hard_state()?.data)
+    }
+
+    /// Forgets the snapshots that have ended, and abandons those that keep the disk full.
+    pub(super) fn tick_snapshots(&mut self, now: Now) {
+        let Self { snapshots, replicas, .. } = self;
+        snapshots
+            .running
+            .retain(|group, _| replicas.get(group).is_some_and(|replica| replica.storage().has_leftovers()));
+        snapshots.least_bytes.retain(|group, _| replicas.contains_key(group));
+
+        if snapshots.running.is_empty() || self.context.io.store.fullness() == Fullness::Normal {
+            snapshots.full_since = None;
+            return;
+        }
+        if now.mono.since(*snapshots.full_since.get_or_insert(now.mono)) < ABANDON_AFTER {
+            return;
+        }
+
+        for (group, snapshot) in std::mem::take(&mut snapshots.running) {
+            let received_bytes = self.context.io.store.state_bytes(group).saturating_sub(snapshot.old_bytes);
+            self.snapshots.least_bytes.insert(group, received_bytes + received_bytes / 8);
+            self.control(now, group, Input::AbandonSnapshot);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Snapshots for a replica whose disk has little room.
+
+use super::rebuilds::{KEYS, ORDERED, Rebuild, VALUE_BYTES};
+use super::*;
+use fulcrum_storage::{Fullness, Reader, Space};
+
+const DATA_BYTES: u64 = (KEYS * VALUE_BYTES) as u64;
+
+/// Returns a group whose learner has an outdated state, and a disk of this size.
+fn outdated(mode: Mode, capacity: u64) -> Rebuild {
+    let mut rebuild = Rebuild::with_intact_disk(mode);
+    overwrite_all(&mut rebuild);
+    rebuild.world.disks[&rebuild.learner].set_capacity(capacity);
+    rebuild
+}
+
+fn overwrite_all(rebuild: &mut Rebuild) {
+    for key in 0..KEYS {
+        rebuild.write(key);
+        rebuild.world.pass(20);
+    }
+}
+
+fn learner_values(rebuild: &Rebuild) -> usize {
+    let records = rebuild.world.nodes[&rebuild.learner].context.io.store.range(Space::State, &[], &[]);
+    records.filter(|record| record.as_ref().unwrap().1.len() >= VALUE_BYTES).count()
+}
+
+fn count(rebuild: &Rebuild, is_counted: impl Fn(&Observation) -> bool) -> usize {
+    rebuild.world.observed.iter().filter(|(node, seen)| *node == rebuild.learner && is_counted(seen)).count()
+}
+
+fn deletions(rebuild: &Rebuild) -> usize {
+    count(rebuild, |seen| matches!(seen, Observation::NewData { .. }))
+}
+
+/// Starts the learner, and writes for 15 s. A full disk would reject the writes.
+fn write_beside_learner(rebuild: &mut Rebuild) {
+    rebuild.world.start(rebuild.learner);
+    for _ in 0..30 {
+        rebuild.world.pass(500);
+        rebuild.write(0);
+    }
+}
+
+#[test]
+fn a_replica_deletes_its_old_state_first_only_if_the_snapshot_does_not_fit_beside_it() {
+    for mode in ORDERED {
+        for (capacity, expected) in [(DATA_BYTES * 3 / 2, 1), (DATA_BYTES * 3, 0)] {
+            let mut rebuild = outdated(mode, capacity);
+            write_beside_learner(&mut rebuild);
+            rebuild.world.pass(1_000);
+
+            let world = &rebuild.world;
+            assert_eq!((deletions(&rebuild), world.in_sync().len()), (expected, 3), "{mode}");
+            assert_eq!(world.checksums(), [world.checksums()[0]; 3], "{mode}");
+        }
+    }
+}
+
+#[test]
+fn a_voter_keeps_its_old_state_while_the_group_cannot_commit_without_it() {
+    for mode in [Mode::Raft, Mode::Paxos] {
+        let mut rebuild = outdated(mode, DATA_BYTES * 3 / 2);
+        let third = NodeId(6 - rebuild.writer.0 - rebuild.learner.0);
+        rebuild.world.start(rebuild.learner);
+        rebuild.world.pass(500);
+        let old_values = learner_values(&rebuild);
+        rebuild.world.kill(third);
+        rebuild.world.pass(15_000);
+        assert_eq!((deletions(&rebuild), learner_values(&rebuild)), (0, old_values), "{mode}");
+
+        rebuild.world.start(third);
+        rebuild.world.pass(15_000);
+        assert_eq!(deletions(&rebuild), 1, "{mode}");
+        assert_eq!(rebuild.world.checksums(), [rebuild.world.checksums()[0]; 3], "{mode}");
+    }
+}
+
+#[test]
+fn a_former_primary_records_its_lost_writes_before_it_deletes_its_state() {
+    let mut rebuild = Rebuild::with_intact_disk(Mode::Async);
+    rebuild.world.start(rebuild.learner);
+    rebuild.world.until_in_sync(3);
+    rebuild.learner = rebuild.writer;
+    rebuild.world.isolated = Some(rebuild.learner);
+    rebuild.write(0);
+    rebuild.world.kill(rebuild.learner);
+    rebuild.world.isolated = None;
+    rebuild.world.pass(5_000);
+
+    rebuild.writer = rebuild.world.primary();
+    rebuild.limit_nodes();
+    overwrite_all(&mut rebuild);
+    rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES * 3 / 2);
+    write_beside_learner(&mut rebuild);
+
+    let losses = count(&rebuild, |seen| matches!(seen, Observation::DivergenceRecorded { acknowledged: 1, .. }));
+    assert_eq!((losses, deletions(&rebuild), rebuild.world.in_sync().len()), (1, 1, 3));
+}
+
+#[test]
+fn a_snapshot_that_cannot_fit_waits_and_stops_no_write() {
+    let mut rebuild = Rebuild::new(Mode::Sync);
+    rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES / 2);
+    write_beside_learner(&mut rebuild);
+    let reports = count(&rebuild, |seen| matches!(seen, Observation::SnapshotLacksSpace { .. }));
+    assert_eq!((reports, learner_values(&rebuild)), (1, 0));
+
+    rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES * 2);
+    rebuild.world.until_in_sync(3);
+}
+
+#[test]
+fn a_snapshot_that_keeps_the_disk_full_is_abandoned_and_sent_again() {
+    let mut rebuild = Rebuild::new(Mode::Sync);
+    rebuild.world.wire = Some(Vec::new());
+    rebuild.world.start(rebuild.learner);
+    while learner_values(&rebuild) < 10 {
+        rebuild.world.inbox.extend(rebuild.world.wire.replace(Vec::new()).unwrap());
+        rebuild.world.pass(20);
+    }
+
+    let disk = rebuild.world.disks[&rebuild.learner].clone();
+    disk.set_fullness(Fullness::Full);
+    rebuild.world.wire = None;
+    rebuild.world.pass(16_000);
+    assert_eq!(learner_values(&rebuild), 0);
+
+    disk.set_fullness(Fullness::Normal);
+    rebuild.world.pass(50_000);
+    assert_eq!((learner_values(&rebuild), rebuild.world.in_sync().len()), (KEYS, 3));
+}
