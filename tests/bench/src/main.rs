@@ -11,7 +11,7 @@
 //!
 //! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
 //!
-//! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB.
+//! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB, and [`cluster::growth`] with many keys.
 //!
 //! The scenario [`cost`] counts work instead of measuring time.
 
@@ -24,7 +24,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{day, failover, floors, scale, ycsb};
+use cluster::{day, failover, floors, growth, scale, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -97,6 +97,8 @@ enum Scenario {
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
     Ycsb,
+    /// Loads --keys into one node, and measures cold reads, starts, memory and disk writes at four sizes
+    Growth,
     /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
     Cost,
 }
@@ -136,6 +138,7 @@ fn main() -> Result<ExitCode> {
         Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Failover => failover::run(plan, cluster)?,
         Scenario::Cost => cost::run(&options.cost)?,
+        Scenario::Growth => growth::run(plan, cluster)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
     };
     if options.json {
