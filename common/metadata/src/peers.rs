@@ -94,10 +94,15 @@ impl GuardedMetadata {
         tokio::join!(self.relay().probe(), self.exchange_copies(peers, on_addresses));
     }
 
-    /// Whether this process has a confirmed copy of the metadata, and no route to the store.
+    /// Whether this process has no route to the store, and a confirmed copy of the metadata that names a shard-node.
+    ///
+    /// The route changes only with the next probe. A process that has just founded the cluster can therefore count as
+    /// offline, with a copy from before the first cluster map.
     #[must_use]
     pub fn serves_from_copy(&self) -> bool {
-        self.relay().is_offline() && self.is_confirmed()
+        let (own, others) = self.node_addresses();
+        let names_node = own.is_some() || !others.is_empty();
+        self.relay().is_offline() && self.is_confirmed() && names_node
     }
 
     fn is_confirmed(&self) -> bool {

@@ -309,6 +309,23 @@ async fn processes_start_from_a_copy_only_after_a_majority_has_confirmed_it() {
 }
 
 #[tokio::test]
+async fn a_router_founds_a_cluster_before_its_probe_notices_that_the_store_is_up() {
+    let [stored] = folders();
+    let store = open(stored.path());
+    let mut router = Process::start(&store, None, true).await;
+    router.follow_peers(&[]);
+    until(|| router.guarded.relay().is_offline()).await;
+    router.tasks.clear();
+
+    // The copy is now confirmed, but it predates the first cluster map.
+    router.is_cut.store(false, Ordering::Relaxed);
+    ClusterStore::open(Arc::new(router.guarded.clone()), cluster()).await.unwrap();
+    assert!(router.is_confirmed_by(&[]).await);
+
+    router.store.load_at_start().await.unwrap();
+}
+
+#[tokio::test]
 async fn one_running_node_of_three_does_not_confirm_a_copy() {
     let ([stored], machines) = (folders(), machines());
     let store = stopped_cluster(&stored, "a", &machines).await;

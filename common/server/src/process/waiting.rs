@@ -97,7 +97,7 @@ async fn open_store(
         match ClusterStore::open(metadata.clone(), cluster.clone()).await {
             Ok(store) => return Ok(store),
             Err(StoreError::Unsupported(error)) => return Err(ExitReason::Service(error.to_string())),
-            Err(_) if can_start_from_copy(guarded) => {
+            Err(_) if guarded.serves_from_copy() => {
                 tracing::warn!(
                     etcd = %endpoints,
                     "cannot reach etcd; starting from a shard-node's copy of the metadata"
@@ -115,15 +115,6 @@ async fn open_store(
         }
         tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
     }
-}
-
-/// Whether etcd is unreachable, and this process has a confirmed copy of the metadata that names shard-nodes.
-fn can_start_from_copy(guarded: &GuardedMetadata) -> bool {
-    if !guarded.serves_from_copy() {
-        return false;
-    }
-    let (_own, others) = guarded.node_addresses();
-    !others.is_empty()
 }
 
 /// The file in which a process keeps the addresses of the shard-nodes for its next start.
