@@ -1,8 +1,8 @@
 //! The `fulcrum-coordinator` process.
 
-mod settings;
+mod arguments;
 
-use crate::settings::{CoordinatorArguments, CoordinatorSettings};
+use crate::arguments::{CoordinatorArguments, CoordinatorSettings};
 use clap::Parser;
 use fulcrum_os::SystemClock;
 use fulcrum_server::config::load;

@@ -3,6 +3,8 @@
 //! Nodes and routers report to a [`Recorder`] through optional taps, which only the lab installs. Messages carry no
 //! id for it. The recorder finds the sending that belongs to an arrival by the content of the message.
 //!
+//! A diagram is longer than the screen. A scenario therefore chooses its **opening position**, which the page shows first.
+//!
 //! - `event` defines what a recording contains.
 //! - `describe` reduces a message to its kind and a few words.
 //! - `recording` keeps the events within a limit in bytes, and assigns Lamport times.
@@ -34,43 +36,43 @@ use tracker::Tracker;
 pub struct Recorder(Arc<Mutex<Tracker>>);
 
 impl Recorder {
-    /// Replaces the recording by an empty one. It records nothing until [`Self::draw`] names groups.
+    /// Replaces the recording by an empty one. It records nothing until [`Self::add_diagram`] names groups.
     pub fn begin(&self) {
         lock(&self.0).begin();
     }
 
     /// Adds one diagram that shows these groups together, and records them from now on.
-    pub fn draw(&self, groups: &[GroupId]) {
+    pub fn add_diagram(&self, groups: &[GroupId]) {
         lock(&self.0).recording.draw(groups);
     }
 
     /// Marks the start of a scenario's step.
-    pub fn step(&self, text: &str) {
+    pub fn mark_step(&self, text: &str) {
         self.push(Event::Step { text: text.to_owned() });
     }
 
-    /// Marks the moment at which the page opens the diagrams.
-    pub fn moment(&self) {
+    /// Makes the page open the diagrams at the present moment.
+    pub fn open_view_here(&self) {
         self.push(Event::Moment { from_us: None });
     }
 
     /// Makes the page open the diagrams at the sending of an earlier message.
-    pub fn moment_of(&self, message: &Message) {
+    pub fn open_view_at(&self, message: &Message) {
         self.push(Event::Moment { from_us: Some(message.sent.at_us) });
     }
 
     /// Puts a short text on a line of the first diagram.
-    pub fn mark(&self, at: Party, text: String) {
+    pub fn annotate(&self, at: Party, text: String) {
         self.push(Event::Mark { at, text, is_conclusion: false });
     }
 
-    /// Like [`Self::mark`]. The diagram opens with this text in view, even if its moment then does not fit.
-    pub fn conclude(&self, at: Party, text: String) {
+    /// Like [`Self::annotate`]. The diagram opens with this text in view, even if it must scroll past its opening position.
+    pub fn annotate_result(&self, at: Party, text: String) {
         self.push(Event::Mark { at, text, is_conclusion: true });
     }
 
-    /// Names the line of a router. The page then hides the routers without a name, like the workload.
-    pub fn name(&self, at: Party, name: &str) {
+    /// Labels the line of a router. The page then hides all routers without a label, such as that of the workload.
+    pub fn label_router(&self, at: Party, name: &str) {
         self.push(Event::Named { at, name: name.to_owned() });
     }
 
@@ -107,7 +109,7 @@ impl Recorder {
     }
 
     /// Records the crash of a router.
-    pub(crate) fn crashed(&self, router: Party) {
+    pub(crate) fn record_crash(&self, router: Party) {
         self.push(Event::Crashed { at: router });
     }
 

@@ -9,13 +9,10 @@
 //!   shard-nodes, and takes a newer one. It passes its own copy to a node that is behind and has no route to the store.
 //!   The processes therefore agree on one map even if none of them reaches the store.
 //!
-//! A copy from a disk can contain revoked tokens and dropped keyspaces. A process therefore starts from its copy only
-//! after the copy is **confirmed**: by the store, or by a majority of the nodes. A revocation waits until a majority has
-//! saved it (`saved_tokens`), so one node is in both majorities. A single running node proves nothing, because it may
-//! have been cut off.
-//!
+//! `confirmation` decides when a process may start from its copy.
 //! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it.
 
+mod confirmation;
 mod relay;
 mod saved_tokens;
 mod service;
@@ -36,7 +33,6 @@ use futures::future::join_all;
 use relay::Route;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::service::interceptor::InterceptedService;
@@ -92,26 +88,6 @@ impl GuardedMetadata {
     pub async fn follow_peers(self, peers: Peers, on_addresses: impl Fn(&[String]) + Send + Sync) {
         self.relay().peers.get_or_init(|| peers.clone());
         tokio::join!(self.relay().probe(), self.exchange_copies(peers, on_addresses));
-    }
-
-    /// Whether this process has no route to the store, and a confirmed copy of the metadata that names a shard-node.
-    ///
-    /// The route changes only with the next probe. A process that has just founded the cluster can therefore count as
-    /// offline, with a copy from before the first cluster map.
-    #[must_use]
-    pub fn serves_from_copy(&self) -> bool {
-        let (own, others) = self.node_addresses();
-        let names_node = own.is_some() || !others.is_empty();
-        self.relay().is_offline() && self.is_confirmed() && names_node
-    }
-
-    fn is_confirmed(&self) -> bool {
-        self.relay().is_confirmed.load(Ordering::Relaxed)
-    }
-
-    /// Whether this process cannot start until a majority of the nodes confirms its copy.
-    fn needs_majority(&self) -> bool {
-        !self.is_confirmed() && self.relay().reaches_store() == Some(false)
     }
 
     /// Describes the problem if this process has no connection of its own to the store.
@@ -173,71 +149,22 @@ impl GuardedMetadata {
     async fn run_round(&self, peers: &Peers, round: Vec<Peer>) {
         let results = join_all(round.iter().map(|peer| self.exchange(peers, peer.clone()))).await;
         let mut relay = None;
-        let mut confirmers = BTreeSet::new();
+        let mut vouchers = BTreeSet::new();
         for (peer, theirs) in round.into_iter().zip(results) {
             let Some(theirs) = theirs else { continue };
-            if self.is_confirmed_in(&theirs) {
-                confirmers.insert(peer.address.clone());
+            if self.is_vouched_for_by(&theirs) {
+                vouchers.insert(peer.address.clone());
             }
             if relay.is_none() && theirs.reaches_store {
                 relay = Some(peer);
             }
         }
 
-        if !self.is_confirmed() && self.may_confirm(peers, &confirmers).await {
-            self.relay().is_confirmed.store(true, Ordering::Relaxed);
-        }
+        self.try_confirm(peers, &vouchers).await;
         let has_lost_last_route = self.relay().fall_back(relay);
         if has_lost_last_route {
             self.announce_copy();
         }
-    }
-
-    /// Whether the node has a copy of this cluster's metadata that is not newer than this process's copy.
-    fn is_confirmed_in(&self, theirs: &DescribeResponse) -> bool {
-        let stamp = Stamp::of(theirs);
-        let has_copy_of_cluster = theirs.instance == self.instance() && stamp != Stamp::default();
-        has_copy_of_cluster && !stamp.is_ahead_of(self.stamp())
-    }
-
-    /// Whether the nodes at these addresses are a majority, together with this process if it is a node.
-    fn is_majority(&self, confirmers: &BTreeSet<String>) -> bool {
-        let (own, others) = self.node_addresses();
-        let votes = others.iter().filter(|other| confirmers.contains(*other));
-        2 * votes.chain(&own).count() > others.iter().chain(&own).count()
-    }
-
-    /// Whether this process's copy may replace one that a node has lost. That node may have saved a revocation, and it
-    /// will confirm the copies of others. The store or a majority without it must therefore vouch for this copy now.
-    async fn may_replace_lost_copy(&self, peers: &Peers) -> bool {
-        if self.has_read_store() && self.relay().reaches_store() == Some(true) {
-            return true;
-        }
-
-        let (_, others) = self.node_addresses();
-        let answers = others.into_iter().map(|address| async move {
-            let theirs = self.describe(&mut peers.connect(&address)?).await?;
-            self.is_confirmed_in(&theirs).then_some(address)
-        });
-        let confirmers = join_all(answers).await.into_iter().flatten().collect();
-        self.is_majority(&confirmers)
-    }
-
-    /// Whether the store or enough nodes have shown that this process's copy is recent. `confirmers` has the addresses
-    /// of the nodes without a newer copy.
-    async fn may_confirm(&self, peers: &Peers, confirmers: &BTreeSet<String>) -> bool {
-        if !(self.has_read_store() || self.is_majority(confirmers)) {
-            return false;
-        }
-
-        // Do not confirm if another process answers at this node's address. A second process with the same node id
-        // would make the peers close their links to the first one.
-        let (own, _) = self.node_addresses();
-        let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
-            return true;
-        };
-        let at_own_address = self.describe(&mut own).await;
-        at_own_address.is_none_or(|found| found.process == self.relay().process)
     }
 
     /// Takes the node's copy or passes this process's copy, whichever is newer. Returns what the node said before
@@ -246,22 +173,35 @@ impl GuardedMetadata {
         let described = self.describe(&mut peer).await?;
         let theirs = Stamp::of(&described);
         if theirs.is_ahead_of(self.stamp()) {
-            sleep(WATCH_DELAY).await;
-            let known = self.stamp();
-            if theirs.is_ahead_of(known) {
-                let known = Some(known.into());
-                let read = timeout(COPY_TIMEOUT, peer.client.read_copy(ReadCopyRequest { known })).await;
-                self.learn_copy(read.ok()?.ok()?.into_inner()).await;
-            }
+            self.pull_copy(&mut peer, theirs).await?;
         } else if described.is_offline && described.instance == self.instance() && self.stamp().is_ahead_of(theirs) {
-            // The node cannot ask a router for this copy. If it has lost its own copy, it knows no address at all. The
-            // next round repeats an offer that fails.
-            let has_copy = theirs != Stamp::default();
-            if has_copy || self.may_replace_lost_copy(peers).await {
-                let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
-            }
+            self.offer_copy(peers, &mut peer, theirs).await;
         }
         Some(described)
+    }
+
+    /// Takes a node's newer copy, unless the store's watch delivers the changes first. Returns `None` if the node does
+    /// not answer.
+    async fn pull_copy(&self, peer: &mut Peer, theirs: Stamp) -> Option<()> {
+        sleep(WATCH_DELAY).await;
+        let known = self.stamp();
+        if !theirs.is_ahead_of(known) {
+            return Some(());
+        }
+
+        let request = ReadCopyRequest { known: Some(known.into()) };
+        let Ok(Ok(copy)) = timeout(COPY_TIMEOUT, peer.client.read_copy(request)).await else { return None };
+        self.learn_copy(copy.into_inner()).await;
+        Some(())
+    }
+
+    /// Passes this process's copy to a node that is behind. The node cannot ask a router for it, and a node that has lost
+    /// its copy knows no address at all. The next round repeats an offer that fails.
+    async fn offer_copy(&self, peers: &Peers, peer: &mut Peer, theirs: Stamp) {
+        let has_copy = theirs != Stamp::default();
+        if has_copy || self.may_replace_lost_copy(peers).await {
+            let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
+        }
     }
 
     async fn describe(&self, peer: &mut Peer) -> Option<DescribeResponse> {

@@ -109,6 +109,11 @@ impl Keys {
         format!("{}rollback/reports/", self.root)
     }
 
+    /// The key of the token table.
+    fn tokens(&self) -> String {
+        format!("{}tokens", self.root)
+    }
+
     /// The key that counts the completed repairs.
     fn repairs(&self) -> String {
         format!("{}repairs", self.root)
@@ -150,6 +155,10 @@ impl Keys {
     /// Prefix of the **overlay**: the values that were written during a rollback. They hide those of the saved copy.
     fn overlay_prefix(&self) -> String {
         format!("{}rollback/changes/", self.root)
+    }
+
+    fn is_writable_during_rollback(&self, key: &str) -> bool {
+        self.overlay_key(key).is_some()
     }
 
     /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is read-only

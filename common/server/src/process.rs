@@ -4,8 +4,8 @@
 //! cluster creates an empty cluster map.
 
 pub mod arguments;
+mod declare_settings;
 mod registration;
-mod settings;
 pub mod waiting;
 
 use crate::server::Server;

@@ -7,6 +7,8 @@
 //! A full window reopens in bursts, as TCP avoids the silly window syndrome (RFC 813). Requests that start one by one
 //! would share no messages and no fsyncs.
 //!
+//! The **cost** of work has no unit. One key of a get costs 1, one write 5, and each KiB of written data 2.
+//!
 //! [`Window::admit`] starts a piece of work, and [`Window::release`] ends it. If the work has succeeded,
 //! [`Window::adapt`] learns from its latency. For example, with a usual latency of 2 ms and a target of 8 ms, a
 //! response after 15 ms shrinks the window. A response after 5 ms grows it, if the window was full in the meantime.
@@ -16,8 +18,12 @@ use std::time::Duration;
 
 /// The shortest queueing delay that keeps the bottleneck busy with batches of a useful size.
 pub const TARGET_DELAY: Duration = Duration::from_millis(8);
-/// A window that was full collects room for this long, or until only a fifth of it is in use.
+/// A window that was full collects room for this long.
 const BURST_WAIT: Duration = Duration::from_millis(8);
+/// The wait for a burst ends early when the work in flight is at most the window's size divided by this.
+const DRAINED_DIVISOR: u64 = 5;
+/// Written data costs 1 for this many bytes.
+const BYTES_PER_COST: usize = 512;
 /// The smallest window. It equals 24 single puts, 100 puts in a batch, or 256 KiB.
 pub const WINDOW_MIN: u64 = 512;
 /// A new window admits 48 single puts, or 512 KiB. More would delay other requests before the first response.
@@ -28,10 +34,10 @@ const STALL: Duration = Duration::from_millis(100);
 /// A baseline remembers the lowest latency of the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// The work to store a page of this many bytes.
+/// The cost to store a page of this many bytes.
 #[must_use]
 pub fn page_cost(bytes: usize) -> u64 {
-    (bytes / 512) as u64
+    (bytes / BYTES_PER_COST) as u64
 }
 
 /// The latency of one kind of work when it does not queue.
@@ -60,6 +66,7 @@ impl Baseline {
         self.lowest = self.lowest.min(latency);
         let ceiling = 2 * self.lowest.min(self.previous_lowest);
 
+        // Each new latency has a weight of a quarter.
         let mut usual = self.usual.unwrap_or(latency);
         if is_unloaded {
             usual = (3 * usual + latency.min(ceiling)) / 4;
@@ -113,7 +120,10 @@ impl GrowthBoost {
     }
 }
 
-/// Limits the work in flight. One key of a get counts 1, one write 5, and each KiB of written data 2.
+/// Limits the cost of the work in flight.
+///
+/// An open window admits work until it is full, and then closes. The first work that ends starts the wait for the next
+/// burst, and the window is open again after that wait.
 #[derive(Clone, Debug)]
 pub struct Window {
     size: u64,
@@ -185,7 +195,7 @@ impl Window {
             self.is_closed = false;
             self.burst_at = Some(now + BURST_WAIT);
         }
-        if self.in_flight <= self.size / 5 {
+        if self.in_flight <= self.size / DRAINED_DIVISOR {
             self.burst_at = None;
         }
     }
@@ -198,7 +208,8 @@ impl Window {
         self.usual = baseline.observe(now, latency, is_unloaded);
         let allowed = self.usual + target;
         let delay = latency.saturating_sub(self.usual);
-        self.boost.observe(now, work.admitted_at, delay < target * 2 / 3);
+        let is_queue_short = delay < target * 2 / 3;
+        self.boost.observe(now, work.admitted_at, is_queue_short);
 
         // By Little's law, the excess part of the latency equals the excess part of the window. The window corrects half
         // of it, because the effect shows only one round trip later.
@@ -207,10 +218,16 @@ impl Window {
             self.shrink(work, correction);
         } else if self.was_full_since(work.admitted_at) {
             let unused_target = 1.0 - delay.div_duration_f64(target);
-            let growth = correction.max(self.boost.gain() * unused_target);
-            self.size += (work.cost as f64 * growth).ceil() as u64;
+            self.grow(work, correction, unused_target);
         }
         delay
+    }
+
+    /// Applies the share of `work` in a correction, or in the boost if that is larger. `unused_target` is the part of the
+    /// target delay that the work did not wait, from 0 to 1.
+    fn grow(&mut self, work: WindowPermit, correction: f64, unused_target: f64) {
+        let growth = correction.max(self.boost.gain() * unused_target);
+        self.size += (work.cost as f64 * growth).ceil() as u64;
     }
 
     /// Applies the share of `work` in a correction, so that one window of responses applies the whole correction.

@@ -133,7 +133,7 @@ async fn record(controls: State<Controls>, JsonBody(body): JsonBody<RecordBody>)
     let recorder = controls.lab.recorder();
     if let Some(group) = body.group {
         recorder.begin();
-        recorder.draw(&[group]);
+        recorder.add_diagram(&[group]);
     } else {
         recorder.finish();
     }

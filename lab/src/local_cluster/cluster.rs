@@ -263,7 +263,7 @@ impl LocalCluster {
         // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
         let _ = tokio::task::spawn_blocking(move || running.crash()).await;
         if let Some(recorder) = &self.recorder {
-            recorder.crashed(Party::router(router));
+            recorder.record_crash(Party::router(router));
         }
         true
     }

@@ -13,7 +13,7 @@ const GROUP: GroupId = GroupId(1);
 fn recorder() -> (Recorder, Instant) {
     let (recorder, began) = (Recorder::default(), Instant::now());
     recorder.begin();
-    recorder.draw(&[GROUP]);
+    recorder.add_diagram(&[GROUP]);
     (recorder, began)
 }
 
@@ -68,7 +68,7 @@ fn a_large_value_is_cut_and_a_request_without_a_tap_comes_from_a_client() {
 fn a_recording_first_omits_the_workload_and_then_ends() {
     let (recorder, _) = recorder();
     let send = |key| lock(&recorder.0).request_sent(Party::Router(1), NodeId(1), GROUP, &put(key, Vec::new()));
-    let fill_half = || (0..2).for_each(|_| recorder.step(&"x".repeat(BYTES_MAX / 4)));
+    let fill_half = || (0..2).for_each(|_| recorder.mark_step(&"x".repeat(BYTES_MAX / 4)));
     assert!(send("item/1").is_some());
     fill_half();
     assert!(send("item/1").is_none() && send("k").is_some());

@@ -136,7 +136,7 @@ impl Stage<'_> {
     pub(super) fn next_step(&self) {
         self.update_report(|report| {
             let text = self.scenario.steps[report.steps.len()];
-            self.lab.recorder().step(text);
+            self.lab.recorder().mark_step(text);
             report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new() });
         });
     }
@@ -152,12 +152,12 @@ impl Stage<'_> {
 
     /// Adds a diagram of these groups. The page opens the first diagram, and hides the keyspaces that have none.
     pub(super) fn draw(&self, groups: &[GroupId]) {
-        self.lab.recorder().draw(groups);
+        self.lab.recorder().add_diagram(groups);
     }
 
     /// Makes the page open the diagram at the present moment.
     pub(super) fn open_diagram_here(&self) {
-        self.lab.recorder().moment();
+        self.lab.recorder().open_view_here();
     }
 
     /// Makes the page open the diagram at the first message that `is_wanted` selects. See [`Self::arrival`].
@@ -167,18 +167,18 @@ impl Stage<'_> {
         is_wanted: impl Fn(&Message) -> bool,
     ) -> Result<(), Failure> {
         let message = self.arrival(description, is_wanted).await?;
-        self.lab.recorder().moment_of(&message);
+        self.lab.recorder().open_view_at(&message);
         Ok(())
     }
 
     /// Puts a few words on a line of the first diagram.
     pub(super) fn mark(&self, party: impl Into<Party>, text: impl Into<String>) {
-        self.lab.recorder().mark(party.into(), text.into());
+        self.lab.recorder().annotate(party.into(), text.into());
     }
 
     /// Marks the effect that the scenario is about. The diagram opens with this mark and the steps that lead to it.
     pub(super) fn conclude(&self, party: impl Into<Party>, text: impl Into<String>) {
-        self.lab.recorder().conclude(party.into(), text.into());
+        self.lab.recorder().annotate_result(party.into(), text.into());
     }
 
     /// Connects one client in zone b and one in zone c. The diagram shows their requests, and hides replication.
@@ -189,7 +189,7 @@ impl Stage<'_> {
 
     async fn caller(&self, zone: Zone, name: &str) -> Result<Caller, Failure> {
         let party = Party::router(self.lab.cluster().await?.router_address_in(zone));
-        self.lab.recorder().name(party, name);
+        self.lab.recorder().label_router(party, name);
         Ok(Caller { client: self.lab.client_in(zone).await?, party })
     }
 

@@ -8,6 +8,7 @@
 //! | `Through` | the last probe has failed, and a shard-node reaches the store |
 //! | `Lost` | the last probe has failed, and none of the nodes just asked reaches the store |
 
+use super::confirmation::Confirmation;
 use super::{Peer, Peers};
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
@@ -20,7 +21,6 @@ use fulcrum_types::codec;
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -58,7 +58,7 @@ pub(crate) struct Relay {
     /// A random id of this process.
     pub(super) process: u64,
     /// Whether this process may serve from its copy of the metadata while no route works.
-    pub(super) is_confirmed: AtomicBool,
+    pub(super) confirmation: Confirmation,
     /// How this process reaches the shard-nodes. It is set when the exchange of copies starts.
     pub(super) peers: OnceLock<Peers>,
     /// The result of the latest probe.
@@ -73,7 +73,7 @@ impl Relay {
             direct,
             root,
             process: random_u64(),
-            is_confirmed: AtomicBool::new(false),
+            confirmation: Confirmation::default(),
             peers: OnceLock::new(),
             last_probe: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),

@@ -38,10 +38,13 @@ impl StoreCopy {
         entry.lease.is_none() && !entry.key.starts_with(&keys.rollback())
     }
 
-    /// Applies a watch event to this copy. Returns whether the copy must be written to disk soon.
+    /// Applies a watch event to this copy. Returns whether it has changed a key that processes act on. The copy must
+    /// then be written to disk soon.
     pub(super) fn apply(&mut self, keys: &Keys, event: &WatchEvent) -> bool {
         // The copy is ahead of the watch if it comes from another process.
-        if event.revision() < self.revision || revision_of(self.get(event.key())) >= event.revision() {
+        let predates_copy = event.revision() < self.revision;
+        let is_applied = revision_of(self.get(event.key())) >= event.revision();
+        if predates_copy || is_applied {
             return false;
         }
 
@@ -75,7 +78,7 @@ impl StoreCopy {
 
     /// Returns the revision of the token table, or [`Revision::ABSENT`] if there is none.
     pub(super) fn tokens_revision(&self, keys: &Keys) -> Revision {
-        revision_of(self.get(&format!("{}tokens", keys.root)))
+        revision_of(self.get(&keys.tokens()))
     }
 
     /// Returns the cluster map without its keyspaces. `None` if the copy has no map.
@@ -102,7 +105,7 @@ impl StoreCopy {
         let is_before_repair = older.version(keys).repairs < newer.version(keys).repairs;
 
         let mut merged = newer.clone();
-        for entry in older.entries().filter(|entry| keys.overlay_key(&entry.key).is_some()) {
+        for entry in older.entries().filter(|entry| keys.is_writable_during_rollback(&entry.key)) {
             let is_group = keys.is_group(&entry.key);
             if is_group && is_before_repair {
                 continue;
@@ -172,7 +175,8 @@ impl StoreCopy {
         from_prefix.take_while(move |(key, _)| key.starts_with(&prefix)).map(|(_, entry)| entry)
     }
 
-    pub(super) fn holds(&self, compare: &Compare) -> bool {
+    /// Whether the key has the revision that a transaction expects.
+    pub(super) fn satisfies(&self, compare: &Compare) -> bool {
         revision_of(self.get(&compare.key)) == compare.mod_revision
     }
 

@@ -222,13 +222,13 @@ impl Rollback {
         comparison: &Compare,
     ) -> Result<Comparison, MetadataError> {
         let Some(key) = keys.overlay_key(&comparison.key) else {
-            return Ok(if self.copy.holds(comparison) { Comparison::Holds } else { Comparison::Fails });
+            return Ok(if self.copy.satisfies(comparison) { Comparison::Holds } else { Comparison::Fails });
         };
 
         let found = store.get(&key).await?;
         let holds = match found.as_ref().and_then(|found| mark.visible_entry(keys, found)) {
             Some(change) => change.mod_revision == comparison.mod_revision,
-            None => self.copy.holds(comparison),
+            None => self.copy.satisfies(comparison),
         };
         if !holds {
             return Ok(Comparison::Fails);

@@ -276,7 +276,7 @@ impl StateMachine {
             }
             Some(Command::Decide(decide)) => transactions.decide(writer, decide)?,
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
-            Some(Command::Forget(ids)) => transactions.forget(writer, ids),
+            Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
             Some(Command::Cut(step)) => last_cut.apply(writer.store, writer.moment, *step),
             Some(Command::Move(operation)) => moves::apply(writer, retries, transactions, operation, swept_at)?,
             Some(Command::Upgrade(version)) => {

@@ -117,6 +117,11 @@ impl Version {
         Self::new(dot, NO_TIMESTAMP, Content::Unseen)
     }
 
+    /// Whether a client has written this version. Replicas write placeholders and tombstones without a timestamp.
+    pub(super) fn is_from_client(&self) -> bool {
+        self.written_at_ms != NO_TIMESTAMP
+    }
+
     pub(super) fn value(&self) -> Option<&Value> {
         match &self.content {
             Content::Value(value) => Some(value),
@@ -277,6 +282,11 @@ impl Object {
             Content::Value(value) => Some(value),
             _ => None,
         })
+    }
+
+    /// Whether the winning version is a client's put or delete.
+    pub(super) fn has_client_write(&self) -> bool {
+        self.winner().is_some_and(Version::is_from_client)
     }
 
     pub(super) fn newest_ms(&self) -> u64 {

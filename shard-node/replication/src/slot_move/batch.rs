@@ -47,7 +47,7 @@ pub(crate) struct Batch {
     passes: u32,
     /// Number of imported pages, in all passes.
     pages: u32,
-    /// The cost of the last complete pass.
+    /// The cost of the last complete pass: about the bytes that the source has read for it. See [`MovePage::cost`].
     last_cost: u64,
     /// Whether the source had removed all expired values when it sealed the slots.
     pub(crate) is_swept: bool,
@@ -64,6 +64,7 @@ pub(crate) struct Pass {
     pub(crate) resume: Bytes,
     /// `None` before the first page.
     start: Option<PassStart>,
+    /// The sum of the costs of its pages.
     cost: u64,
     pages: u32,
 }
@@ -122,17 +123,17 @@ impl Batch {
         Pull::Changes { slots: self.slots, keys_after: self.keys_after, keys_through, markers_after, resume }
     }
 
-    /// The budget of the next page, if the first one has `first`. It exceeds `most` only in a long pass.
-    pub(crate) fn budget(&self, first: u32, most: u32) -> u32 {
+    /// The bytes of the next page. They start at `initial_bytes`, and exceed `max_bytes` only in a long pass.
+    pub(crate) fn page_budget(&self, initial_bytes: u32, max_bytes: u32) -> u32 {
         let batch_factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
         let excess_pages = self.pass.pages.saturating_sub(LONG_PASS_PAGES);
         let long_pass_factor = 2_u32.saturating_pow(excess_pages / PAGES_PER_DOUBLING);
-        first.saturating_mul(batch_factor).min(most).saturating_mul(long_pass_factor)
+        initial_bytes.saturating_mul(batch_factor).min(max_bytes).saturating_mul(long_pass_factor)
     }
 
     /// Records that the destination has stored a page. Returns the pass if this was its last page.
     pub(crate) fn note_import(&mut self, page: &MovePage) -> Option<PassEnd> {
-        let is_first = self.pass.start.is_none();
+        let is_first_page = self.pass.start.is_none();
         let start = *self.pass.start.get_or_insert(PassStart { settled: page.settled, index: page.read_at.index });
         self.pages = self.pages.saturating_add(1);
         self.pass.pages = self.pass.pages.saturating_add(1);
@@ -149,7 +150,8 @@ impl Batch {
         self.keys_after = start.settled;
         self.passes += 1;
 
-        let should_seal = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
+        let is_small = is_first_page && page.keys < FEW_KEYS;
+        let should_seal = is_small || is_growing || self.passes >= PASSES_MAX;
         Some(PassEnd { through: start.index, should_seal })
     }
 }
@@ -164,11 +166,11 @@ mod tests {
         let page = MovePage { next: Some(Bytes::from_static(b"more")), ..MovePage::default() };
         let mut budgets = Vec::new();
         for _ in 0..80 {
-            budgets.push(batch.budget(100, 1_000));
+            budgets.push(batch.page_budget(100, 1_000));
             batch.note_import(&page);
         }
         assert_eq!([0, 2, 64, 70].map(|page| budgets[page]), [100, 200, 1_000, 8_000]);
         batch.note_import(&MovePage::default());
-        assert_eq!(batch.budget(100, 1_000), 1_000);
+        assert_eq!(batch.page_budget(100, 1_000), 1_000);
     }
 }

@@ -408,13 +408,15 @@ impl Driver {
         let changes = batch.next_pull(self.markers_after);
 
         let effect = match batch.stage {
-            Stage::CatchingUp => self.pull(changes, batch.budget(burst_bytes / self.settings.burst_pages, burst_bytes)),
+            Stage::CatchingUp => {
+                self.pull(changes, batch.page_budget(burst_bytes / self.settings.burst_pages, burst_bytes))
+            }
             Stage::Sealing { .. } if self.must_seal_in_map(&batch) => {
                 batch.sealed_in_map_at = Some(now);
                 self.change_record(MoveChange::Seal(Box::new(slots)))
             }
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
-            Stage::Sealed(_) => self.pull(changes, batch.budget(burst_bytes, burst_bytes)),
+            Stage::Sealed(_) => self.pull(changes, batch.page_budget(burst_bytes, burst_bytes)),
             Stage::Closing(_) => self.call(to, MoveStep::Seal { round, slots }),
             Stage::Deciding(seal) => self.change_record(MoveChange::Decide(Box::new(seal))),
         };

@@ -56,19 +56,43 @@ impl Draft {
     }
 }
 
+/// The result of one round of a scan.
+pub(super) enum ScanStep {
+    Page(Answer),
+    /// The round has found no row. The second round covers this rest of the range.
+    SecondRound(KeyRange),
+}
+
+/// The progress of a scan through its one or two rounds.
+#[derive(Debug, Default)]
+struct ScanRound {
+    /// The round ends at this boundary, because the page of a responder ended there.
+    end: Option<Bytes>,
+    is_second: bool,
+}
+
+impl ScanRound {
+    /// How many records the round examines beyond the scan's limit.
+    fn extra_records(&self) -> usize {
+        if self.is_second { SKIPPED_IN_SECOND_ROUND } else { 0 }
+    }
+}
+
 /// Builds the drafts of one read, and collects the writes on which they depend.
+///
+/// A draft takes two calls: [`Self::answer_get`] or [`Self::answer_scan`], and then [`Self::finish`].
 #[derive(Debug, Default)]
 pub(super) struct DraftBuilder {
-    /// The writes that the response depends on.
+    /// The writes that the response depends on. It grows with each draft, until the read ends.
     clock: VersionVector,
     /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
     /// must not miss, so such a draft needs the responses of a complete quorum.
+    ///
+    /// A get replaces them with each draft. A scan adds to them in each round, until the read discards its draft.
     missing_siblings: Vec<Dot>,
     /// Collects [`Draft::marks_to_check`] for the next draft.
     marks_to_check: MarkSet,
-    /// A scan ends at this boundary, because the page of a responder ended there.
-    scan_end: Option<Bytes>,
-    is_second_round: bool,
+    round: ScanRound,
 }
 
 impl DraftBuilder {
@@ -91,8 +115,8 @@ impl DraftBuilder {
 
     /// Ends a scan at `boundary`, unless it ends earlier already.
     pub fn end_scan_at(&mut self, boundary: Bytes, direction: Direction) {
-        if self.scan_end.as_ref().is_none_or(|end| direction.compare(&boundary, end).is_lt()) {
-            self.scan_end = Some(boundary);
+        if self.round.end.as_ref().is_none_or(|end| direction.compare(&boundary, end).is_lt()) {
+            self.round.end = Some(boundary);
         }
     }
 
@@ -105,33 +129,34 @@ impl DraftBuilder {
         Answer::Objects(results)
     }
 
-    /// Reads one page of a scan. Returns `None` if it needs a second round, and then shrinks the range of `scan`.
+    /// Reads one page of a scan.
     pub fn answer_scan(
         &mut self,
         replica: &Replica,
         step: &mut Step<'_>,
-        scan: &mut ScanQuery,
+        scan: &ScanQuery,
         slots: Option<&SlotSet>,
-    ) -> Result<Option<Answer>, Fault> {
+    ) -> Result<ScanStep, Fault> {
         let limit = (scan.limit as usize).max(1);
         let max_bytes = scan.max_bytes as usize;
         let direction = scan.direction;
-        let KeyRange { start, end } = scan.range.covered(direction, self.scan_end.as_ref());
+        let KeyRange { start, end } = scan.range.covered(direction, self.round.end.as_ref());
         let page =
-            step.read_page(Table::Objects, (&start, &end), direction, limit + self.extra_records(), max_bytes)?;
+            step.read_page(Table::Objects, (&start, &end), direction, limit + self.round.extra_records(), max_bytes)?;
 
         let mut rows = Vec::new();
         for (key, record) in page.records {
-            if step.store.is_reserved(&key) || slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
+            let is_wanted = |slots: &SlotSet| slots.contains(step.store.slot_of(&key));
+            if step.store.is_reserved(&key) || !slots.is_none_or(is_wanted) {
                 continue;
             }
 
             // An oversized row ends the page, unless the scan begins at its key. The router scans many groups at once,
             // and must not get such a row from each.
             let is_large = record.len() > max_bytes && !scan.keys_only;
-            let is_withheld = is_large && (self.is_second_round || !scan.begins_at(&key));
+            let is_withheld = is_large && (self.round.is_second || !scan.begins_at(&key));
             if rows.len() == limit || is_withheld {
-                return Ok(Some(Answer::ObjectRows { rows, next: Some(direction.before(&key)) }));
+                return Ok(ScanStep::Page(Answer::ObjectRows { rows, next: Some(direction.before(&key)) }));
             }
 
             let mut siblings = self.add_object(replica, step, &key, &decode_stored(&record)?);
@@ -145,19 +170,18 @@ impl DraftBuilder {
             }
         }
 
-        match page.next.or_else(|| self.scan_end.clone()) {
-            Some(next) if rows.is_empty() && !self.is_second_round => {
-                scan.range = scan.range.rest(direction, next);
-                self.is_second_round = true;
-                self.scan_end = None;
-                Ok(None)
+        match page.next.or_else(|| self.round.end.clone()) {
+            Some(next) if rows.is_empty() && !self.round.is_second => {
+                self.round = ScanRound { end: None, is_second: true };
+                Ok(ScanStep::SecondRound(scan.range.rest(direction, next)))
             }
-            next => Ok(Some(Answer::ObjectRows { rows, next })),
+            next => Ok(ScanStep::Page(Answer::ObjectRows { rows, next })),
         }
     }
 
     /// Adds to an answer what the replica can prove about it now.
     pub fn finish(&mut self, replica: &Replica, now: Mono, answer: Answer, covers_session: bool) -> Draft {
+        // Only the writes of the response must be durable. The floor joins the clock afterwards, for the session token.
         let is_durable = replica.state.durable_base().covers_all(&self.clock);
         self.clock.merge(&replica.state.floor);
         Draft {
@@ -171,7 +195,7 @@ impl DraftBuilder {
 
     /// The request for the peers' pages in the current round of a scan.
     pub fn fetch_for(&self, step: &mut Step<'_>, id: u64, scan: &ScanQuery) -> Result<Fetch, Fault> {
-        let limit = scan.limit as usize + self.extra_records();
+        let limit = scan.limit as usize + self.round.extra_records();
         Ok(Fetch {
             id,
             start: scan.range.start.clone(),
@@ -184,11 +208,6 @@ impl DraftBuilder {
             is_repair: false,
             wants_marks: false,
         })
-    }
-
-    /// How many records the current round of a scan examines beyond its limit.
-    fn extra_records(&self) -> usize {
-        if self.is_second_round { SKIPPED_IN_SECOND_ROUND } else { 0 }
     }
 
     /// Makes the response depend on an object. Returns what the client sees of it.

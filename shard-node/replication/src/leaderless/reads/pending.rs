@@ -15,7 +15,7 @@
 //! *missing sibling*: a concurrent write that an object names, but that has not arrived.
 
 use super::ReadError;
-use super::draft::{Draft, DraftBuilder, KEPT_DRAFT_BYTES, load_objects};
+use super::draft::{Draft, DraftBuilder, KEPT_DRAFT_BYTES, ScanStep, load_objects};
 use crate::leaderless::actor::{await_retirement, last_dot_below};
 use crate::leaderless::attempts::invalid;
 use crate::leaderless::contract::{Fault, Reply, RequestId};
@@ -159,18 +159,21 @@ impl PendingRead {
         let answer = match &mut self.request.query {
             Query::Get { keys, coalesced } => {
                 let objects = load_objects(step, keys, *coalesced)?;
-                Some(self.builder.answer_get(replica, step, &objects))
+                self.builder.answer_get(replica, step, &objects)
             }
-            Query::Scan(scan) => self.builder.answer_scan(replica, step, scan, self.request.slots.as_deref())?,
+            Query::Scan(scan) => match self.builder.answer_scan(replica, step, scan, self.request.slots.as_deref())? {
+                ScanStep::Page(answer) => answer,
+                ScanStep::SecondRound(rest) => {
+                    scan.range = rest;
+                    self.restart_round();
+                    self.responder_writes = VersionVector::new();
+                    self.waiting_since = step.now.mono;
+                    return Ok(None);
+                }
+            },
             Query::Current(_) | Query::Changes(_) => return Err(no_log()),
         };
 
-        let Some(answer) = answer else {
-            self.restart_round();
-            self.responder_writes = VersionVector::new();
-            self.waiting_since = step.now.mono;
-            return Ok(None);
-        };
         let covers_session = self.covers_session(replica);
         Ok(Some(self.builder.finish(replica, step.now.mono, answer, covers_session)))
     }

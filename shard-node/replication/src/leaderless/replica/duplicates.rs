@@ -54,9 +54,10 @@ impl Replica {
 
         let mut copies = Vec::new();
         for (version, request) in marks::possible_copies(theirs, &self.state.floor) {
+            // An earlier copy is gone without a replacement only if it has expired, or if the key has no write left.
             let may_be_collected = match self.options.conflicts {
                 Conflicts::Siblings => version.has_expiry(),
-                Conflicts::LastWriterWins | Conflicts::Counter => mine.newest_ms() == NO_TIMESTAMP,
+                Conflicts::LastWriterWins | Conflicts::Counter => !mine.has_client_write(),
             };
             if may_be_collected && !mine.has_request(request) && marks::is_stored(step, Mark::applied(request))? {
                 copies.push(version.dot);
@@ -74,19 +75,10 @@ impl Replica {
         collected: &[Dot],
     ) -> Result<(), Fault> {
         let object = &mut stored.object;
-        let tombstones = object.versions.iter().filter(|version| !version.has_data());
-        let expired: BTreeSet<Request> = tombstones.filter_map(|version| version.request).collect();
-
-        let mut obsolete = Vec::new();
-        for (version, request) in marks::possible_copies(object, &self.state.floor) {
-            let has_expired = version.has_data() && expired.contains(&request);
-            if has_expired || collected.contains(&version.dot) || marks::is_stored(step, Mark::replaced(request))? {
-                obsolete.push(version.dot);
-            }
-        }
+        let mut obsolete = self.obsolete_copies(step, object, collected)?;
 
         // Under `last_writer_wins`, two requests in flight can each replace a copy of the other. One must stay.
-        let remains = |version: &Version| version.written_at_ms != NO_TIMESTAMP && !obsolete.contains(&version.dot);
+        let remains = |version: &Version| version.is_from_client() && !obsolete.contains(&version.dot);
         if self.options.conflicts != Conflicts::Siblings && !object.versions.iter().any(remains) {
             obsolete.retain(|dot| collected.contains(dot));
         }
@@ -97,5 +89,21 @@ impl Replica {
         object.versions.retain(|version| !obsolete.contains(&version.dot));
         let dot = self.actor.write(object, NO_TIMESTAMP, Content::Deleted(Tombstone::default()));
         self.save_and_replicate(step, key, stored, &[dot])
+    }
+
+    /// The versions of `object` whose other copy has expired, was collected or was replaced.
+    fn obsolete_copies(&self, step: &mut Step<'_>, object: &Object, collected: &[Dot]) -> Result<Vec<Dot>, Fault> {
+        // A value that expires leaves a tombstone with its request.
+        let tombstones = object.versions.iter().filter(|version| !version.has_data());
+        let without_data: BTreeSet<Request> = tombstones.filter_map(|version| version.request).collect();
+
+        let mut obsolete = Vec::new();
+        for (version, request) in marks::possible_copies(object, &self.state.floor) {
+            let has_expired = version.has_data() && without_data.contains(&request);
+            if has_expired || collected.contains(&version.dot) || marks::is_stored(step, Mark::replaced(request))? {
+                obsolete.push(version.dot);
+            }
+        }
+        Ok(obsolete)
     }
 }

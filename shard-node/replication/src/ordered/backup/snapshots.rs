@@ -77,29 +77,32 @@ impl Backup {
     ) {
         let Body::Snapshot { transfer, chunk, covers } = message.body else { return };
         let source = TransferSource { node: from, boot: message.header.boot, transfer };
-        let mut next = self.incoming.as_ref().map_or(0, |incoming| incoming.next_chunk_from(source));
-        let is_obsolete = next == 0 && self.incoming.as_ref().is_some_and(|incoming| !incoming.is_older_than(transfer));
+        let next = self.incoming.as_ref().map_or(0, |incoming| incoming.next_chunk_from(source));
+
+        // A new transfer must not replace a later one. A voter may send only while this replica holds its vote.
+        let is_new = next == 0;
+        let is_obsolete = is_new && self.incoming.as_ref().is_some_and(|incoming| !incoming.is_older_than(transfer));
         if transfer == FROM_VOTER && (is_obsolete || !self.has_vote_of(from, message.header)) {
             return;
         }
 
-        let has_gap = chunk.number > next;
-        if chunk.number == next {
-            if is_obsolete {
-                return;
-            }
-            let is_admitted = self.admit_chunk(local, now, source, &chunk, effects);
-            if !is_admitted {
-                return;
-            }
-
-            if next == 0 {
-                self.incoming = Some(Incoming::new(now.mono, source, covers));
-            }
-            self.stage(local, now, transfer, chunk, effects);
-            next += 1;
+        // A duplicate or an early chunk only tells the sender where to continue.
+        if chunk.number != next {
+            let progress = Body::SnapshotProgress { transfer, next, has_gap: chunk.number > next };
+            return local.envelope_after_appends(now).send(from, progress, effects);
         }
-        local.envelope_after_appends(now).send(from, Body::SnapshotProgress { transfer, next, has_gap }, effects);
+
+        // A rejected chunk gets no answer, because an answer would only ask for the same chunk again.
+        if is_obsolete || !self.admit_chunk(local, now, source, &chunk, effects) {
+            return;
+        }
+
+        if is_new {
+            self.incoming = Some(Incoming::new(now.mono, source, covers));
+        }
+        self.stage(local, now, transfer, chunk, effects);
+        let progress = Body::SnapshotProgress { transfer, next: next + 1, has_gap: false };
+        local.envelope_after_appends(now).send(from, progress, effects);
     }
 
     /// Checks the sender of a first chunk, and whether the snapshot of a last chunk may replace the log.
@@ -175,6 +178,7 @@ impl Backup {
         meta: SnapshotMeta,
         effects: &mut Vec<Effect>,
     ) {
+        // An empty snapshot has nothing to install. A log must not end in an epoch that its replica has not entered.
         let position = meta.position;
         if position.index == Index::ZERO || position.epoch > local.epoch() {
             return;

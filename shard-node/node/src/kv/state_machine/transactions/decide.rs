@@ -4,8 +4,16 @@
 //! this prepare asks the home group to record an abort. Other groups record no decision, because only the home group
 //! decides their prepared transactions.
 //!
-//! A request can name the home group by a slot (`home_slot`), which may have moved since. Its *fingerprint* tells apart
-//! different transactions that use the same id.
+//! A request has two optional fields. `home_slot` finds the home group by the slot of the first written key, which may
+//! have moved since. It is absent if a participant asks the group that its own prepare names. The *fingerprint* tells
+//! apart different transactions that use the same id. It is absent if the sender knows only the id.
+//!
+//! | this group's record | answer |
+//! | --- | --- |
+//! | a commit | committed |
+//! | an abort, or a rejected prepare (`Refused`) | aborted |
+//! | a prepare whose home is another group | usually that group's name |
+//! | none | aborted, and the group records that |
 
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions};
@@ -35,6 +43,8 @@ impl Transactions {
                 }
             });
         }
+
+        // The new owner of the home slot could still commit the transaction.
         if request.home_slot.is_some_and(|slot| !writer.moves.serves(slot)) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
@@ -62,6 +72,7 @@ impl Transactions {
             return not_prepared;
         }
 
+        // Only a slot move can give one transaction two home groups.
         if moves.has_moved() && self.find_prepared(request.id).is_some() {
             // The home slot may have moved here from `home`. The transaction then ends as an abort there.
             if request.home_slot.is_some() {
@@ -77,8 +88,8 @@ impl Transactions {
         ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id: request.id, home })
     }
 
-    /// Marks commits as resolved by all participants.
-    pub(crate) fn forget(&mut self, writer: &mut EntryWriter<'_>, ids: &[TransactionId]) -> ApplyOutcome {
+    /// Marks commits as resolved by all participants, so that their records can expire.
+    pub(crate) fn mark_resolved(&mut self, writer: &mut EntryWriter<'_>, ids: &[TransactionId]) -> ApplyOutcome {
         for &id in ids {
             let Some(commit) = self.open.remove_unresolved(writer.store, id) else { continue };
             let expiry_ms = self.commit_expiry(id, &commit);
