@@ -1,7 +1,7 @@
 //! Result rows: a measured value, its requirement, and whether it is met.
 
+use fulcrum_terminal::{Paint, Table};
 use serde::Serialize;
-use std::fmt::Write;
 
 /// The requirement for a measured value.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -40,8 +40,7 @@ impl Row {
 }
 
 pub(crate) fn table(rows: &[Row]) -> String {
-    let name_width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
-    let mut text = String::new();
+    let mut table = Table::new(&["measure"]).right(&["result", "bound"]).left(&["verdict", "detail"]);
     for row in rows {
         let bar = match row.bar {
             Some(Bar::AtLeast(least)) => format!(">= {least}"),
@@ -54,10 +53,9 @@ pub(crate) fn table(rows: &[Row]) -> String {
             None => "",
         };
         let measured = format!("{:.2} {}", row.measured, row.unit);
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{:name_width$}  {measured:>16}  {bar:>8}  {verdict:4}  {}", row.name, row.detail);
+        table.row([row.name.clone(), measured, bar, verdict.to_owned(), row.detail.clone()]);
     }
-    text
+    table.render(Paint::plain())
 }
 
 /// Returns the median. For an even number of values, returns the lower one of the two middle values.

@@ -5,6 +5,7 @@ use super::work::{Case, System};
 use crate::load::Load;
 use crate::report::median;
 use crate::scenario::VALUE_BYTES;
+use fulcrum_terminal::{Paint, Table};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -105,55 +106,51 @@ impl Display for Report {
         writeln!(out, "Fulcrum: {mode}, 3 replicas, 8 groups, {keys} keys of {VALUE_BYTES} bytes")?;
         writeln!(out, "rounds: {} of {} ms; rates and latencies are medians", self.rounds, self.round_ms)?;
         writeln!(out)?;
-        self.write_ratios(out)?;
-        writeln!(out)?;
-        self.write_costs(out)?;
-        writeln!(out)?;
+        writeln!(out, "{}", self.ratios().render(Paint::plain()))?;
+        writeln!(out, "{}", self.costs().render(Paint::plain()))?;
         self.write_notes(out)
     }
 }
 
 impl Report {
-    fn write_ratios(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        let mut row = |[work, callers, rate, peer, peer_rate, ratio, goal]: [&str; 7]| {
-            let line = format!("{work:16}  {callers:>7}  {rate:>12}  {peer:20}  {peer_rate:>10}  {ratio:>6}  {goal}");
-            writeln!(out, "{}", line.trim_end())
-        };
-        row(["work", "callers", "Fulcrum op/s", "peer", "peer op/s", "ratio", "goal"])?;
+    fn ratios(&self) -> Table {
+        let own_columns = Table::new(&["work"]).right(&["callers", "Fulcrum op/s"]);
+        let mut table = own_columns.left(&["peer"]).right(&["peer op/s", "ratio"]).left(&["goal"]);
+
         for case in &self.results {
-            let (callers, rate) = (case.callers.to_string(), with_commas(case.fulcrum.per_second));
+            let own = [case.work.to_owned(), case.callers.to_string(), with_commas(case.fulcrum.per_second)];
             if case.peers.is_empty() {
-                row([case.work, &callers, &rate, "", "", "", ""])?;
+                table.row(own.clone());
             }
             for peer in &case.peers {
-                let (peer_rate, ratio) = (with_commas(peer.medians.per_second), format!("{:.2}", peer.ratio));
                 let goal = match peer.goal {
                     Some(goal) if peer.ratio >= goal => format!("{goal:<4} met"),
                     Some(goal) => format!("{goal:<4} missed"),
                     None => String::new(),
                 };
-                row([case.work, &callers, &rate, peer.peer, &peer_rate, &ratio, &goal])?;
+                let rate = with_commas(peer.medians.per_second);
+                let ratio = format!("{:.2}", peer.ratio);
+                table.row(own.iter().cloned().chain([peer.peer.to_owned(), rate, ratio, goal]));
             }
         }
-        Ok(())
+        table
     }
 
-    fn write_costs(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        let mut row = |[work, callers, p50, p99, cpu]: [&str; 5]| {
-            writeln!(out, "{work:16}  {callers:>7}  {p50:>8}  {p99:>8}{cpu}")
-        };
-        let has_cpu = self.results.iter().any(|case| case.cpu_us_per_operation.is_some());
-        let heading = if has_cpu { "  CPU us/op: client   router  3 nodes" } else { "" };
-        row(["Fulcrum", "callers", "p50 ms", "p99 ms", heading])?;
-        for case in &self.results {
-            let [p50, p99] = [case.fulcrum.p50_us, case.fulcrum.p99_us].map(|us| format!("{:.2}", us / 1e3));
-            let cpu = match case.cpu_us_per_operation {
-                Some(cpu) => format!("  {:>17.2}  {:>7.2}  {:>7.2}", cpu.client, cpu.router, cpu.nodes),
-                None => String::new(),
-            };
-            row([case.work, &case.callers.to_string(), &p50, &p99, &cpu])?;
+    fn costs(&self) -> Table {
+        let mut table = Table::new(&["Fulcrum"]).right(&["callers", "p50 ms", "p99 ms"]);
+        if self.results.iter().any(|case| case.cpu_us_per_operation.is_some()) {
+            table = table.right(&["CPU us/op: client", "router", "3 nodes"]);
         }
-        Ok(())
+
+        for case in &self.results {
+            let mut figures = vec![case.fulcrum.p50_us / 1e3, case.fulcrum.p99_us / 1e3];
+            if let Some(cpu) = case.cpu_us_per_operation {
+                figures.extend([cpu.client, cpu.router, cpu.nodes]);
+            }
+            let cells = figures.iter().map(|figure| format!("{figure:.2}"));
+            table.row([case.work.to_owned(), case.callers.to_string()].into_iter().chain(cells));
+        }
+        table
     }
 
     fn write_notes(&self, out: &mut Formatter<'_>) -> fmt::Result {
@@ -224,7 +221,7 @@ mod tests {
             ..Report::default()
         };
         let text = report.to_string();
-        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         words.map(|words| words.join(" ")).collect()
     }
