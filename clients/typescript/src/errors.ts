@@ -69,7 +69,7 @@ export class DecodeError extends FulcrumError {
     readonly key: Buffer,
     cause: unknown,
   ) {
-    super('DECODE', `cannot decode the value of ${showKey(key)} (${cause}); read it with the codec bytes`, { cause });
+    super('CODEC', `cannot decode the value of ${showKey(key)} (${cause}); read it with the codec bytes`, { cause });
   }
 }
 

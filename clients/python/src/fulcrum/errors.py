@@ -78,7 +78,7 @@ class ConflictError(FulcrumError):
 class DecodeError(FulcrumError):
     """The codec of the handle cannot decode the value of `key`. The exception of the codec is the cause."""
 
-    code = "DECODE"
+    code = "CODEC"
     key: bytes
 
 
