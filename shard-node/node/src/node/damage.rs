@@ -106,7 +106,7 @@ impl Node {
         }
     }
 
-    fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
+    pub(super) fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
         self.damaged.get(&group).is_some_and(|damage| damage.has_intact_peer(now))
     }
 

@@ -107,7 +107,9 @@ impl Node {
         }
 
         let old_bytes = self.context.io.store.state_bytes(group);
-        if waited >= DELETE_STATE_AFTER && bytes <= spare_bytes.saturating_add(old_bytes) {
+        let may_delete = !self.damaged.contains_key(&group) || self.has_intact_peer(now.mono, group);
+        let should_delete = may_delete && bytes <= spare_bytes.saturating_add(old_bytes);
+        if waited >= DELETE_STATE_AFTER && should_delete {
             self.make_room(now, from, group, message.clone());
         }
         if waited >= ADMIT_TIGHT_AFTER && now.mono >= self.snapshots.next_report {

@@ -27,7 +27,9 @@ impl Primary {
         let may_restart = local.options().serves_absent_peers();
         // A peer that receives a snapshot does not follow the log.
         let is_sending = self.peers.values().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
-        let are_receivers_dispensable = is_sending && self.has_quorum_on_log(local, now.mono);
+        // A damaged primary may be unable to finish a snapshot, and the peer may have the last copy of a record.
+        let are_receivers_dispensable =
+            is_sending && !local.is_state_damaged() && self.has_quorum_on_log(local, now.mono);
 
         for peer in self.peers.values_mut() {
             let silence = peer.silence(now.mono);

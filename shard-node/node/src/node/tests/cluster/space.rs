@@ -2,7 +2,7 @@
 
 use super::rebuilds::{KEYS, ORDERED, Rebuild, VALUE_BYTES};
 use super::*;
-use fulcrum_storage::{Fullness, Reader, Space};
+use fulcrum_storage::{Fullness, Generation, Reader, Space, StateKind, state_key};
 
 const DATA_BYTES: u64 = (KEYS * VALUE_BYTES) as u64;
 
@@ -130,4 +130,17 @@ fn a_snapshot_that_keeps_the_disk_full_is_abandoned_and_sent_again() {
     disk.set_fullness(Fullness::Normal);
     rebuild.world.pass(50_000);
     assert_eq!((learner_values(&rebuild), rebuild.world.in_sync().len()), (KEYS, 3));
+}
+
+#[test]
+fn a_replica_keeps_its_old_state_while_the_primary_is_damaged() {
+    let mut rebuild = outdated(Mode::Raft, DATA_BYTES * 3 / 2);
+    for node in rebuild.world.nodes.keys() {
+        let key = state_key(GROUP, Generation(0), StateKind::Value, b"key99");
+        rebuild.world.disks[node].damage(Space::State, key, true);
+    }
+    rebuild.world.pass(500);
+    rebuild.world.start(rebuild.learner);
+    rebuild.world.pass(15_000);
+    assert_eq!(deletions(&rebuild), 0);
 }
