@@ -421,6 +421,12 @@ impl PeerProgress {
         self.restart_probe(self.next);
     }
 
+    /// Ends a transfer that the peer has not admitted. It was not too slow, so it must not raise the log's size limit.
+    pub(super) fn withdraw_offer(&mut self, effects: &mut Vec<Effect>) {
+        self.lag.snapshots = self.lag.snapshots.saturating_sub(1);
+        self.abort_transfer(effects);
+    }
+
     /// Whether the peer receives a snapshot, from this primary or from a former one.
     fn receives_snapshot(&self) -> bool {
         match self.flow {

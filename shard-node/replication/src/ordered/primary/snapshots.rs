@@ -13,6 +13,11 @@ use crate::contract::{Effect, Header, TransferId};
 use crate::ordered::local::LocalState;
 use crate::ordered::snapshot::{CHUNK_WAIT_MAX, Outgoing, resend_timeout};
 use fulcrum_types::{Mono, NodeId, Now};
+use std::time::Duration;
+
+/// The primary replaces an outdated snapshot whose offer has waited this long. The snapshot keeps deleted data on the
+/// primary's disk, and a newer one may be small enough for the peer.
+const OFFER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Primary {
     /// Starts a snapshot transfer to each peer that needs entries which are no longer in the log. Resends unconfirmed
@@ -39,6 +44,8 @@ impl Primary {
                 Flow::Snapshot(outgoing) => {
                     if (needs_new_snapshot && may_restart) || silence > absence_max {
                         peer.abort_transfer(effects);
+                    } else if outgoing.offer_wait(now.mono) > OFFER_WAIT_MAX && outgoing.covers() < local.applied() {
+                        peer.withdraw_offer(effects);
                     } else if silence <= silent_after {
                         outgoing.set_dispensable(are_receivers_dispensable);
                         outgoing.resend(now.mono, resend_timeout(local.options()), envelope, effects);

@@ -116,6 +116,12 @@ impl Outgoing {
         }
     }
 
+    /// How long the offer has waited for the peer. Zero if there is none, or the peer has accepted it.
+    pub(crate) fn offer_wait(&self, now: Mono) -> Duration {
+        let is_offered = self.unconfirmed.front().is_some_and(|chunk| chunk.offer.is_some());
+        if is_offered { self.stalled_for(now) } else { Duration::ZERO }
+    }
+
     /// Sends the chunks that wait.
     pub(crate) fn send(&mut self, now: Mono, envelope: Envelope, effects: &mut Vec<Effect>) {
         let in_flight = (self.next_to_send - self.confirmed) as usize;

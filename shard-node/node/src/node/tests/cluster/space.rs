@@ -144,3 +144,18 @@ fn a_replica_keeps_its_old_state_while_the_primary_is_damaged() {
     rebuild.world.pass(15_000);
     assert_eq!(deletions(&rebuild), 0);
 }
+
+#[test]
+fn a_snapshot_that_cannot_fit_is_replaced_after_deletes() {
+    let mut rebuild = Rebuild::new(Mode::Sync);
+    rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES / 2);
+    rebuild.world.start(rebuild.learner);
+    rebuild.world.pass(2_000);
+    for key in KEYS / 4..KEYS {
+        let delete = WriteOp::new(format!("key{key}"), Mutation::Delete);
+        rebuild.world.ask(rebuild.writer, write(vec![delete])).unwrap();
+    }
+
+    rebuild.world.pass(40_000);
+    assert_eq!((learner_values(&rebuild), rebuild.world.in_sync().len()), (KEYS / 4, 3));
+}
