@@ -27,6 +27,9 @@ use fulcrum_types::Mono;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 
+/// The name of the ballast in the data directory.
+pub(super) const BALLAST_FILE: &str = "ballast";
+
 const MIB: u64 = 1024 * 1024;
 /// The reserve holds this many checkpoints: both journal files, the changes in memory, and the output of a merge.
 const RESERVED_CHECKPOINTS: u64 = 8;
@@ -91,7 +94,7 @@ impl Reserve {
             checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
             bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
-            ballast: Ballast::open(directory.file("ballast")),
+            ballast: Ballast::open(directory.file(BALLAST_FILE)),
             state: Mutex::new(State { available_bytes: u64::MAX, ..State::default() }),
         };
         reserve.measure();

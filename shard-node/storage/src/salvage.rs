@@ -1,4 +1,4 @@
-//! Makes a data directory usable again after [`StorageError::CorruptStore`]. It deletes nothing.
+//! Makes a data directory usable again after [`StorageError::CorruptStore`]. It deletes no data.
 //!
 //! | damage | the store then holds | set aside |
 //! | --- | --- | --- |
@@ -17,6 +17,7 @@ use super::disk_version::note_lost_writes;
 use super::error::StorageError;
 use super::journal::{self, Journal};
 use super::os::os;
+use super::reserve::BALLAST_FILE;
 use super::tables::Manifest;
 use super::watermark;
 use std::io;
@@ -36,6 +37,13 @@ pub fn set_aside_folder(data_directory: &Path) -> PathBuf {
 pub fn salvage(path: &Path, owner: &DataDirectoryOwner) -> Result<(), StorageError> {
     let (directory, _clean) = Directory::open(path, owner)?;
     let failed = |error| directory.io_error(error);
+
+    // On a full disk, the copy of the journal needs the space of the ballast. The next start restores that file.
+    let ballast = directory.file(BALLAST_FILE);
+    if os().exists(&ballast) {
+        os().remove(&ballast).map_err(failed)?;
+    }
+
     let folder = set_aside_folder(path).join(format!("{:016x}", os().random_u64()));
     os().create_folder(&folder).map_err(failed)?;
     os().sync_folder(&set_aside_folder(path)).map_err(failed)?;

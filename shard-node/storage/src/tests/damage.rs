@@ -374,3 +374,15 @@ fn a_salvage_sets_aside_all_tables_of_an_unreadable_manifest() {
         assert!(!tables.is_empty() && tables.iter().all(|table| kept.contains(&fs::read(table).unwrap())));
     }
 }
+
+#[test]
+fn a_salvage_frees_the_ballast_for_its_copies() {
+    let store = ended(&[Durability::Synced; 4]);
+    store.damage(|bytes| bytes[60] ^= 1);
+    let ballast = store.path().join(crate::reserve::BALLAST_FILE);
+    fs::write(&ballast, [0; 4096]).unwrap();
+
+    salvage(store.path(), &owner()).unwrap();
+    assert!(!ballast.exists());
+    assert_eq!(store.open().unwrap(), 0);
+}
