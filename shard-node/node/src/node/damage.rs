@@ -11,7 +11,8 @@
 //! 2. As backup of such a peer, it stops applying entries. The primary answers its reports with a snapshot.
 //! 3. The complete snapshot replaces all tables of the replica in one write. A crash before that changes nothing.
 //!
-//! **Rebuild.** A leaderless replica, or one whose log is unreadable, starts again without data.
+//! **Rebuild.** A leaderless replica, or one whose log is unreadable, starts again without data. So does a replica
+//! whose repair does not [fit](super::snapshot_admission) beside its state.
 //! 1. It waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it passes no
 //!    message and no request. To the group, this is a network partition.
 //! 2. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
@@ -171,9 +172,11 @@ impl Node {
         }
 
         for group in self.damaged.keys().copied().collect::<Vec<_>>() {
-            if self.service(group).is_some() {
+            let has_log = self.service(group).is_some();
+            if has_log && !self.is_isolated(group) {
                 self.tend_repair(now, group);
-            } else {
+            }
+            if !has_log || self.damaged.get(&group).is_some_and(|damage| damage.wants_rebuild(now.mono)) {
                 self.tend_rebuild(now, group);
             }
         }

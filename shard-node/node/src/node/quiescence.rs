@@ -366,6 +366,9 @@ impl Node {
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {
+        if self.is_isolated(group) {
+            return None;
+        }
         self.service(group)?.idle(now)
     }
 

@@ -9,6 +9,7 @@
 //! | none is running, and the new one takes three quarters | admits it |
 //! | otherwise, and the spare space has not grown for 3 s | asks the replica to delete its old state, if that helps |
 //! | the same for 10 s | admits the snapshot if it fits at all, or reports that it waits |
+//! | the same, and a damaged replica would have room without its state | [rebuilds](super::damage) that replica |
 //! | the disk has been full for 15 s | abandons the running snapshots, so that writes resume |
 //!
 //! The replica's core decides whether deleting the old state is safe.
@@ -112,6 +113,13 @@ impl Node {
         if waited >= DELETE_STATE_AFTER && should_delete {
             self.make_room(now, from, group, message.clone());
         }
+        if waited >= ADMIT_TIGHT_AFTER
+            && should_delete
+            && is_dispensable(message)
+            && let Some(damage) = self.damaged.get_mut(&group)
+        {
+            damage.want_rebuild_until(now.mono + SHORTAGE_LIFETIME);
+        }
         if waited >= ADMIT_TIGHT_AFTER && now.mono >= self.snapshots.next_report {
             self.snapshots.next_report = now.mono + REPORT_EVERY;
             self.context.observe(Observation::SnapshotLacksSpace { group, bytes, spare_bytes });
@@ -155,4 +163,10 @@ impl Node {
             self.control(now, group, Input::AbandonSnapshot);
         }
     }
+}
+
+/// Whether the message has an offer from a primary that commits without this replica.
+fn is_dispensable(message: &Message) -> bool {
+    let Body::Snapshot { chunk, .. } = &message.body else { return false };
+    chunk.offer.as_ref().is_some_and(|offer| offer.is_dispensable)
 }

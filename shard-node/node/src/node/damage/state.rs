@@ -49,6 +49,8 @@ pub(crate) struct Damage {
     peers: BTreeMap<NodeId, PeerDamage>,
     /// When the latest report of an intact peer expires.
     intact_until: Mono,
+    /// Until this time, the replica should be rebuilt, because the disk has no room for its repair.
+    rebuild_until: Mono,
 }
 
 impl Damage {
@@ -60,6 +62,7 @@ impl Damage {
             next_announcement: now,
             peers: BTreeMap::new(),
             intact_until: now,
+            rebuild_until: now,
         }
     }
 
@@ -76,6 +79,15 @@ impl Damage {
 
     pub(super) fn is_isolated(&self) -> bool {
         self.stage != Stage::Serving
+    }
+
+    pub(crate) fn want_rebuild_until(&mut self, until: Mono) {
+        self.rebuild_until = until;
+    }
+
+    /// Whether a rebuild has begun, or should take the place of the repair.
+    pub(super) fn wants_rebuild(&self, now: Mono) -> bool {
+        self.is_isolated() || now < self.rebuild_until
     }
 
     pub(super) fn awaits(&self, call: CallId) -> bool {

@@ -51,7 +51,9 @@ impl Backup {
         let last = local.log().last().index;
         let has_outdated_state = last > Index::ZERO && last < meta.position.index;
         let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.changes().is_settled();
-        let is_spare = *is_dispensable && !may_be_promoted;
+        // Two damaged voters can each be dispensable, but not both. The runner rebuilds them in turn.
+        let is_damaged_member = local.is_member() && local.is_state_damaged();
+        let is_spare = *is_dispensable && !may_be_promoted && !is_damaged_member;
 
         if is_from_leader && has_outdated_state && is_spare && self.may_install(local, *transfer, meta) {
             self.prepare_for_snapshot(local, meta, effects);

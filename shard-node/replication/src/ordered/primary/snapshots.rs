@@ -124,6 +124,21 @@ impl Primary {
         self.needs_slow_replicas(local, now) || !self.has_quorum_on_log(local, now)
     }
 
+    /// Whether the members that follow the log in memory can commit without `node`.
+    pub(crate) fn commits_without(&self, local: &LocalState, now: Mono, node: NodeId) -> bool {
+        let compacted = local.log().compacted().index;
+        let follows_log = |peer: &PeerProgress| {
+            peer.node != node && peer.is_responsive(now, local.options()) && peer.next > compacted
+        };
+        if local.is_voting() {
+            return self.has_quorum(local, follows_log);
+        }
+
+        // The primary would remove `node` from the in-sync set.
+        let remaining = 1 + self.backups(local).filter(|peer| follows_log(peer)).count();
+        remaining >= local.options().min_in_sync
+    }
+
     /// Whether the members that follow the log in memory can commit.
     fn has_quorum_on_log(&self, local: &LocalState, now: Mono) -> bool {
         let compacted = local.log().compacted().index;

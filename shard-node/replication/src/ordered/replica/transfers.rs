@@ -47,11 +47,19 @@ impl OrderedReplica {
         let envelope = self.local.envelope(now);
         let timeout = resend_timeout(self.local.options());
         let committed = self.committed_in_epoch();
+        let dispensable: Vec<NodeId> = peers.into_iter().filter(|peer| self.is_dispensable(now.mono, *peer)).collect();
         for outgoing in self.local.transfers.detached_mut() {
+            outgoing.set_dispensable(dispensable.contains(&outgoing.receiver()));
             if outgoing.last_index() <= committed {
                 outgoing.resend(now.mono, timeout, envelope, effects);
             }
         }
+    }
+
+    /// Whether this replica is an intact primary that commits without `peer`.
+    fn is_dispensable(&self, now: Mono, peer: NodeId) -> bool {
+        let Some(primary) = &self.primary else { return false };
+        !self.local.is_state_damaged() && primary.commits_without(&self.local, now, peer)
     }
 
     /// The index through which this log is known to be committed in the history of the current epoch. A failover in

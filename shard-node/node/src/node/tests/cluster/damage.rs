@@ -1,5 +1,6 @@
 //! Replicas with unreadable tables, and disks that have lost the end of their journal.
 
+use super::rebuilds::{KEYS, Rebuild, VALUE_BYTES};
 use super::storage::{MODES, stored};
 use super::*;
 use bytes::Bytes;
@@ -359,4 +360,41 @@ fn a_group_of_salvaged_replicas_keeps_its_data_and_waits_for_an_operator() {
             assert_eq!(world.value_at(node, "a"), b"1", "{mode}");
         }
     }
+}
+
+/// Returns a group with a damaged backup whose disk has no room for a second state, and that backup.
+fn damaged_without_room(mode: Mode) -> (World, NodeId) {
+    let Rebuild { mut world, learner, .. } = Rebuild::with_intact_disk(mode);
+    world.start(learner);
+    world.pass(3_000);
+    world.nodes.remove(&learner).unwrap().close().unwrap();
+    world.start(learner);
+    world.pass(3_000);
+
+    world.disks[&learner].set_capacity((KEYS * VALUE_BYTES * 3 / 2) as u64);
+    let generation = world.nodes[&learner].replicas[&GROUP].storage().generation();
+    world.disks[&learner].damage(Space::State, state_key(GROUP, generation, StateKind::Value, b"key0"), true);
+    (world, learner)
+}
+
+#[test]
+fn a_replica_without_room_for_its_repair_is_rebuilt() {
+    for mode in ORDERED_MODES {
+        let (mut world, damaged) = damaged_without_room(mode);
+        world.pass_with_calls(60_000);
+        assert_eq!(world.rebuilt(), [damaged], "{mode}");
+        world.assert_healed();
+    }
+}
+
+#[test]
+fn a_voter_without_room_for_its_repair_keeps_voting_while_the_group_needs_it() {
+    let (mut world, damaged) = damaged_without_room(Mode::Raft);
+    let primary = world.primary();
+    world.crash(NodeId(6 - primary.0 - damaged.0));
+    for _ in 0..30 {
+        world.pass_with_calls(1_000);
+        assert!(!world.nodes[&damaged].is_isolated(GROUP));
+    }
+    world.ask(primary, write(vec![put("a", "3")])).unwrap();
 }
