@@ -204,6 +204,11 @@ impl ReplicatedLog {
         self.input(Input::Propose { commands });
     }
 
+    /// Removes the proposals that the core has not received yet.
+    pub(crate) fn withdraw_proposals(&mut self) {
+        self.inputs.retain(|input| !matches!(input, Input::Propose { .. }));
+    }
+
     /// Asks for a read permit. The result arrives as [`LogEvent::Read`].
     pub(crate) fn ask_read(&mut self, id: ReadId, wanted: ReadWanted) {
         self.input(Input::Read { id, wanted });

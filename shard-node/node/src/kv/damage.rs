@@ -22,6 +22,8 @@ impl KeyValueService {
 
     /// Stops using the state, because the service needs an unreadable record. The log continues.
     pub(crate) fn halt(&mut self, node: &mut NodeContext, now: Now, reason: String) -> Result<(), ReplicaFault> {
+        // Writes without a log position fail as "not applied", so the core must not order them afterwards.
+        self.replica.log.withdraw_proposals();
         self.give_up(node, &RequestError::Stopped { reason: reason.clone() });
         self.replica.log.set_state_health(StateHealth::Halted(reason));
 

@@ -6,7 +6,7 @@ use super::fake::*;
 use crate::event::{Event, Observation, Output};
 use fulcrum_cluster::map::{ClusterMap, NodeInfo};
 use fulcrum_replication::{Divergence, Effect, HardState, Input, LogChange};
-use fulcrum_storage::{MemoryDisk, StorageError};
+use fulcrum_storage::{Generation, MemoryDisk, Space, StateKind, StorageError, state_key};
 use fulcrum_types::*;
 use std::sync::Arc;
 
@@ -189,6 +189,25 @@ fn an_entry_that_cannot_be_decoded_stops_the_replica() {
     bench.ask(1, 1, get("a", Level::Eventual));
     bench.iterate(1);
     assert_eq!(bench.replies()[0].1.as_ref().unwrap_err().code(), "STOPPED");
+}
+
+#[test]
+fn a_write_that_a_halt_has_rejected_never_enters_the_log() {
+    let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
+    bench.disk.damage(Space::State, state_key(GROUP, Generation(0), StateKind::Value, b"a"), false);
+
+    // The first entry takes all work of this iteration. The replica applies the second when it proposes the write.
+    let large = (0..9_000).map(|key| WriteOp::new(bytes::Bytes::from(format!("k{key}")), Mutation::Delete)).collect();
+    let entry =
+        |index, ops| Entry { position: position(1, index), time: ReplicatedTime(1), payload: write_command(ops) };
+    let change = LogChange::Append(vec![entry(1, large), entry(2, vec![put("a", "1")])]);
+    bench.begin_effects(0, vec![Effect::Write { id: WriteId(1), change }, Effect::Commit { through: Index(2) }]);
+    bench.ask(0, 1, write(vec![put("b", "2")]));
+    assert!(bench.node.status().damaged.is_empty());
+
+    bench.iterate(0);
+    assert_eq!(bench.replies()[0].1.as_ref().unwrap_err().code(), "STOPPED");
+    assert!(!bench.inputs().iter().any(|input| matches!(input, Input::Propose { .. })));
 }
 
 /// A divergence record for an entry that an old primary had but the surviving history lacks.
