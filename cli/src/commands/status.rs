@@ -332,8 +332,10 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
     let missing: Vec<String> = group
         .replicas
         .iter()
-        // A voter stays in the in-sync set while it is down, so also check that the replica is reachable.
-        .filter(|replica| !group.in_sync.contains(&replica.node) || !replica.reachable)
+        // A replica can stay in the in-sync set while it is down, damaged or stopped. It then has no role.
+        .filter(|replica| {
+            !group.in_sync.contains(&replica.node) || !replica.reachable || replica.role() == Role::Unspecified
+        })
         .map(|replica| format!("n{} {}", replica.node, replica_problem(replica)))
         .collect();
     if !group.ready {
@@ -349,6 +351,7 @@ fn replica_problem(replica: &ReplicaStatus) -> &'static str {
     match (replica.reachable, replica.role()) {
         (false, _) => "unreachable",
         (true, Role::Learner) => "catching up",
+        (true, Role::Unspecified) => "damaged or stopped",
         (true, _) => "not in sync",
     }
 }

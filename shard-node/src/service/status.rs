@@ -18,7 +18,7 @@ pub(super) fn status_to_wire(
     scales: Vec<internal::node_status_response::Scale>,
     metadata_problem: Option<String>,
 ) -> internal::NodeStatusResponse {
-    let running = groups.iter().map(|group| group_to_wire(group, node.node));
+    let running = groups.iter().map(|group| group_to_wire(group, node.node, node.damaged.contains_key(&group.group)));
     let stopped = node.stopped.keys().map(|group| stopped_group_to_wire(*group, node.node));
     let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
 
@@ -84,13 +84,19 @@ fn stopped_group_to_wire(group: GroupId, node: NodeId) -> Group {
     Group { id: group.0, replicas: vec![replica], ..Group::default() }
 }
 
+/// A damaged replica reports no role, like a stopped one, because it cannot replace an intact one. A primary keeps its
+/// role, because the router takes the state of the group from it.
+fn role_to_wire(role: Role, is_damaged: bool) -> v1::Role {
+    if is_damaged && role != Role::Primary { v1::Role::Unspecified } else { v1::Role::from(role) }
+}
+
 /// Describes a group as its replica on `node` sees it.
-fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
+fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group {
     let core = &status.core;
     let own = Replica {
         node: node.0,
         reachable: true,
-        role: v1::Role::from(core.role).into(),
+        role: role_to_wire(core.role, is_damaged).into(),
         epoch: core.epoch.0,
         last_index: core.last.index.0,
         commit_index: core.commit.0,
@@ -124,5 +130,18 @@ fn group_to_wire(status: &GroupStatus, node: NodeId) -> Group {
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
         waits_for: core.waits_for.iter().map(|node| node.0).collect(),
         ..Group::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_replica_reports_no_role_unless_it_is_primary() {
+        assert_eq!(role_to_wire(Role::Backup, false), v1::Role::Backup);
+        assert_eq!(role_to_wire(Role::Backup, true), v1::Role::Unspecified);
+        assert_eq!(role_to_wire(Role::Peer, true), v1::Role::Unspecified);
+        assert_eq!(role_to_wire(Role::Primary, true), v1::Role::Primary);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! The check reserves nothing. The caller must stop one node or machine at a time.
 //!
-//! A replica is **missing** if it is down, not in sync, silent or lagging. For example, a group has replicas on n1, n2
-//! and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
+//! A replica is **missing** if it is down, damaged, not in sync, silent or lagging. For example, a group has replicas
+//! on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
 //!
 //! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
