@@ -444,6 +444,10 @@ impl Node {
             }
             ReplicaFault::Unreadable(reason) => self.halt(now, id, reason),
             ReplicaFault::Damaged(reason) => {
+                self.on_replica_fault(now, id, ReplicaFault::Stopped(reason.clone()));
+                self.note_damage(now, id, reason);
+            }
+            ReplicaFault::BadSnapshot(reason) => {
                 let Some(keyspace) = self.stop_replica(id, &reason) else {
                     return;
                 };

@@ -231,7 +231,8 @@ impl StateMachine {
 
         let changes_before = store.changes();
         let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()));
-        if matches!(outcome, Err(StorageError::Unreadable { .. })) && store.changes() > changes_before {
+        let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Damaged { .. }));
+        if has_met_damage && store.changes() > changes_before {
             interruption::record(store, self.place);
         }
         Ok(Some(outcome?))

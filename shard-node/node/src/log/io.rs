@@ -72,9 +72,11 @@ impl NodeIo {
 /// Why a replica cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaFault {
-    /// The replica's data is damaged. The node rebuilds the replica from its peers, under a new data id (rule
-    /// "data id").
+    /// The replica's data is damaged. The replica stops and keeps its data. The node rebuilds it under a new data id
+    /// (rule "data id") once a peer is intact and the group works without it.
     Damaged(String),
+    /// A received snapshot is invalid. The node rebuilds the replica at once, because the sender has a copy.
+    BadSnapshot(String),
     /// A table of the replica is unreadable. The node repairs or rebuilds the replica from an intact peer.
     Unreadable(String),
     /// The replica would diverge from its peers if it continued. It stops until an operator acts.
@@ -96,9 +98,8 @@ impl ReplicaFault {
 impl From<StorageError> for ReplicaFault {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::Corrupt { .. } | StorageError::Damaged { .. } | StorageError::BadSnapshot { .. } => {
-                ReplicaFault::Damaged(error.to_string())
-            }
+            StorageError::Corrupt { .. } | StorageError::Damaged { .. } => ReplicaFault::Damaged(error.to_string()),
+            StorageError::BadSnapshot { .. } => ReplicaFault::BadSnapshot(error.to_string()),
             StorageError::Unreadable { .. } => ReplicaFault::Unreadable(error.to_string()),
             _ => ReplicaFault::Node(error.to_string()),
         }

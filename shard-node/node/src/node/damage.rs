@@ -11,8 +11,8 @@
 //! 2. As backup of such a peer, it stops applying entries. The primary answers its reports with a snapshot.
 //! 3. The complete snapshot replaces all tables of the replica in one write. A crash before that changes nothing.
 //!
-//! **Rebuild.** A leaderless replica, or one whose log is unreadable, starts again without data. So does a replica
-//! whose repair does not [fit](super::snapshot_admission) beside its state.
+//! **Rebuild.** A replica starts again without data if it is leaderless, if its log is unreadable, or if a record fails
+//! to decode. So does a replica whose repair does not [fit](super::snapshot_admission) beside its state.
 //! 1. It waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it passes no
 //!    message and no request. To the group, this is a network partition.
 //! 2. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a

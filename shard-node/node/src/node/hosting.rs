@@ -99,12 +99,10 @@ impl Node {
         self.orphans.remove(&id);
         let mut opener =
             Opener { cores: &self.cores, entropy: &mut *self.entropy, clean: self.clean, disk: &self.disk_version };
-        let opened = opener.open(&mut self.context, now, id, keyspace.clone());
+        let opened = opener.open(&mut self.context, now, id, keyspace);
         self.context.observe(Observation::ReplicaAdded { group: id });
-        match self.start(now, opened) {
-            Err(ReplicaFault::Damaged(reason)) => self.rebuild(now, id, keyspace, reason),
-            started => self.host(now, id, started),
-        }
+        let started = self.start(now, opened);
+        self.host(now, id, started);
     }
 
     /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are
@@ -138,7 +136,7 @@ impl Node {
         Ok(replica)
     }
 
-    /// Hosts a replica that has started. A replica that could not start stays stopped until an operator acts.
+    /// Hosts a replica that has started. A replica that could not start stays stopped, and keeps its data.
     fn host(&mut self, now: Now, id: GroupId, started: Result<HostedReplica, ReplicaFault>) {
         match started {
             Ok(replica) => {
@@ -148,7 +146,6 @@ impl Node {
                     self.note_damage(now, id, reason.clone());
                 }
             }
-            Err(ReplicaFault::Damaged(reason)) => self.on_replica_fault(now, id, ReplicaFault::Stopped(reason)),
             Err(fault) => self.on_replica_fault(now, id, fault),
         }
     }

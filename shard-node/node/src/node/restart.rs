@@ -6,7 +6,7 @@
 //! - an older copy of the node's disk,
 //! - a store whose damaged journal was cut off,
 //! - an unclean shutdown with `fsync` other than `always`,
-//! - a damaged log or state. The damaged data is deleted first, and the peers send it again.
+//! - a damaged log or state. The node deletes it once a peer is intact, and the peers send it again.
 //!
 //! The same rules apply to a leaderless replica. It keeps the objects of an older copy or an unclean shutdown.
 
@@ -41,14 +41,8 @@ impl Opener<'_> {
         group: GroupId,
         keyspace: Arc<Keyspace>,
     ) -> Result<HostedReplica, ReplicaFault> {
-        let replica = match GroupStore::open(&node.io.store, group) {
-            Ok(opened) => self.assemble(node, now, opened, keyspace.clone()),
-            Err(error) => Err(error.into()),
-        };
-        match replica {
-            Err(ReplicaFault::Damaged(reason)) => self.rebuild(node, now, group, keyspace, reason),
-            other => other,
-        }
+        let opened = GroupStore::open(&node.io.store, group)?;
+        self.assemble(node, now, opened, keyspace)
     }
 
     /// Deletes a replica's log and state and opens it empty. It is then a learner.

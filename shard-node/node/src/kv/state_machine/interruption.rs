@@ -1,4 +1,4 @@
-//! Marks a state that holds only a part of an entry, because an unreadable table has interrupted the entry.
+//! Marks a state that holds only a part of an entry, because a damaged record has interrupted the entry.
 //!
 //! A replay would apply that entry to its own changes. It could then take another path, succeed, and diverge from the
 //! other replicas. A marked state therefore never opens again, and only a snapshot can replace it.

@@ -144,12 +144,18 @@ fn a_replica_that_returns_during_its_removal_gets_a_new_data_id() {
 }
 
 #[test]
-fn a_damaged_log_is_deleted_and_the_replica_gets_a_new_data_id() {
+fn a_replica_with_a_damaged_log_and_no_intact_peer_stops_and_keeps_its_data() {
     let disk = MemoryDisk::new();
     earlier_incarnation(&disk, Fsync::Always, true);
     assert!(disk.corrupt_log_entry(GROUP, Index(1)));
-    let bench = Bench::on(disk, options(Mode::Sync, Fsync::Always));
-    assert_eq!(restored(&bench), (DataId(101), vec![], Index(0)));
+    let log = disk.dump(Space::Log);
+    let mut bench = Bench::on(disk, options(Mode::Sync, Fsync::Always));
+    bench.effects(10_000, Vec::new());
+    bench.sync(10_000);
+
+    let status = bench.node.status();
+    assert!(status.stopped.contains_key(&GROUP) && status.damaged.contains_key(&GROUP));
+    assert_eq!(bench.disk.dump(Space::Log), log);
 }
 
 #[test]

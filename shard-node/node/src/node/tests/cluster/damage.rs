@@ -24,7 +24,7 @@ impl World {
     }
 
     /// Lets time pass, and answers each call of a damaged replica like a router: with the first replica that succeeds.
-    fn pass_with_calls(&mut self, ms: u64) {
+    pub(super) fn pass_with_calls(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             self.pass(100);
             for (from, call, _, operation) in std::mem::take(&mut self.asked) {

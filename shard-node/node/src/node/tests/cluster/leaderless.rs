@@ -344,6 +344,8 @@ fn a_replica_with_a_damaged_record_is_rebuilt() {
         world.start(node);
         world.pass(300);
         world.begin(node, get("a", Level::Eventual));
+        assert!(!world.has_observed(|o| matches!(o, Observation::Rebuilding { .. })));
+        world.pass_with_calls(30_000);
         assert!(world.has_observed(|o| matches!(o, Observation::Rebuilding { .. })));
         world.until_ready();
         assert_eq!(world.stored(node, "a"), ["1"]);
