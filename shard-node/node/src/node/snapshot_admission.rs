@@ -35,18 +35,34 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct SnapshotAdmission {
     running: BTreeMap<GroupId, RunningSnapshot>,
-    /// The least size of the next snapshot of each group whose last one was abandoned. Its offer may be too low again.
-    least_bytes: BTreeMap<GroupId, u64>,
+    /// The last snapshot of each group, if it was abandoned. The next offer may be too low again.
+    abandoned: BTreeMap<GroupId, AbandonedSnapshot>,
     shortage: Option<Shortage>,
     full_since: Option<Mono>,
     next_report: Mono,
 }
 
 struct RunningSnapshot {
+    /// The size in the offer.
+    offered_bytes: u64,
     /// The expected size.
     bytes: u64,
     /// The size of the replica's state before the snapshot.
     old_bytes: u64,
+}
+
+struct AbandonedSnapshot {
+    offered_bytes: u64,
+    /// The snapshot had at least this size.
+    least_bytes: u64,
+}
+
+impl AbandonedSnapshot {
+    /// The expected size of the next snapshot. It shrinks in proportion to the offer, so that deletes can make it fit.
+    fn expected_bytes(&self, offered_bytes: u64) -> u64 {
+        let remaining_part = (offered_bytes as f64 / self.offered_bytes.max(1) as f64).min(1.0);
+        offered_bytes.max((self.least_bytes as f64 * remaining_part) as u64)
+    }
 }
 
 /// A time in which offers wait although no snapshot is running.
@@ -79,7 +95,8 @@ impl Node {
             return true;
         }
 
-        let bytes = offer.bytes.max(self.snapshots.least_bytes.get(&group).copied().unwrap_or(0));
+        let abandoned = self.snapshots.abandoned.get(&group);
+        let bytes = abandoned.map_or(offer.bytes, |abandoned| abandoned.expected_bytes(offer.bytes));
         let spare_bytes = self.context.io.store.spare_bytes();
         let is_admitted = if self.snapshots.running.is_empty() {
             bytes <= spare_bytes / 4 * 3 || self.resolve_shortage(now, from, group, message, bytes)
@@ -90,8 +107,9 @@ impl Node {
 
         let store = &mut self.context.io.store;
         if is_admitted {
-            self.snapshots.running.insert(group, RunningSnapshot { bytes, old_bytes: store.state_bytes(group) });
-            self.snapshots.least_bytes.remove(&group);
+            let snapshot = RunningSnapshot { offered_bytes: offer.bytes, bytes, old_bytes: store.state_bytes(group) };
+            self.snapshots.running.insert(group, snapshot);
+            self.snapshots.abandoned.remove(&group);
             self.snapshots.shortage = None;
         } else {
             store.want_space();
@@ -147,7 +165,7 @@ impl Node {
         snapshots
             .running
             .retain(|group, _| replicas.get(group).is_some_and(|replica| replica.storage().has_leftovers()));
-        snapshots.least_bytes.retain(|group, _| replicas.contains_key(group));
+        snapshots.abandoned.retain(|group, _| replicas.contains_key(group));
 
         if snapshots.running.is_empty() || self.context.io.store.fullness() == Fullness::Normal {
             snapshots.full_since = None;
@@ -159,7 +177,9 @@ impl Node {
 
         for (group, snapshot) in std::mem::take(&mut snapshots.running) {
             let received_bytes = self.context.io.store.state_bytes(group).saturating_sub(snapshot.old_bytes);
-            self.snapshots.least_bytes.insert(group, received_bytes + received_bytes / 8);
+            let least_bytes = received_bytes + received_bytes / 8;
+            let abandoned = AbandonedSnapshot { offered_bytes: snapshot.offered_bytes, least_bytes };
+            self.snapshots.abandoned.insert(group, abandoned);
             self.control(now, group, Input::AbandonSnapshot);
         }
     }
@@ -169,4 +189,15 @@ impl Node {
 fn is_dispensable(message: &Message) -> bool {
     let Body::Snapshot { chunk, .. } = &message.body else { return false };
     chunk.offer.as_ref().is_some_and(|offer| offer.is_dispensable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletes_lower_the_expected_size_after_an_abandoned_snapshot() {
+        let abandoned = AbandonedSnapshot { offered_bytes: 100, least_bytes: 300 };
+        assert_eq!([50, 100, 200, 400].map(|offered| abandoned.expected_bytes(offered)), [150, 300, 300, 400]);
+    }
 }
