@@ -156,7 +156,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     assert_eq!(seen, expected);
     let stranger = client.keyspace("k").watch().key("x");
     let error = stranger.from("w1;0;999=1.1".parse().unwrap()).events().try_next().await;
-    assert_eq!(error.unwrap_err().code(), "INVALID");
+    assert_eq!(error.unwrap_err().code(), "HISTORY_LOST");
 }
 
 /// Applying all later changes to the initial rows must give the same result as a scan.
