@@ -215,7 +215,9 @@ async def test_a_cancelled_attempt_releases_the_lock_that_it_takes(
     async with fulcrum.aio.connect(timeout=30) as db, db.keyspace(shared.name).watch(prefix) as watch:
         attempt = asyncio.create_task(db.keyspace(shared.name).try_lock(prefix, ttl=600))
         asyncio.get_running_loop().call_soon(attempt.cancel)
-        assert [(await anext(watch)).kind for _ in range(2)] == ["put", "deleted"] and attempt.cancelled()
+        assert [(await anext(watch)).kind for _ in range(2)] == ["put", "deleted"]
+        await asyncio.wait([attempt])
+        assert attempt.cancelled()
 
 
 async def test_the_client_id_is_renewed_and_an_expired_one_is_replaced(

@@ -107,6 +107,8 @@ describe('expiries', { concurrency: true }, () => {
 
 describe('session tokens', () => {
   const tokenOf = (hex: string) => Buffer.from(hex, 'hex').toString('base64url');
+  const varint = (n: number): string =>
+    n < 128 ? Buffer.of(n).toString('hex') : (128 + (n % 128)).toString(16) + varint(Math.floor(n / 128));
 
   it('pass a session to another client', async () => {
     const writer = plain.withSession(null);
@@ -124,7 +126,8 @@ describe('session tokens', () => {
 
   it('send reads to the primary while the position of a group is unknown', async () => {
     const { receipt } = await plain.put('unknown-position', '');
-    const token = tokenOf(`0801120408${Buffer.of(receipt.group).toString('hex')}1200`);
+    const entry = `08${varint(receipt.group)}1200`;
+    const token = tokenOf(`080112${varint(entry.length / 2)}${entry}`);
     const session = plain.withSession(token);
     assert.equal(session.sessionToken(), token);
 
@@ -140,7 +143,7 @@ describe('session tokens', () => {
     }
 
     const forged = plain.withSession(tokenOf('08ffffff7f'));
-    const failing = assert.rejects(forged.get('forged', { timeoutMs: 300 }), { name: 'UnavailableError' });
+    const failing = assert.rejects(forged.get('forged'), { code: 'HISTORY_LOST' });
     assert.equal(await plain.get('forged', { level: 'session' }), undefined);
     await failing;
   });
