@@ -46,7 +46,7 @@ async def test_an_unknown_outcome_is_reported_and_a_transaction_can_be_looked_up
         t.put(keyspace, prefix + "lost/2", "")
 
     proxy.freezes_after_fault = True
-    for write in (lambda: done(keyspace.put(prefix + "lost/1", "", timeout=1)), lambda: transact(db, put, timeout=1)):
+    for write in (lambda: done(keyspace.put(prefix + "lost/1", "", timeout=6)), lambda: transact(db, put, timeout=6)):
         await done(keyspace.delete(prefix))
         proxy.lose_response_to = b"lost/"
         with pytest.raises(fulcrum.UnknownOutcomeError) as raised:

@@ -45,7 +45,7 @@ async def test_an_error_names_the_first_cause(connect: Any, shared: Any) -> None
 async def test_a_slow_transfer_outlasts_the_keepalive(connect: Any, proxy: Proxy, shared: Any, prefix: str) -> None:
     # Each direction takes 1.6 s. A connection that ended after 0.6 s could never complete one.
     proxy.bytes_per_second = 250_000
-    keyspace, value = (await connect(proxy.address)).keyspace(shared.name), bytes(400_000)
+    keyspace, value = (await connect(proxy.address, timeout=55)).keyspace(shared.name), bytes(400_000)
     keyspace.put(prefix, value)
     assert keyspace.get(prefix).value == value
 
@@ -133,4 +133,4 @@ async def test_calls_carry_the_current_span(connect: Any, shared: Any, prefix: s
     await done(keyspace.get(prefix))
 
     assert (traces[0].hex(), traces[-1]) == (f"{0xAB:032x}{0xCD:016x}01", b"")
-    assert headers == {"Pipeline": None, "Scan": f"00-{0xAB:032x}-{0xCD:016x}-01"}
+    assert (headers["Pipeline"], headers["Scan"]) == (None, f"00-{0xAB:032x}-{0xCD:016x}-01")

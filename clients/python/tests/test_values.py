@@ -125,8 +125,10 @@ async def test_a_session_token_passes_between_clients(connect: Any, shared: Any,
     sent = []
 
     async def record(router: Any, method: Any, request: Any, deadline: float) -> Any:
+        # A failed attempt is repeated, and must not count twice.
+        response = await call(router, method, request, deadline)
         sent.append(request.options.session)
-        return await call(router, method, request, deadline)
+        return response
 
     monkeypatch.setattr(_pipeline.Router, "call", record)
     keyspace = second.keyspace(shared.name)

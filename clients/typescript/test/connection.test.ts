@@ -11,7 +11,7 @@ import { describe, it } from 'node:test';
 import { rootCertificates } from 'node:tls';
 import { connect } from 'fulcrum-client';
 import { startDevCluster } from 'fulcrum-client/testing';
-import { cluster, PATIENT, PROGRAM } from './support.js';
+import { cluster, PATIENT, PROGRAM, until } from './support.js';
 
 describe('connecting', { concurrency: true }, () => {
   it('rejects invalid and unsafe addresses', async () => {
@@ -19,7 +19,13 @@ describe('connecting', { concurrency: true }, () => {
     assert.throws(() => connect('http://localhost:1', { tls: {} }), /is not encrypted/);
     assert.throws(() => connect('127.0.0.1.example.com:1', { token: 'secret' }), /refusing to send the token/);
     const absent = connect('127.0.0.1:1', PATIENT).keyspace('any');
-    await assert.rejects(absent.put('key', '', { timeoutMs: 2000 }), { code: 'UNREACHABLE', message: /ECONNREFUSED/ });
+    // On a busy machine, a call can time out before its connection fails.
+    await until(() =>
+      absent.put('key', '', { timeoutMs: 500 }).then(
+        () => assert.fail('the put has succeeded'),
+        (error) => error.code === 'UNREACHABLE' && /ECONNREFUSED/.test(error.message),
+      ),
+    );
     await assert.rejects(connect(cluster.router, { tokenFile: 'no-such-file' }).ready(), /cannot load the token/);
     await assert.rejects(startDevCluster({ program: 'no-such-program' }), /set FULCRUM_PROGRAM/);
   });

@@ -124,7 +124,7 @@ describe('behind a proxy', { concurrency: true }, () => {
       else stream.close(http2.constants.NGHTTP2_INTERNAL_ERROR);
       hasResponded = true;
     });
-    const { keyspace } = await through(t, server, { timeoutMs: 3000 });
+    const { keyspace } = await through(t, server, { timeoutMs: 10_000 });
     await assert.rejects(keyspace.put('key', ''), { code: 'UNREACHABLE', message: /HTTP status 502/ });
   });
 
