@@ -57,8 +57,12 @@ async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
     for (probed, reason) in [(world.metrics(ROUTER), endpoint.as_str()), (world.node_metrics(1), "no cluster map yet")]
     {
         assert_eq!(probe(probed, "/healthz").0, 200, "a process that waits for etcd must be healthy");
-        let (status, reported) = probe(probed, "/readyz");
-        assert!(status == 503 && reported.contains(reason), "{reported}");
+        // A node can log its first failure while it still opens its storage, and then gives that as its reason.
+        eventually!("the process names the reason for its wait", {
+            let (status, reported) = probe(probed, "/readyz");
+            assert_eq!(status, 503, "{reported}");
+            reported.contains(reason)
+        });
     }
     world.etcd.start_again();
     world.wait_for_router();
