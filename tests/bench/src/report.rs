@@ -39,7 +39,12 @@ impl Row {
     }
 }
 
+/// Formats the rows. Without rows, it omits the headings too, because `cost` parses the output of such a run.
 pub(crate) fn table(rows: &[Row]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+
     let mut table = Table::new(&["measure"]).right(&["result", "bound"]).left(&["verdict", "detail"]);
     for row in rows {
         let bar = match row.bar {
@@ -76,6 +81,7 @@ mod tests {
         assert_eq!(row.clone().bar(Bar::AtMost(0.4)).passes(), Some(false));
         let text = table(&[row.bar(Bar::AtLeast(0.75))]);
         assert!(text.contains("0.50 of echo") && text.contains("MISS"), "{text}");
+        assert_eq!(table(&[]), "");
     }
 
     #[test]
