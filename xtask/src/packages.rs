@@ -143,7 +143,7 @@ fn debian(folder: &Path, tree: &Path, version: &str) -> Result<PathBuf> {
     rename(&share.join("zsh/site-functions"), &share.join("zsh/vendor-completions"))?;
     let control = content.join("DEBIAN");
     write(&control.join("control"), &control_fields(version, architecture, newest))?;
-    for file in ["conffiles", "postinst", "prerm"] {
+    for file in ["conffiles", "postinst", "prerm", "postrm"] {
         copy(&root().join("deploy/packages").join(file), &control.join(file))?;
     }
     succeeds(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(&control))?;
