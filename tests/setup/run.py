@@ -5,7 +5,6 @@ Each machine is a folder and a loopback address. `commands.sh` replaces SSH, apt
 Exits with 3 if the test cannot run here.
 """
 
-import json
 import os
 import random
 import re
@@ -14,36 +13,24 @@ import socket
 import ssl
 import subprocess
 import sys
-import tempfile
-import time
 import unittest
 from pathlib import Path
 
-PROJECT = Path(__file__).resolve().parents[2]
-PAGE = (PROJECT / "docs/guides/setup.md").read_text()
+from page import PROJECT, TIMEOUT, PageTest, commands_of
+
 PACKAGED_UNIT = (PROJECT / "deploy/packages/fulcrum.service").read_text()
 PROGRAMS = Path(sys.argv.pop(1)).resolve()
 ETCD = shutil.which(os.environ.get("FULCRUM_ETCD", "etcd"), path=f"{os.environ['PATH']}:{PROJECT}/target/etcd/usr/bin")
 # The ports are fixed, so concurrent runs need different addresses.
 NETWORK = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
-TIMEOUT = 60
 
 
-def commands_of(heading):
-    """Returns the commands in a section of the page."""
-    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
-    return [command.strip() for block in blocks for command in re.split(r"(?m)^ *\$ ", block)[1:]]
-
-
-class Page(unittest.TestCase):
+class Page(PageTest):
     def setUp(self):
-        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        super().setUp()
         self.machines = self.folder / "machines"
         self.services = {}
         self.addCleanup(self.kill_services)
-        # What the page has loaded into the shell.
-        self.prelude = ""
 
         tools = self.folder / "bin"
         tools.mkdir()
@@ -54,29 +41,13 @@ class Page(unittest.TestCase):
         self.env = {"PATH": f"{tools}:{PROGRAMS}:{os.environ['PATH']}", "MACHINES": str(self.machines)}
 
     def shell(self, command):
-        script = self.prelude + re.sub(r"\bdb(\d)", rf"{NETWORK}.\1", command)
-        return subprocess.run(["bash", "-ec", script], cwd=self.folder, env=self.env, capture_output=True, text=True,
-                              timeout=TIMEOUT)
+        return super().shell(re.sub(r"\bdb(\d)", rf"{NETWORK}.\1", command))
+
+    def has_crashed(self):
+        return any(process.poll() is not None for process in self.services.values())
 
     def logs(self):
         return "\n".join(f"{log}:\n{log.read_text(errors='replace')[-1000:]}" for log in self.services)
-
-    def succeeds(self, command):
-        result = self.shell(command)
-        self.assertEqual(result.returncode, 0, f"{command}\n{result.stderr}\n{self.logs()}")
-        return result.stdout
-
-    def fails(self, command, words):
-        result = self.shell(command)
-        self.assertNotEqual(result.returncode, 0, command)
-        self.assertIn(words, result.stderr)
-
-    def until(self, what, condition):
-        end = time.monotonic() + TIMEOUT
-        while not condition():
-            if time.monotonic() > end or any(process.poll() is not None for process in self.services.values()):
-                self.fail(f"gave up waiting until {what}\n{self.logs()}")
-            time.sleep(0.3)
 
     def start_services(self):
         """Runs the `ExecStart` of each unit that `install.sh` has started, unless it runs already."""
@@ -102,21 +73,6 @@ class Page(unittest.TestCase):
             _, process = self.services.popitem()
             process.kill()
             process.wait()
-
-    def reachable_nodes(self):
-        status = json.loads(self.shell("fulcrum status -o json").stdout or "{}")
-        return sum(node["reachable"] for node in status.get("nodes", []))
-
-    def follow(self, heading, nodes=None):
-        """Runs the commands of a section. `fulcrum status` must come to show this number of nodes."""
-        for command in commands_of(heading):
-            if command == "fulcrum status":
-                self.until(f"{nodes} nodes are up", lambda: self.reachable_nodes() == nodes)
-            # The long deadline allows for a busy machine.
-            self.succeeds(re.sub(r"^(fulcrum .*)", r"\1 --deadline 30s", command))
-            if command.startswith(". "):
-                self.prelude += command + "\n"
-            self.start_services()
 
     def connect(self, host, port, authority, identity):
         """Opens a TLS connection with files of the directory `cluster`."""
