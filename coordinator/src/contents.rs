@@ -88,6 +88,7 @@ pub(crate) fn split_read(
         })
     };
 
+    // Add each key and range to its part, and remember where.
     let mut positions = Positions::default();
     for key in &read.keys {
         let (participant, _) = place(map, key)?;
@@ -144,6 +145,7 @@ impl Contents<'_> {
     /// Returns the version of each write, or an empty list if the versions are unknown. `is_same_split` states that
     /// each key was written in the group to which the map assigns it now.
     pub(crate) fn versions(&self, parts: &[CommittedPart], is_same_split: bool) -> Vec<Version> {
+        // A commit in one group gives all writes the same version.
         if let [only] = parts {
             return vec![only.version; self.request.writes.len()];
         }
@@ -151,6 +153,7 @@ impl Contents<'_> {
             return Vec::new();
         }
 
+        // Each write has the version of its group's part.
         let version = |write: &InKeyspace<KeyWrite>| {
             let group = self.group_of(&write.keyspace, &write.what.key)?;
             let part = parts.iter().find(|part| part.participant.group == group)?;
@@ -173,6 +176,8 @@ impl Contents<'_> {
         current: Option<Version>,
     ) -> Result<CommitOutcome, RequestError> {
         let CommitRequest { id, conditions, writes, .. } = self.request;
+
+        // List the keys in the order in which a group numbers its conditions.
         let condition_keys = conditions.iter().map(|condition| (&condition.keyspace, &condition.what.key));
         let bounded_keys = writes
             .iter()

@@ -121,6 +121,7 @@ impl Coordinator {
         let load = Arc::<Load>::default();
         let metrics = Arc::new(metrics);
 
+        // Each serving thread starts a loop with a core of its own. The loops share the load, and thus its limits.
         let start_loop = {
             let groups = groups.clone();
             let load = load.clone();
@@ -183,6 +184,7 @@ impl Coordinator {
         let mut starvation = None;
 
         loop {
+            // Lock the keys if the client asks for that, or if the read starves.
             let (parts, positions) = split_read(&map, &read)?;
             let lock_id = match read.locking {
                 Locking::Acquire | Locking::Release => Some(read.id),
@@ -200,6 +202,7 @@ impl Coordinator {
                 locks.acquire(priority, &parts, until).await;
             }
 
+            // Read. The client releases the locks that it has asked for, and the read releases its own.
             let reply =
                 self.ask(ClientOperation::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
             match locks {
@@ -207,6 +210,7 @@ impl Coordinator {
                 locks => drop(locks),
             }
 
+            // A moved slot and a starved validation lead to another attempt.
             match (reply, starvation) {
                 (Ok(Reply::Values { parts, receipts }), _) => return positions.arrange(parts, receipts),
                 (Ok(other), _) => return Err(unexpected_reply(&other)),
@@ -239,6 +243,7 @@ impl Coordinator {
         committed.map_err(|error| if has_writes { with_lookup_hint(id, error) } else { error.of_read() })
     }
 
+    /// Plans a commit and runs it. Plans it again if a slot has moved before anything was applied.
     async fn plan_and_commit(
         &self,
         request: CommitRequest,
@@ -251,6 +256,8 @@ impl Coordinator {
         let reply = loop {
             let plan = plan(&map, request.clone())?;
             reserve_prepares(&plan, until).await?;
+
+            // Commits on the same counter start in sequence.
             let _permits = self.0.counters.enter(&plan, until).await;
             match self.ask(ClientOperation::Commit(plan), until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
@@ -382,6 +389,7 @@ impl Coordinator {
             trace,
         };
 
+        // Reject the request instead of waiting for room.
         if self.0.load.is_full(self.0.transactions_max) {
             return Err(RequestError::Overloaded);
         }
@@ -399,6 +407,7 @@ impl Coordinator {
 /// Waits until the starving read `id` may take locks. Returns a new id for them, because their release aborts that id,
 /// and the client may still commit under its own.
 async fn await_turn_to_lock(id: TransactionId, began: Instant, until: Instant) -> TransactionId {
+    // A read with a short deadline waits for at most a quarter of its time.
     sleep_until(began + TIME_WITHOUT_LOCKS.min(until.saturating_duration_since(began) / 4)).await;
     let now_ms = id.begun_at_ms.saturating_add(began.elapsed().as_millis() as u64);
     TransactionId::new(now_ms, random_u64(), 0_u64)

@@ -37,6 +37,7 @@ impl Coordinator {
         let answers = groups.into_iter().map(|to| pending_in(self.groups(), to, timeout));
         let mut answers = futures::stream::iter(answers).buffer_unordered(CONCURRENT_GROUPS);
 
+        // Merge the answers as they arrive.
         let limit = if request.limit == 0 { LISTED_MAX } else { request.limit };
         let limit = limit.min(LISTED_MAX) as usize;
         let is_requested = |info: &TransactionInfo| request.unresolved || info.pending == Pending::InDoubt;
@@ -58,6 +59,7 @@ impl Coordinator {
         Ok(list)
     }
 
+    /// Returns the groups of `keyspace`. Without one, returns the groups of all keyspaces that the caller can see.
     fn groups_to_list(&self, keyspace: Option<&str>, caller: &Caller) -> Result<Vec<Participant>, RequestError> {
         let map = self.map();
         let Some(name) = keyspace else {

@@ -42,6 +42,7 @@ impl Coordinator {
             return if may_write_anywhere { steps.release(read).await } else { Ok(TransactionValues::default()) };
         }
 
+        // Take the locks of each part separately, as the table above allows. One read then fetches all values.
         if let Some(writable) = part_in(&read, may_write) {
             steps.lock(writable).await?;
         }
@@ -81,6 +82,7 @@ impl ReadSteps<'_> {
             return;
         }
 
+        // An old first attempt would prolong the locks, so limit its age.
         let oldest = TransactionId { begun_at_ms: read.id.begun_at_ms.saturating_sub(AGE_MAX_MS), ..read.id };
         read.first_attempt = read.first_attempt.map(|first| first.max(oldest));
         let _ = self.with_lock_wait(time_left).lock(read).await;

@@ -58,7 +58,7 @@ impl Coordinator {
         }
     }
 
-    /// Looks up a transaction whose client names no key. With `find_home_and_abort`, it aborts an undecided one.
+    /// Looks up a transaction whose client names no key. With `settle`, it aborts an undecided one.
     async fn outcome_without_home(
         &self,
         id: TransactionId,
@@ -201,7 +201,7 @@ impl Coordinator {
             Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse { outcome: state.into(), receipt }),
             Ok(other) => Err(unexpected_reply(&other)),
             Err(error) if settle.is_some() => Err(with_lookup_hint(id, error)),
-            // Without `find_home_and_abort`, the lookup is read-only, so its error must not report an unknown outcome.
+            // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
             Err(error) => Err(error.of_read()),
         }
     }

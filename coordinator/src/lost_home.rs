@@ -34,6 +34,8 @@ impl Coordinator {
         until: Instant,
     ) -> Result<OutcomeResponse, RequestError> {
         let ResolveRequest { id, home, commit } = request;
+
+        // Find the groups that wait for the decision. They must name the home group that the operator has named.
         let in_doubt = tokio::time::timeout_at(until, self.participants_in_doubt(id)).await;
         let in_doubt = in_doubt.map_err(|_| RequestError::DeadlineExceeded)??;
         let Some((_, info)) = in_doubt.first().filter(|(_, info)| info.home.group == home) else {
@@ -50,6 +52,7 @@ impl Coordinator {
             }
         }
 
+        // Send the operator's decision to each of them.
         let verdict = if commit {
             Verdict::Commit(info.fingerprint)
         } else {
@@ -62,6 +65,7 @@ impl Coordinator {
             receipt = Some(answered.receipt);
         }
 
+        // The versions of a commit were lost with the home group.
         let outcome = if commit {
             TransactionOutcome::Committed(Vec::new())
         } else {
@@ -81,6 +85,7 @@ impl Coordinator {
         &self,
         id: TransactionId,
     ) -> Result<Vec<(Participant, TransactionInfo)>, RequestError> {
+        // Ask all groups, because only the transaction's own records name its participants.
         let groups: Vec<Participant> = self.map().transactional_groups().collect();
         let lists = groups.into_iter().map(|group| {
             let listed = pending_in(self.groups(), group, ANSWER_TIMEOUT);
@@ -88,6 +93,7 @@ impl Coordinator {
         });
         let mut lists = futures::stream::iter(lists).buffer_unordered(CONCURRENT_GROUPS);
 
+        // A group that does not answer may be a participant, so the result would be incomplete.
         let mut found = Vec::new();
         while let Some((group, pending)) = lists.next().await {
             let Some(pending) = pending else {
@@ -123,6 +129,7 @@ impl Coordinator {
             Err(error) => return Err(error),
         };
 
+        // A participant without a record contradicts neither decision.
         let outcome = match has_committed {
             Some(true) if !commit => "committed",
             Some(false) if commit => "aborted",

@@ -49,6 +49,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         None => (any_group, None),
     };
 
+    // The parts are sorted by group, so that every coordinator sends the same list of participants.
     let parts = builder.parts.into_iter().map(|(participant, part)| PlannedPart {
         participant,
         seen: request.session.groups.get(&participant.group).copied(),
@@ -140,9 +141,11 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
+    /// Adds a condition to the part of its key's group.
     fn add_condition(&mut self, keyspace: &str, condition: KeyCondition) -> Result<(), RequestError> {
         let (keyspace, participant) = self.add_key(keyspace, &condition.key, tag::CONDITION)?;
 
+        // The fingerprint covers the kind of the condition and its operand.
         match &condition.condition {
             Condition::None => return Err(invalid("a condition is empty; set it or remove it".into())),
             Condition::Absent => self.hash_number(condition_tag::ABSENT),
@@ -167,11 +170,13 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
+    /// Adds a write to the part of its key's group. The first write determines the home group.
     fn add_write(&mut self, keyspace: &str, write: KeyWrite) -> Result<(), RequestError> {
         if lock_queue::is_entry(&write.key) {
             return Err(LimitError::ReservedKey.into());
         }
 
+        // The fingerprint covers the kind of the write and all its fields.
         let (keyspace, participant) = match &write.mutation {
             Mutation::Put { value, ttl } => {
                 validate_value(value)?;
@@ -200,6 +205,7 @@ impl<'a> PlanBuilder<'a> {
             }
         };
 
+        // A key can have only one intent.
         let is_first_write = self.written.insert((keyspace.id, write.key.clone()));
         if !is_first_write {
             return Err(invalid(format!(
@@ -239,6 +245,7 @@ impl<'a> PlanBuilder<'a> {
         self.hash.update(&number.to_be_bytes());
     }
 
+    /// Adds a length and its bytes to the fingerprint, and counts the bytes towards the limit.
     fn hash_and_count(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len();
         self.hash_number(bytes.len() as u64);

@@ -49,6 +49,7 @@ impl Traces {
             span.set("fulcrum.transaction", id.to_string());
         }
 
+        // The entry outlives the span, because calls can follow the response.
         let traced = TracedTransaction { context: span.context(), ended: None, request };
         self.transactions.insert(id, traced);
         self.spans.insert(request, (id, span));
@@ -69,6 +70,7 @@ impl Traces {
         }
         span.end(result.as_ref().err());
 
+        // A later request of the same transaction keeps its trace open.
         if let Some(traced) = self.transactions.get_mut(&id)
             && traced.request == request
         {

@@ -52,6 +52,7 @@ pub(crate) async fn serve(
                     }
                 }
             }
+            // A message starts its calls. The end of the stream lets the calls in flight finish.
             message = requests.next(), if is_reading && in_flight.len() < IN_FLIGHT_MAX => match message {
                 Some(Ok((batch, account))) => match decode_calls(batch) {
                     Ok(calls) => for call in calls {
@@ -71,6 +72,7 @@ pub(crate) async fn serve(
     }
 }
 
+/// Decodes all calls of a message. One invalid call rejects the whole message.
 fn decode_calls(batch: TransactionPipelineRequest) -> Result<Vec<v1::TransactionCall>, RequestError> {
     let count = batch.count();
     let limit = limits::MAX_BATCH_OPS;
@@ -83,11 +85,14 @@ fn decode_calls(batch: TransactionPipelineRequest) -> Result<Vec<v1::Transaction
 }
 
 impl TransactionsService {
+    /// Executes one call of a stream. An error becomes the call's answer, so that the stream continues.
     async fn execute(&self, caller: &Caller, call: v1::TransactionCall) -> v1::TransactionAnswer {
+        // A deadline of 0 selects the default.
         let timeout = if call.deadline_ms > 0 { Some(Duration::from_millis(call.deadline_ms.into())) } else { None };
         let until = self.deadline(timeout);
         let parent = wire::trace::from_wire(&call.trace);
 
+        // Each call gets the span of the equivalent unary call.
         let answer = match call.call {
             Some(Call::Read(read)) => {
                 let span = begin("fulcrum.v1.Transactions/Read", parent);

@@ -95,6 +95,7 @@ impl TwoPhase {
         }
     }
 
+    /// Starts a commit. A read-only commit needs no two phases: it only validates its reads.
     fn commit(&mut self, request: RequestId, plan: Plan, deadline: Mono) {
         if let Err(error) = check_plan(&plan) {
             self.outbox.reply(request, Err(error));
@@ -184,6 +185,7 @@ impl TwoPhase {
         }
     }
 
+    /// Runs the timers that are due, and then the periodic work.
     fn tick(&mut self) {
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
@@ -231,6 +233,7 @@ impl TwoPhase {
             }
         }
 
+        // One call to each participant covers all its transactions.
         for (to, ids) in prepared {
             let deadline = self.now + self.options.heartbeat;
             let operation = TransactionOperation::Heartbeat(ids.into_iter().collect());
@@ -303,6 +306,7 @@ pub(crate) fn is_final(error: &RequestError) -> bool {
     }
 }
 
+/// Checks that the home group is a participant, unless the commit is read-only.
 fn check_plan(plan: &Plan) -> Result<(), RequestError> {
     let has_home = plan.parts.iter().any(|planned| planned.participant == plan.home);
     if has_home || plan.is_read_only() {

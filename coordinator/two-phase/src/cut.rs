@@ -106,6 +106,7 @@ impl CutAttempt {
         }
     }
 
+    /// Records a group's pause. After the last one, asks all groups to resume.
     fn on_paused(&mut self, at: Participant, point: CutPoint) -> CutStepResult {
         if let Some(since) = self.paused.get_mut(&at) {
             *since = Some(point);
@@ -118,6 +119,7 @@ impl CutAttempt {
         CutStepResult { requests: self.for_all_groups(CutStep::Resume { id: self.id }), ended: None }
     }
 
+    /// Records that a group was still paused when `Resume` arrived. The last such answer completes the cut.
     fn on_resumed(&mut self, at: Participant) -> CutStepResult {
         let CutStage::Resuming(waited_for) = &mut self.stage else {
             return CutStepResult::default();
@@ -134,6 +136,7 @@ impl CutAttempt {
         CutStepResult { requests: CutRequests::new(), ended: Some(Ok(cut)) }
     }
 
+    /// Ends the attempt, and tells all groups to end their pauses.
     fn fail(&mut self, failure: CutError) -> CutStepResult {
         self.stage = CutStage::Ended;
         CutStepResult { requests: self.for_all_groups(CutStep::End { id: self.id }), ended: Some(Err(failure)) }
@@ -246,6 +249,7 @@ impl Verdicts {
         for intent in page.intents {
             let CutIntent { id, home, .. } = intent;
             match self.known.get(&id) {
+                // The fingerprint tells whether this intent belongs to the request that committed.
                 Some(CutVerdict::Committed(fingerprint)) if *fingerprint == intent.fingerprint => {
                     match intent.becomes {
                         Some(value) => rows.insert(intent.key, value),

@@ -58,6 +58,7 @@ fn counts_match(core: &TwoPhase) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that each open request has a deadline, and belongs to exactly one transaction, read or lookup.
 fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
     for (request, open) in &core.requests {
         let belongs = match open.subject {
@@ -75,6 +76,7 @@ fn every_request_has_one_owner(core: &TwoPhase) -> Result<(), String> {
         }
     }
 
+    // Each request has an owner, so equal numbers show that no owner has a request that is closed.
     let callers: usize = core.transactions.values().map(|transaction| transaction.callers.len()).sum();
     let owners = callers + core.reads.len() + core.look_ups.len();
     if owners != core.requests.len() {
@@ -92,6 +94,7 @@ fn every_call_is_waited_for(core: &TwoPhase) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether the owner of a call in flight still waits for its response.
 fn is_waited_for(core: &TwoPhase, call: CallId, pending: &PendingCall) -> bool {
     let wait = Some(Wait::Answer(call));
     match *pending {
@@ -148,12 +151,14 @@ fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
         }
     }
 
+    // An unfinished part of a read waits for its group, for a retry, or for the lookup of an intent.
     for (request, read) in &core.reads {
         if read.parts.iter().any(|part| !part.is_done && part.wait == Wait::Nothing && part.intent_calls.is_empty()) {
             return Err(format!("{request:?} is stuck: one of its parts has neither a timer nor a call"));
         }
     }
 
+    // So does each group that a lookup has asked.
     for (request, look_up) in &core.look_ups {
         if look_up.candidates.iter().any(|candidate| candidate.response.is_none() && candidate.wait == Wait::Nothing) {
             return Err(format!("{request:?} is stuck: one of its groups has neither a timer nor a call"));
@@ -162,6 +167,7 @@ fn nothing_is_stuck(core: &TwoPhase) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether a call or a timer drives the transaction's stage, and each unresolved participant is being notified.
 fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) -> bool {
     let stage_advances = match transaction.stage {
         Stage::Preparing | Stage::Deciding => {
@@ -174,6 +180,7 @@ fn can_advance(core: &TwoPhase, key: TransactionKey, transaction: &Transaction) 
     stage_advances && transaction.unresolved.iter().all(is_being_notified)
 }
 
+/// Whether each missing vote has a call or a timer. The home group is not asked before the others have voted.
 fn awaits_missing_votes(transaction: &Transaction) -> bool {
     transaction.votes.iter().enumerate().all(|(part, vote)| {
         let votes_later = transaction.stage == Stage::Preparing && transaction.home_part() == Some(part);
@@ -184,6 +191,8 @@ fn awaits_missing_votes(transaction: &Transaction) -> bool {
 /// Checks that a requested commit has all votes, that an abort has evidence, and that the outcome matches the evidence.
 fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
     let id = transaction.plan.id;
+
+    // What the coordinator has sent must be justified.
     if transaction.stage == Stage::Deciding && !transaction.has_all_votes() {
         return Err(format!("{id} requests the commit without the votes of all other participants"));
     }
@@ -192,6 +201,7 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
         return Err(format!("{id}: participants received an abort without evidence for it"));
     }
 
+    // So must the outcome that it reports. An abort needs a no vote, or the record of the home group.
     let matches_evidence = match &transaction.outcome {
         None => {
             transaction.verdict.is_none() && transaction.evidence.is_none() && transaction.stage != Stage::Resolving
@@ -212,6 +222,7 @@ fn decisions_are_proved(transaction: &Transaction) -> Result<(), String> {
     }
 }
 
+/// Checks that this step answers each request at most once, and closes it.
 fn no_request_is_answered_twice(core: &TwoPhase) -> Result<(), String> {
     let mut answered = BTreeSet::new();
     for effect in core.outbox.effects() {

@@ -154,8 +154,11 @@ impl PendingLookUp {
 }
 
 impl TwoPhase {
+    /// Asks all candidates at once.
     pub(crate) fn begin_look_up(&mut self, request: RequestId, look_up: PendingLookUp) {
         let count = look_up.candidates.len();
+
+        // An abort goes to one group only, because an abort record outside the home group proves nothing.
         let is_valid = count == 1 || (count > 1 && look_up.settle.is_none());
         self.look_ups.insert(request, look_up);
         if !is_valid {
@@ -180,6 +183,8 @@ impl TwoPhase {
     pub(crate) fn on_look_up_response(&mut self, request: RequestId, index: usize, result: GroupResponse) {
         let Some(look_up) = self.look_ups.get_mut(&request) else { return };
         look_up.candidates[index].wait = Wait::Nothing;
+
+        // A lookup is answered with a state, and an abort with a decision.
         let response = match result {
             Ok((TransactionAnswer::State(state), receipt)) => Ok((state, receipt)),
             Ok((TransactionAnswer::Decision(decision), receipt)) => Ok((state_of(decision), receipt)),
@@ -215,6 +220,7 @@ impl TwoPhase {
         let home = look_up.add_reported_home(&response);
         look_up.candidates[index].response = Some(response);
 
+        // A newly named home group must answer before the lookup can end.
         if let Some(home) = home {
             self.call_candidate(request, home);
         } else if let Some(conclusion) = look_up.conclusion() {

@@ -258,11 +258,13 @@ impl TwoPhase {
         part.wait = Wait::Answer(call);
     }
 
+    /// Handles a group's response to the call of the current round.
     pub(crate) fn on_read_response(&mut self, request: RequestId, index: usize, result: GroupResponse) {
         let Some(read) = self.reads.get_mut(&request) else { return };
         let part = &mut read.parts[index];
         part.wait = Wait::Nothing;
 
+        // The answer must fit the round. Anything else is retried, unless its error is final.
         match result {
             Ok((TransactionAnswer::Observations(values), receipt)) if part.expects(&values) => {
                 part.record_values(values, receipt);
@@ -308,6 +310,7 @@ impl TwoPhase {
             self.outbox.observe(Observation::Passed { phase: Phase::Validate, took });
         }
 
+        // The last round answers the client. Otherwise the validation begins.
         if is_validated || read.needs_one_round() {
             let response = read.take_response();
             self.end_read(request, response, Ending::Committed);
@@ -337,6 +340,7 @@ impl TwoPhase {
             return self.abort_read(request, cause);
         }
 
+        // Start over with the first round. The first restart follows at once.
         read.restarts += 1;
         self.outbox.observe(Observation::ReadRestarted { times: read.restarts });
         read.cancel_waits(request, &mut self.timers, &mut self.outbox);

@@ -102,6 +102,7 @@ impl TwoPhase {
         }
     }
 
+    /// Ends the pause after a failed `Resolve`, and sends the queued decisions.
     pub(crate) fn retry_resolve(&mut self, to: Participant) {
         if let Some(queue) = self.resolve_queues.get_mut(&to) {
             queue.resolve_after = None;
@@ -110,6 +111,7 @@ impl TwoPhase {
         self.remove_queue_if_idle(to);
     }
 
+    /// Handles the response to a `Resolve`. It confirms all decisions of its batch, or none.
     pub(crate) fn on_resolve_response(
         &mut self,
         to: Participant,
@@ -121,6 +123,7 @@ impl TwoPhase {
             queue.resolving.remove(&call);
         }
 
+        // The answer must have one result for each decision.
         match result {
             Ok((TransactionAnswer::Resolved(found), receipt)) if found.len() == batch.len() => {
                 for (key, verdict) in batch {
@@ -133,6 +136,7 @@ impl TwoPhase {
         self.remove_queue_if_idle(to);
     }
 
+    /// Queues the decisions of a failed call again, and pauses the calls to that group.
     fn on_resolve_failed(&mut self, to: Participant, batch: &[(TransactionKey, Verdict)]) {
         let Some(queue) = self.resolve_queues.get_mut(&to) else { return };
 
@@ -150,6 +154,7 @@ impl TwoPhase {
         }
     }
 
+    /// Records that a participant has applied a decision.
     fn on_resolve_confirmed(&mut self, by: Participant, key: TransactionKey, verdict: Verdict, receipt: &Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         if !transaction.awaits_resolve(by, verdict) {
@@ -172,6 +177,7 @@ impl TwoPhase {
             return;
         }
 
+        // A transaction in one group has no second phase to measure.
         if transaction.plan.parts.len() > 1 {
             let took = self.now.since(transaction.stage_began);
             self.outbox.observe(Observation::Passed { phase: Phase::Resolve, took });
@@ -194,6 +200,8 @@ impl TwoPhase {
         if let Some(at) = transaction.abandon_at {
             self.timers.clear(at, Timer::Abandon(key));
         }
+
+        // Its queued decisions are no longer sent. The participants ask the home group instead.
         for other in &transaction.unresolved {
             if let Some(queue) = self.resolve_queues.get_mut(other) {
                 queue.decisions.remove(&key);
@@ -222,6 +230,8 @@ impl TwoPhase {
     pub(crate) fn queue_forget(&mut self, home: Participant, id: TransactionId) {
         let until = self.now + self.options.linger;
         let queue = self.resolve_queues.entry(home).or_default();
+
+        // If the queue is full, the home group finds out by asking the participants.
         if queue.forgets.len() < self.options.open_max {
             queue.forgets.insert(id, until);
         }

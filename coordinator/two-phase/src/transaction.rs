@@ -211,6 +211,7 @@ impl Transaction {
             return Some((participant, TransactionOperation::Transact(Box::new(request))));
         }
 
+        // The home group's request carries the other votes, because its own vote is the decision.
         let votes = if participant == home { self.votes_of_others()? } else { Vec::new() };
         let participants = self.participants().collect();
         let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part };
@@ -327,6 +328,7 @@ impl Transaction {
         }
     }
 
+    /// Builds the reply to a commit. Returns `None` while the receipt of a notified participant is missing.
     fn commit_reply(&self, parts: &[CommittedPart]) -> Option<Reply> {
         let mut receipts = Vec::new();
         for part in parts.iter().filter(|part| self.notifies(part.participant)) {
@@ -339,6 +341,7 @@ impl Transaction {
             receipts.extend(self.receipts.values().cloned());
         }
 
+        // The commit certainly followed this plan only if no slot has moved and no other caller has joined.
         let as_planned = has_same_groups && self.has_all_votes() && !self.has_second_caller;
         Some(Reply::Committed { parts: parts.to_vec(), receipts, rounds: self.rounds, as_planned })
     }

@@ -39,6 +39,7 @@ impl TwoPhase {
         self.transactions.insert(key, transaction);
         self.timers.set(votes_until, Timer::Votes(key));
 
+        // The home group is asked only after all others have voted yes.
         for part in (0..parts).filter(|part| home != Some(*part)) {
             self.request_vote(key, part);
         }
@@ -112,9 +113,12 @@ impl TwoPhase {
         }
     }
 
+    /// Takes the step that a participant's vote calls for.
     fn count_vote(&mut self, key: TransactionKey, part: usize, vote: Vote, receipt: Receipt) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         let participant = transaction.plan.parts[part].participant;
+
+        // The home group and the only group of a transaction must answer with a decision or a refusal.
         let must_decide = transaction.is_of_one_group() || participant == transaction.plan.home;
 
         match vote {
@@ -134,6 +138,7 @@ impl TwoPhase {
         }
     }
 
+    /// Records a yes vote. After the last one, asks the home group to commit.
     fn on_yes_vote(&mut self, key: TransactionKey, part: usize, version: Version) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.votes[part].yes = Some(version);
@@ -148,6 +153,8 @@ impl TwoPhase {
     /// collect a yes from every participant.
     fn on_no_vote(&mut self, key: TransactionKey, part: usize, mut cause: AbortCause, receipt: Receipt) {
         let Some(transaction) = self.transactions.get(&key) else { return };
+
+        // A cause that depends on values counts only if the reads in the other groups are valid.
         let voter = transaction.plan.parts[part].participant;
         let is_home = voter == transaction.plan.home;
         let group = voter.group;
@@ -207,6 +214,7 @@ impl TwoPhase {
         let cause = transaction.not_prepared(part);
         let is_certainly_unapplied = transaction.is_of_one_group() && !transaction.votes[part].may_have_prepared;
 
+        // A one-group transaction that met a moved slot can run again under the same id, if nothing was applied.
         let has_moved = matches!(error, RequestError::WrongGroup { .. }) && transaction.plan.home_slot.is_some();
         if has_moved && is_certainly_unapplied {
             // The caller plans the commit again, so it has not ended.
@@ -249,6 +257,7 @@ impl TwoPhase {
         }
     }
 
+    /// Asks the home group for an abort, because the time for the votes is over.
     pub(crate) fn on_vote_timeout(&mut self, key: TransactionKey) {
         let Some(transaction) = self.transactions.get(&key) else { return };
         if !transaction.collects_votes() {

@@ -44,6 +44,7 @@ impl TwoPhase {
             return self.end_round_if_complete(request);
         }
 
+        // `validate_again` waits for these calls.
         for IntentSeen { id, home } in intents {
             let operation = TransactionOperation::LookUp(id);
             let call = self.outbox.call(home, operation, deadline, PendingCall::Intent(request, index, id));
@@ -66,6 +67,7 @@ impl TwoPhase {
         let part = &mut read.parts[index];
         part.intent_calls.remove(&call);
 
+        // A decision goes to the blocked group. Without one, the read waits, and fails as `Locked` at its deadline.
         let verdict = match result {
             Ok((TransactionAnswer::State(state), _)) => verdict_of(state),
             _ => None,
