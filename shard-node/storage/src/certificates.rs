@@ -123,6 +123,7 @@ pub fn certificates(reader: &impl Reader, group: GroupId) -> Result<Vec<Certific
             never_led: None,
         });
 
+        // The record number tells the kind of the record.
         match number {
             OPENING => certificate.opening = Some(decode_record(&value).map_err(damaged)?),
             NEVER_LED => certificate.never_led = Some(decode_record(&value).map_err(damaged)?),

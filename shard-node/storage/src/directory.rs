@@ -153,6 +153,7 @@ impl Directory {
             return Err(self.damaged_identity("wrong checksum"));
         }
 
+        // This program supports exactly one format.
         let found: u64 = field("format")?.parse().map_err(|error| self.damaged_identity(error))?;
         if found > FORMAT {
             return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
@@ -161,6 +162,7 @@ impl Directory {
             return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
         }
 
+        // The directory must belong to this node of this cluster.
         let cluster = field("cluster")?;
         if cluster != owner.cluster {
             return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: owner.cluster.clone() });

@@ -114,6 +114,7 @@ impl DiskBackend {
         notifier: Notifier,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<(Self, bool), StorageError> {
+        // The start of the threads includes the recovery of the journal and the tables.
         let (directory, clean) = Directory::open(path, owner)?;
         let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
         if os().exists(&set_aside_folder(path)) {
@@ -121,6 +122,8 @@ impl DiskBackend {
         }
         let (threads, Resumed { checkpointing, recent }) = StorageThreads::start(engine.clone(), notifier)?;
         let tables = engine.published.lock().take().expect("the recovery publishes the tables");
+
+        // Recovered changes that are not in the tables count towards the next checkpoint.
         let mut schedule = CheckpointSchedule::new();
         schedule.record_batch(&recent);
 

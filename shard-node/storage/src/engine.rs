@@ -143,6 +143,7 @@ impl Engine {
                 return result;
             }
 
+            // Use the reserve first. Without it, wait for space, unless the node is stopping.
             let has_released = self.reserve.release(claim, bytes);
             if has_released {
                 continue;

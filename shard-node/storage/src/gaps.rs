@@ -89,6 +89,7 @@ impl Gaps {
         let (entry, mut exit) = in_walk_order(start, &gap.end, direction);
         let mut hidden = gap.hidden;
 
+        // Extend the jump as long as the next gap begins where the last one ends.
         let further = match direction {
             Direction::Forward => (Excluded(start), Unbounded),
             Direction::Reverse => (Unbounded, Excluded(start)),

@@ -110,6 +110,7 @@ impl Journal {
         let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut unread = [first_bytes, second_bytes];
 
+        // Replay the frames in the order of their numbers. A change of the file shows that a checkpoint had begun.
         let mut changes = Batch::default();
         let mut earlier = None;
         let mut last = checkpointed;
@@ -168,6 +169,7 @@ impl Journal {
         // The cut removes the headers that prove the loss. Recovery must keep failing until `record` is durable.
         Watermark::open(directory)?.raise_durably(u64::MAX).map_err(failed)?;
 
+        // Find the last readable batch, as the recovery does.
         let (first, first_bytes) = JournalFile::read(directory, FILES[0]).map_err(failed)?;
         let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut files = [first, second];
@@ -181,6 +183,7 @@ impl Journal {
             }
         }
 
+        // Keep the unreadable rest of both files for the operator.
         for ((file, rest), name) in files.iter_mut().zip(&unread).zip(FILES) {
             file.move_end(rest, folder, name).map_err(failed)?;
         }
@@ -193,6 +196,7 @@ impl Journal {
         file.sync_all().map_err(failed)?;
         directory.sync().map_err(failed)?;
 
+        // The record is durable, so the next recovery may succeed.
         os().remove(&directory.file(watermark::NAME)).map_err(failed)?;
         directory.sync().map_err(failed)
     }

@@ -54,6 +54,7 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
         }
     }
 
+    // Stack the layers on the visible records, oldest first.
     let parts = direction.order(visible.into_iter());
     let mut records: RecordIter<'a> =
         Box::new(parts.flat_map(move |part| below.walk(space, &part.start, &part.end, direction)));

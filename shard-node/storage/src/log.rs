@@ -110,6 +110,7 @@ impl Log {
             loader.log.runs.push_back(first);
         }
 
+        // The last run ends with its last entry.
         if let Some((run, record)) = pending {
             loader.add_run(run..Index(u64::MAX), &record)?;
         }
@@ -255,6 +256,7 @@ impl LogLoader {
             return Err(self.log.corrupt(expected, "an entry is missing or out of order"));
         }
 
+        // Keep the entries between the base and the next run. They must continue the log.
         for entry in run {
             let is_compacted = entry.position.index <= self.base;
             let is_truncated = entry.position.index >= indexes.end;

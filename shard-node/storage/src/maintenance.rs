@@ -220,10 +220,12 @@ impl Maintenance {
         claim: Claim,
         change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
+        // Each edit gets a new file number, even if it fails.
         let number = self.next_file;
         self.next_file += 1;
         let result = self.write_edit(number, claim, change);
 
+        // Delete the new file only if no manifest can list it.
         let is_file_unused = match &result {
             Ok(manifest) => !manifest.files.contains_key(&number),
             Err(StorageError::Full { .. }) => true,
@@ -269,6 +271,7 @@ impl Maintenance {
             files.keep_open(number, file);
         }
 
+        // On a full disk, the manifest may use the reserve.
         loop {
             match manifest.store(&files.directory) {
                 Err(StorageError::Full { .. }) if reserve.release(Claim::Freeing, 0) => {}
@@ -279,6 +282,7 @@ impl Maintenance {
 
     /// Makes a manifest that is durable the current one.
     fn publish(&mut self, manifest: Manifest) {
+        // Recompute how much of each file the live trees use.
         let now = os().now();
         let old_usage = std::mem::take(&mut self.usage);
         for (file, used_bytes) in used_bytes([&manifest.trees]) {
@@ -298,6 +302,7 @@ impl Maintenance {
         let untaken = self.engine.published.lock().replace(tables);
         drop(untaken);
 
+        // The files that only the old manifest lists become obsolete.
         let old_manifest = std::mem::replace(&mut self.manifest, manifest);
         self.obsolete.extend(old_manifest.files);
         self.obsolete.retain(|(file, _)| !self.manifest.files.contains_key(file));

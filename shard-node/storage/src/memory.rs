@@ -150,6 +150,8 @@ impl MemoryDisk {
     /// completed count as the newest unsynced batches. Earlier handles become invalid.
     pub fn crash(&self, survivors: usize) {
         let mut disk = self.lock();
+
+        // Write the waiting batches, and then undo all unsynced ones except the survivors.
         while let Some(submitted) = disk.queue.pop_front() {
             disk.write(&submitted.batches);
         }
@@ -273,6 +275,7 @@ impl Default for MemoryDisk {
 }
 
 impl Disk {
+    /// Writes a batch, or fails it. A sync makes all earlier batches durable too.
     fn complete_batch(&mut self, submitted: QueuedBatch) -> BatchDone {
         let result = match self.failure.clone() {
             Some(error) => Err(error),
@@ -291,6 +294,8 @@ impl Disk {
     /// Writes batches atomically.
     fn write(&mut self, batches: &[Arc<Batch>]) {
         let mut undo = Vec::new();
+
+        // Within a batch, the clears come before the changes.
         for batch in batches {
             for (space, range) in batch.clears() {
                 let map = Arc::make_mut(&mut self.spaces[space as usize]);
@@ -431,6 +436,8 @@ impl Backend for MemoryBackend {
         if disk.incarnation != self.incarnation || disk.failure.is_some() {
             return;
         }
+
+        // A waiting batch takes the deferred changes with it.
         if let Some(submitted) = disk.queue.back_mut() {
             return submitted.batches.push(deferred);
         }

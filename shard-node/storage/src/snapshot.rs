@@ -87,6 +87,7 @@ impl SnapshotSource {
             return Ok(None);
         };
 
+        // A large state begins with an offer, so that the receiver can check its disk space.
         if self.number == 0 {
             let attempt = self.fetch.attempt(|| Applied::read(&self.snapshot, self.group, self.generation));
             let Some(applied) = attempt.transpose()? else { return Ok(None) };
@@ -113,6 +114,7 @@ impl SnapshotSource {
         let number = self.number;
         self.number += 1;
 
+        // Only the last part carries the position of the snapshot.
         let last = match applied {
             Some(applied) if self.next_key.is_none() => Some(meta_of(applied)),
             _ => None,
@@ -151,6 +153,7 @@ impl Part {
         let mut last_key: Option<Bytes> = None;
         let mut wasted = 0;
         for record in snapshot.records(Space::State, self.next_key.as_deref().unwrap_or_default(), end) {
+            // After a failed read, the next part continues behind the last record that was read.
             if record.is_err()
                 && let Some(last_key) = &last_key
             {
@@ -212,6 +215,7 @@ impl Staging {
         transfer: TransferId,
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
+        // Parts must arrive in order. Only a repeated one is harmless.
         if transfer == self.transfer && chunk.number < self.next_number {
             return Ok(());
         }
@@ -222,6 +226,7 @@ impl Staging {
             ));
         }
 
+        // The records go into the new generation, which nothing reads yet.
         let records =
             parse(&chunk.data).map_err(|error| bad_snapshot(group, format!("part {}: {error}", chunk.number)))?;
         for PartRecord { kind, key, value } in records {

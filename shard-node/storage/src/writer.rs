@@ -85,6 +85,7 @@ impl StorageThreads {
             }
         };
 
+        // The journal writer and the maintenance thread continue from the recovered state.
         let (jobs, inbox) = channel();
         let writer = JournalWriter {
             engine: engine.clone(),
@@ -196,6 +197,7 @@ fn recover(
         journal.use_plain_fsync();
     }
 
+    // Try to write all recovered changes to the tables at once.
     let changes = Arc::new(changes);
     let earlier = earlier.map(|(batch, through)| (Arc::new(batch), through));
     let all = Vec::from_iter([&changes].into_iter().chain(earlier.iter().map(|(batch, _)| batch)).cloned());
@@ -206,6 +208,7 @@ fn recover(
     }
     drop(all);
 
+    // That has to wait. Continue the journal, and repeat the interrupted checkpoint in the background.
     journal.resume(tail_record, earlier.is_some()).map_err(failed)?;
     let checkpointing = earlier.map(|(batch, through)| {
         // The caller holds the receiver.
@@ -255,6 +258,7 @@ impl JournalWriter {
         let has_early_clears = self.is_checkpoint_running() && batch.clears_state();
         let claim = if batch.clears_state() { Claim::Freeing } else { Claim::Batch };
 
+        // Append the batch. On a full disk, the append is repeated when there is room.
         let Self { engine, journal, .. } = self;
         let failed = |error| engine.directory().io_error(error);
         let append = || journal.append(batch).map_err(failed);
@@ -268,6 +272,7 @@ impl JournalWriter {
             sync_time = Some(os().now().since(written));
         }
 
+        // Measure the free space whenever the written bytes pass a multiple of `MEASURE_EVERY_BYTES`.
         let is_measurement_due =
             bytes_before / scaled(MEASURE_EVERY_BYTES) != self.bytes_since_checkpoint / scaled(MEASURE_EVERY_BYTES);
         if is_measurement_due {

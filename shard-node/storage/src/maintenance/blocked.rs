@@ -109,6 +109,7 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Applies the clears of `batches` to the manifest, without writing a table.
     fn clear_early(&mut self, batches: &[Arc<Batch>]) -> Result<(), StorageError> {
         if batches.iter().all(|batch| batch.clears().next().is_none()) {
             return Ok(());

@@ -87,6 +87,7 @@ impl Maintenance {
                 continue;
             }
 
+            // Merge the whole tree if it has much garbage. Otherwise an idle tree merges some runs, for faster reads.
             let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
             if garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= merge_percent * tree.bytes() {
                 // The merge may leave out the newest runs, so the tree needs another sample afterwards.
@@ -143,6 +144,7 @@ impl Maintenance {
                 continue;
             }
 
+            // A busy tree is sampled when it has grown by a quarter, or after a long time.
             let bytes = tree.bytes();
             let has_grown = bytes >= growth.lowest_bytes + scaled(GROWTH_BYTES_MIN).max(growth.lowest_bytes / 4);
             let is_overdue = bytes >= scaled(GROWTH_BYTES_MIN)
@@ -198,6 +200,7 @@ impl Maintenance {
             return Ok(false);
         }
 
+        // Choose the tree with the largest share of newer runs, because they hold its deletes.
         let newer_bytes = |tree: &Tree| tree.runs().iter().skip(1).map(Run::bytes).sum::<u64>();
         let candidates = self.manifest.trees.iter().filter(|(id, tree)| {
             id.space == Space::State
@@ -262,6 +265,7 @@ impl Maintenance {
         damage.files.retain(|file| self.usage.contains_key(file));
         damage.tables.retain(|table| self.usage.contains_key(&table.file));
 
+        // Find the files that are damaged or mostly unused.
         let mut due = Vec::new();
         for (&file, usage) in &self.usage {
             let used_bytes = usage.used_bytes.saturating_sub(merged_bytes.get(&file).copied().unwrap_or(0));
@@ -274,6 +278,7 @@ impl Maintenance {
         }
         due.sort_unstable();
 
+        // Take as many as one step and the free space allow.
         let room = self.engine.reserve.room_for(Claim::Rewrite);
         let mut files = BTreeSet::new();
         let mut bytes = 0;

@@ -84,6 +84,7 @@ impl Maintenance {
             return Ok(false);
         }
 
+        // Stop looking for merges until a tree changes, and wait while the disk has no room for a step.
         let due = self.due_trees();
         let Some(first) = due.first() else {
             self.may_merge = false;
@@ -94,6 +95,8 @@ impl Maintenance {
         if reserve.room_for(Claim::Merge) < self.step_bytes() {
             return Ok(false);
         }
+
+        // Many runs slow down reads, and a short disk needs the space.
         if most_runs >= RUNS_URGENT || reserve.is_short() {
             self.engine.merge_urgency.raise();
         }
@@ -227,6 +230,7 @@ impl Maintenance {
             return Ok(0);
         };
 
+        // Move the copied keys from the inputs to the output.
         let table = writer.finish().map_err(|error| self.engine.directory().io_error(error))?;
         match progress.next_key {
             Some(next_key) => tree.advance_merge(output, table, &KeyRange::new(Bytes::new(), next_key)),

@@ -55,6 +55,7 @@ impl Scrub {
         self.next_step = self.next_step.max(now);
     }
 
+    /// Takes one step: reads up to [`STEP_BYTES`] of the next files, and marks the damaged ones for a rewrite.
     fn continue_pass(&mut self, engine: &Engine, manifest: &Manifest, now: Mono) {
         let newest_file = manifest.files.keys().next_back().copied().unwrap_or(0);
         let last_file = *self.last_file.get_or_insert(newest_file);
@@ -89,6 +90,7 @@ impl Scrub {
             },
         };
 
+        // Read as much as the budget allows. If some of it remains, the file has ended.
         let read = partial.file.length()?.saturating_sub(partial.offset).min(*budget);
         let mut bytes = vec![0; read as usize];
         partial.file.read_exact_at(&mut bytes, partial.offset)?;

@@ -160,10 +160,12 @@ impl FileSystem {
         }
     }
 
+    /// Keeps a random subset of the unsynced changes, and discards the others.
     pub(super) fn lose_power(&mut self, random: &mut Rng) {
         let percent = random.choice([0, 50, 50, 90]).unwrap();
         let mut survives = || random.u32(..100) < percent;
 
+        // Decide which names survive.
         for change in self.unsynced.drain(..) {
             if survives() {
                 change.apply(&mut self.durable);
@@ -176,6 +178,7 @@ impl FileSystem {
         });
         self.durable.clone_from(&self.names);
 
+        // Decide which sectors of the remaining files survive.
         for inode in self.names.values() {
             let Inode { bytes, durable, unsynced, .. } = &mut *inode.lock();
             for change in unsynced.drain(..) {

@@ -17,10 +17,14 @@ const DISK_BYTES: u64 = 4 * 1024 * 1024;
 const FREE_BYTES: u64 = 1024 * 1024;
 /// This group has most of the data, and loses it. Its records share their files with those of the other groups.
 const FREED_GROUP: u64 = 1;
+/// The groups that are written in turn. A repeated group gets a larger share of the records.
 const GROUPS: [u64; 5] = [FREED_GROUP, FREED_GROUP, FREED_GROUP, 2, 3];
 /// The store has this many times `idle_after` to make room.
 const FREEING_IDLE_PERIODS: u32 = 30;
+/// What the tables may take after the deletes, beyond one and a half times the remaining data.
 const SLACK_BYTES: u64 = 16 * 1024;
+/// Keeps each batch of deletes small enough for a full disk.
+const DELETES_PER_BATCH: usize = 20;
 
 pub(super) fn run(driver: &mut Driver) {
     with_disk(|disk| disk.limit(DISK_BYTES, FREE_BYTES));
@@ -28,6 +32,7 @@ pub(super) fn run(driver: &mut Driver) {
     driver.start().unwrap();
     let mut keys = load(driver);
 
+    // Alternate disturbances with deletes of a few keys.
     for _ in 0..driver.random.u32(1..4) {
         disturb(driver);
         let count = driver.random.usize(..=keys.len() / 4);
@@ -35,6 +40,7 @@ pub(super) fn run(driver: &mut Driver) {
     }
     disturb(driver);
 
+    // Remove the rest of the group, by a drop or key by key.
     if driver.random.bool() {
         driver.stage(Space::State, Change::Clear(group_range(GroupId(FREED_GROUP))));
         commit(driver);
@@ -45,6 +51,7 @@ pub(super) fn run(driver: &mut Driver) {
         });
     }
 
+    // The store must then free the space by itself, and start again.
     await_condition(driver, "the space is not freed", |driver| {
         let limit = driver.model.live_bytes() * 3 / 2 + SLACK_BYTES;
         table_bytes() <= limit && driver.store().fullness() != Fullness::Exhausted
@@ -83,7 +90,7 @@ fn commit(driver: &mut Driver) {
 fn delete(driver: &mut Driver, keys: &mut Vec<Bytes>, count: usize) {
     let kept = keys.len().saturating_sub(count);
     while keys.len() > kept && driver.store().fullness() != Fullness::Exhausted {
-        for key in keys.drain(keys.len().saturating_sub(20).max(kept)..) {
+        for key in keys.drain(keys.len().saturating_sub(DELETES_PER_BATCH).max(kept)..) {
             driver.stage(Space::State, Change::Delete(key));
         }
         commit(driver);
@@ -104,6 +111,7 @@ fn disturb(driver: &mut Driver) {
     }
 }
 
+/// Stops the store by a kill or a power loss, and starts it again. The disk may fill up in between.
 fn restart(driver: &mut Driver) {
     // An unsynced batch can leave a torn tail.
     driver.end_step(Durability::Written).unwrap();
@@ -122,10 +130,12 @@ fn restart(driver: &mut Driver) {
     commit(driver);
 }
 
+/// Lets the store run until `condition` holds. Panics with `failure` if that takes too long.
 fn await_condition(driver: &mut Driver, failure: &str, mut condition: impl FnMut(&mut Driver) -> bool) {
     let deadline = os().now() + FREEING_IDLE_PERIODS * IDLE_AFTER;
     while !condition(driver) {
-        let (tables, data) = (table_bytes(), driver.model.live_bytes());
+        let tables = table_bytes();
+        let data = driver.model.live_bytes();
         assert!(os().now() < deadline, "{failure}; the tables take {tables} bytes for {data} of data");
         driver.idle(IDLE_AFTER / 8).unwrap();
     }

@@ -93,12 +93,16 @@ pub(crate) fn spawn<T: Send + 'static>(
 ) -> io::Result<JoinHandle<T>> {
     let builder = thread::Builder::new().name(name.into());
     let alive = Arc::new(());
+
+    // Outside a simulation, the thread runs freely.
     let Some(machine) = Machine::current() else {
         return Ok(JoinHandle { thread: builder.spawn(|| Ok(run()))?, alive });
     };
 
     #[cfg(planted)]
     let bug = fulcrum_types::planted::of("storage").find(|name| fulcrum_types::planted::is_active(name));
+
+    // The new thread waits for its turn, and passes the turn on when it ends, even after a panic.
     let thread = builder.spawn({
         let machine = machine.clone();
         let alive = alive.clone();
@@ -113,6 +117,8 @@ pub(crate) fn spawn<T: Send + 'static>(
             result
         }
     })?;
+
+    // The thread is due at once, but runs only when the current one waits.
     machine.scheduler.add_waiter(thread.thread().clone(), Duration::ZERO, || true);
     Ok(JoinHandle { thread, alive })
 }

@@ -141,6 +141,7 @@ impl TableFiles {
             return Ok(block);
         }
 
+        // The block is not cached. Read and decode it.
         let stored = match access {
             Access::Request => self.read_for_request(table, handle)?,
             Access::Fetch | Access::Maintenance => self.read(table, handle)?,
@@ -193,6 +194,7 @@ impl TableFiles {
             Err(error) => error.to_string(),
         };
 
+        // The block is damaged. Restore it for this read, and let maintenance rewrite the whole file.
         let reason = format!("block at byte {}: {reason}", handle.offset);
         self.mark_for_rewrite(table.file, &reason);
         repair(&file, handle).ok_or_else(|| self.report_unreadable(table, &reason))

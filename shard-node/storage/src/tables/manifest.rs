@@ -56,6 +56,7 @@ impl Manifest {
             }
         };
 
+        // Each half of the file is one copy. The first valid one counts.
         let middle = bytes.len() / 2;
         let copies = [bytes.slice(..middle), bytes.slice(middle..)];
         copies

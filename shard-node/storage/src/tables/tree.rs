@@ -246,6 +246,7 @@ pub(crate) fn walk_runs<'a>(
     direction: Direction,
     access: Access,
 ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
+    // Each run that overlaps the range gets a cursor. The merge prefers the run with the lowest age.
     let mut cursor = MergeCursor { unread: Vec::new(), heads: Vec::new(), direction };
     for (age, run) in runs.iter().rev().enumerate() {
         let tables = run.tables_within(range);
@@ -259,6 +260,7 @@ pub(crate) fn walk_runs<'a>(
         cursor.unread.push(RunCursor { age, records: Box::new(records) });
     }
 
+    // A run that has failed could hide newer records, so the walk must not continue without it.
     std::iter::from_fn(move || {
         let record = cursor.next_record();
         if record.is_err() {
