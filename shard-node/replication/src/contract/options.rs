@@ -126,21 +126,25 @@ impl Options {
             },
             wait_after_restart: false,
 
+            // Leases and promises. The drift is 1 %.
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(1000),
             grace: Duration::from_millis(1300),
             drift_ppm: 10_000,
 
+            // Membership of the in-sync set.
             silent_after: Duration::from_millis(1000),
             lag_after: Duration::from_secs(2),
             lag_entries: 20_000,
             slow: SlowLimits::default(),
 
+            // Retries and failovers.
             acknowledge_within: Duration::from_secs(2),
             retry_after: Duration::from_millis(200),
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
 
+            // Flow control and the size of the log.
             append_bytes: 512 * 1024,
             in_flight_bytes: 4 * 1024 * 1024,
             retain_bytes: RETAIN_BYTES,

@@ -39,6 +39,7 @@ pub(super) fn apply(
         replica.replicate(step, entry)?;
         vec![dot]
     } else {
+        // The first attempt changes the object.
         let requests_before = stored.object.requests().collect();
         let dots = match mutate(replica, step, &mut stored.object, change) {
             Ok(dots) => dots,
@@ -49,12 +50,14 @@ pub(super) fn apply(
         dots
     };
 
+    // The receipt covers all writes of the request.
     let siblings = stored.object.value_count(replica.options.conflicts) as u32;
     receipt.siblings = receipt.siblings.max(siblings);
     for dot in &dots {
         receipt.clock.observe(*dot);
     }
 
+    // An increment returns the new value. A put or a delete returns the context for the client's next write.
     if change.op.is_increment() {
         let value = counter::value(&stored.object, step.now.wall_ms);
         return Ok(WriteOutcome::Incremented { version: fulcrum_types::Version(0), value });
@@ -81,6 +84,7 @@ fn earlier_attempt(step: &mut Step<'_>, change: &Change, stored: &StoredObject) 
         return Ok(None);
     }
 
+    // The peers must also learn which requests this write replaces.
     let replaced = change.seen_requests().filter(|seen| *seen != request);
     entry.marks.extend(replaced.map(Mark::replaced));
     Ok(Some(entry))
@@ -96,6 +100,7 @@ fn label_newest_version(replica: &Replica, object: &mut Object, change: &Change,
     let Some(version) = object.version_mut(replica.actor.last_dot()) else { return };
     version.marks = replaced.into_iter().map(Mark::replaced).collect();
 
+    // The version names its request, so that a replica recognises a second copy. Counters use marks for that.
     let Some(request) = change.request else { return };
     let conflicts = replica.options.conflicts;
     version.request = match conflicts {

@@ -108,6 +108,7 @@ impl Attempt {
             return Ok(());
         }
 
+        // Ask for the mark of each request, and remember the state of its key as it is now.
         let mut marks = MarkSet::new();
         for change in self.requests.iter_mut().flatten().flatten() {
             let Some(request) = change.request else { continue };
@@ -133,6 +134,7 @@ impl Attempt {
     }
 }
 
+/// Turns the operations of a request into changes. One invalid operation rejects the whole request.
 fn changes_of(replica: &Replica, step: &Step<'_>, request: WriteRequest) -> Result<Vec<Change>, RequestError> {
     let is_batch = request.ops.len() > 1;
     let mut writes_per_key = BTreeMap::<Bytes, u64>::new();
@@ -185,6 +187,7 @@ fn context_of(replica: &Replica, op: &WriteOp) -> Result<Option<Context>, Reques
         return Err(RequestError::NotReady);
     }
 
+    // This replica knows the last write of its own actor, so a context beyond it is forged.
     let last = replica.actor.last_dot();
     if context.seen.get(last.actor) > last.counter {
         return Err(invalid("the causal context names writes that do not exist; read the key again"));

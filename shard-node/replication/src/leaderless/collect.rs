@@ -104,6 +104,8 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
 
     // A step sweeps one actor. The retired actors come last, all together.
     let mut swept = replica.state.swept.clone();
+
+    // With a target, the range covers its unswept dots. Without one, it covers all retired actors.
     let target = floor.actors().find(|dot| !swept.covers(*dot));
     let (start, end) = match target {
         Some(last) => (dot_key(Dot { counter: swept.get(last.actor) + 1, ..last }), after_dot(last)),
@@ -123,6 +125,7 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
     }
     replica.state.set_swept(swept);
 
+    // A record whose key continues after the dot names an object with garbage.
     for (index_key, _) in &page.records {
         replica.state.stage(step, Table::Dots, index_key, None);
         let names_garbage = index_key.len() > DOT_BYTES;
@@ -142,6 +145,7 @@ fn run_due_tasks(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Re
         return Ok(());
     }
 
+    // Read the tasks that are due, and collect the object of each.
     let start = timed_key(first_due_ms, &[]);
     let end = timed_key(until_ms.saturating_add(1), &[]);
     let Some(tasks) = read_with_objects(step, Table::Tasks, (&start, &end), limit, TIMED_PREFIX_BYTES)? else {
@@ -210,10 +214,12 @@ fn delete_hidden(replica: &mut Replica, object: &mut Object, winner: Dot) -> Dot
         return mutation::delete_all(replica, object, NO_TIMESTAMP);
     }
 
+    // Keep the winner, and find the requests that lose their last version.
     let mut losers: Vec<Request> = object.requests().collect();
     object.versions.retain(|version| version.dot == winner || !version.is_seen());
     losers.retain(|request| !object.has_request(*request));
 
+    // The tombstone marks them as replaced, so that a retry cannot bring them back.
     let dot = replica.actor.next_dot();
     let mut tombstone = Version::new(dot, NO_TIMESTAMP, Content::Deleted(Tombstone::default()));
     tombstone.marks = losers.into_iter().map(Mark::replaced).collect();

@@ -46,6 +46,7 @@ impl Context {
         let mut context = Self { group, seen: floor.clone(), ..Self::default() };
         context.seen.merge(&object.context);
 
+        // The version vector covers all versions. Those that the client has not seen become exceptions.
         for version in &object.versions {
             if !version.is_seen() || is_hidden(version) {
                 context.except.push(version.dot);

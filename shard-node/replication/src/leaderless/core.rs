@@ -221,6 +221,7 @@ impl Core {
         is_waiting || is_repairing || is_joining || replica.is_leaving() || self.collector.has_work(replica)
     }
 
+    /// Drives the timeouts of requests first, and then the background work.
     fn tick(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         self.tick_attempts(step)?;
         self.writes.tick(&mut self.replica, step);
@@ -239,6 +240,7 @@ impl Core {
         self.collector.tick(&mut self.replica, step, self.records_per_tick)
     }
 
+    /// Requests one disk write for everything that the steps have staged, and sends the queued messages.
     fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let replica = &mut self.replica;
         if replica.state.is_dirty() {
@@ -264,6 +266,8 @@ impl Core {
         if from == self.replica.options.node {
             return Ok(());
         }
+
+        // The header can bring a newer configuration or timeline, which applies before the bodies.
         let mut rest = message.0.clone();
         let Ok(mut header) = codec::take::<Header>(&mut rest) else {
             return Ok(());
@@ -282,6 +286,7 @@ impl Core {
             self.follow_eras(step, &header);
         }
 
+        // An untrusted sender gets only the answer to its probe.
         while !rest.is_empty() && !self.replica.state.discarding {
             let Ok(body) = codec::take(&mut rest) else { break };
             if is_trusted || matches!(body, Body::Probe(_)) {

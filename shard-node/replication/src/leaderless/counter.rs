@@ -89,6 +89,7 @@ fn remaining_total(object: &Object, version: &Version, cancelled: &BTreeMap<Dot,
         return None;
     };
 
+    // Subtract the actor's cancelled copies, and the part of its total that a delete has seen.
     for (dot, amount) in cancelled {
         if dot.actor == version.dot.actor {
             total = total.saturating_sub(*amount);
@@ -141,6 +142,7 @@ pub(super) fn cancel(
     floor: &VersionVector,
     duplicates: &[DuplicateIncrement],
 ) -> Option<Tombstone> {
+    // Choose the copy to cancel. A copy that no total counts needs no entry.
     let mut cancelled = cancelled_copies(object);
     let before = cancelled.len();
     for duplicate in duplicates {
@@ -156,6 +158,7 @@ pub(super) fn cancel(
         return None;
     }
 
+    // The new list contains all earlier entries that still matter, so it replaces the earlier lists.
     object.versions.retain(|version| match &version.content {
         Content::Deleted(tombstone) => tombstone.cancelled.is_empty(),
         _ => true,
@@ -235,6 +238,8 @@ pub(super) fn combine_retired(object: &mut Object, below: DataId) -> Option<Cont
         Content::RetiredTotal { .. } => true,
         _ => false,
     };
+
+    // Do nothing if a delete or an earlier sum already covers these actors, or if there is nothing to combine.
     let is_overtaken = tombstones(object).any(|tombstone| tombstone.below >= below)
         || retired_totals(object).any(|retired| retired.below >= below);
     if is_overtaken || object.versions.iter().filter(|version| is_old(version)).count() < 2 {

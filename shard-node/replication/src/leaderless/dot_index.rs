@@ -80,6 +80,7 @@ pub(super) fn missing_writes(
     let limit = page_bytes.div_ceil(BYTES_PER_DOT);
     let mut found = Vec::new();
 
+    // Walk the gaps in the peer's clock. The index has no entries below the floor.
     for (actor, (first, last)) in state.clock.without(theirs, theirs.retired) {
         if found.len() >= limit {
             break;
@@ -117,6 +118,7 @@ fn look_up(
             return false;
         };
 
+        // The scan ends once it has found the whole range, or the page is full.
         for entry in run.filter(|entry| (first..=last).contains(&entry.write.dot.counter)) {
             if entry.write.dot.counter == next_wanted {
                 next_wanted += 1;
@@ -128,6 +130,7 @@ fn look_up(
     result
 }
 
+/// Decodes a record of the index. Its key has the last dot, from which the others follow.
 fn decode_run(index_key: &[u8], record: &[u8]) -> Option<impl Iterator<Item = IndexEntry> + use<>> {
     let last = dot_of(index_key)?;
     let records: Vec<DotRecord> = codec::decode(record).ok()?;

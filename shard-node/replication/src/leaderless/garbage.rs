@@ -26,6 +26,7 @@ pub(super) enum Garbage {
 impl Garbage {
     /// Decides when garbage collection should next examine the object.
     pub fn of(object: &Object, conflicts: Conflicts, floor: &VersionVector) -> Self {
+        // The earliest dot that releases any garbage decides.
         let removable = object.versions.iter().filter_map(|version| removable_after(object, version, conflicts));
         let mut lowest = None;
         for dot in removable.chain(hiding_dot(object, conflicts)) {
@@ -102,6 +103,7 @@ impl Schedule {
             state.stage(step, Table::Tasks, task, None);
         }
 
+        // Timed tasks sort before the `UNLISTED` ones. Without a timed task, none is ever due.
         let start = timed_key(self.first_due_ms, &[]);
         let remaining = step.read_forward(Table::Tasks, (&start, &[UNLISTED]), 1, usize::MAX)?;
         self.first_due_ms = match remaining.records.first() {

@@ -39,6 +39,7 @@ impl Handover {
         self.waiting_since = now;
     }
 
+    /// Advances this replica's own departure, and its wait for the writes of removed replicas.
     pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
         if replica.is_leaving() {
             self.leave(replica, step);
@@ -64,6 +65,7 @@ impl Handover {
         }
         let final_clock = self.final_clock.get_or_insert_with(|| replica.state.clock.clone());
 
+        // Each member that stays must have reported these writes, under the data id that the configuration lists.
         let membership = replica.membership();
         let has_all_writes = |member: &Member| {
             let report = replica.peers.latest_report(member.node);

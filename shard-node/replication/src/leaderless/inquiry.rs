@@ -87,6 +87,7 @@ pub(super) fn answer(
     id: u64,
     marks: Vec<(Bytes, Mark)>,
 ) -> Result<(), Fault> {
+    // A replica that is not ready reports no mark. A response that would be too large ends early, and says so.
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut is_complete = true;

@@ -144,6 +144,7 @@ pub(super) fn store(
         // No record outranks a replacement that has its dot, so the most common mark needs no read.
         let old = if mark.is_replaced && dot.is_some() { None } else { MarkRecord::read(step, mark.request)? };
 
+        // Two different increments under one request are two copies of it.
         if let Some(first) = old.as_ref().and_then(MarkRecord::increment)
             && let Some(second) = new.increment()
         {
@@ -207,6 +208,8 @@ impl MarkSweep {
     /// that discards its data removes all.
     pub fn advance(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         let now = step.now.mono;
+
+        // Begin a pass if one is due, or continue the running one. The step waits if the page needs the disk.
         let start: &[u8] = match self {
             Self::Ended(ended_at) if now.since(*ended_at) < replica.options.remember_for => return Ok(()),
             Self::Ended(_) => &[],
@@ -216,6 +219,7 @@ impl MarkSweep {
             return Ok(());
         };
 
+        // Remove the marks that no retry can need any more.
         let until_ms = forget_until_ms(replica, step.own_wall_ms);
         for (key, record) in page.records {
             let record = MarkRecord::decode(&key, &record).ok_or(Fault::Damaged(Table::Marks))?;

@@ -68,6 +68,7 @@ pub(super) fn mutate(
         return increment(replica, object, *by, wall_ms);
     }
 
+    // Note the limits before the write changes the object.
     let context = change.context.as_ref();
     let entries_max = context_limit(object, context, &replica.state.floor)?;
     let siblings_before = object.distinct_values().count();
@@ -84,11 +85,13 @@ pub(super) fn mutate(
         Conflicts::Counter => dots.push(delete_counter(replica, object, change, wall_ms)),
     }
 
+    // A context must not grow the object without a limit.
     let has_tombstone = !dots.is_empty();
     if !has_tombstone && entries_max.is_some_and(|max| context_entries(object, &replica.state.floor) > max) {
         return Err(WriteOutcome::TooManySiblings);
     }
 
+    // Then it adds its value. A delete adds a tombstone, unless the counter has got one above.
     let content = match mutation.value() {
         Some(value) => {
             if !SiblingLimits::of(replica, change).allow(object, value, siblings_before) {
@@ -171,6 +174,7 @@ fn remove_older(replica: &Replica, object: &mut Object, change: &Change, wall_ms
     written_at_ms
 }
 
+/// Adds `by` to the total of this replica's actor. Fails if the value is not a number, or would overflow.
 fn increment(replica: &mut Replica, object: &mut Object, by: i64, wall_ms: u64) -> Result<Vec<Dot>, WriteOutcome> {
     let is_numeric =
         object.stored_values().all(|value| value.is_expired(wall_ms) || counter::parse(&value.bytes).is_some());

@@ -23,6 +23,7 @@ pub(super) fn answer_fetch(
     from: NodeId,
     fetch: &Fetch,
 ) -> Result<(), Fault> {
+    // Read the local page. If the peer has the same one, the response omits the objects.
     let mut local = step.read_for_peer(fetch)?;
     let is_equal = omit_equal_objects(fetch, &mut local)?;
     let RecordPage { records, next } = local;
@@ -49,6 +50,7 @@ fn omit_equal_objects(fetch: &Fetch, page: &mut RecordPage) -> Result<bool, Faul
         return Ok(false);
     }
 
+    // A checksum covers the whole range, so it is comparable only if this page reaches the range's end.
     let mut is_equal = false;
     if let Some(theirs) = fetch.checksum
         && page.next.is_none()
@@ -57,6 +59,8 @@ fn omit_equal_objects(fetch: &Fetch, page: &mut RecordPage) -> Result<bool, Faul
         page.records.clear();
         is_equal = true;
     }
+
+    // A digest does not cover the values. The keys stay, so that the scan knows what the page has covered.
     if let Some(theirs) = fetch.digest
         && theirs == digest(&page.records)?
     {

@@ -97,7 +97,7 @@ impl<'a> Quorums<'a> {
         RequestError::NoQuorum { reachable: reachable as u32, required: required as u32 }
     }
 
-    /// Whether replicas that do not know about a removal could still form a quorum that misses a new write.
+    /// Whether replicas that do not know about a removal could still form a quorum that misses a new write (rule 4).
     pub fn is_fenced(self) -> bool {
         if !self.state.has_unconfirmed_removal() || self.options.write_quorum == 1 {
             return false;
@@ -139,6 +139,7 @@ impl<'a> Quorums<'a> {
             }
         }
 
+        // The proof needs `needed_peers` reports, so the oldest of that many newest ones counts.
         probe_times.sort_unstable();
         probe_times.into_iter().nth_back(needed_peers - 1)
     }

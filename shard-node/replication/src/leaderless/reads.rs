@@ -103,6 +103,7 @@ impl Reads {
         header: &Header,
         page: &Page,
     ) -> Result<(), Fault> {
+        // Merge first. The draft is outdated if the peer has sent objects.
         replica.peers.entry(from).on_response();
         let entries = &page.objects.entries;
         let is_accepted = merge_and_repair(replica, step, from, header, page, entries)?;
@@ -130,6 +131,7 @@ impl Reads {
         header: &Header,
         page: &Page,
     ) -> Result<(), Fault> {
+        // A key that the peer's page lacks counts as an empty object, so the merge also finds deletes.
         let Some(scan) = self.pending.get(&page.id).and_then(PendingRead::requested_scan) else {
             return Ok(());
         };
@@ -140,6 +142,7 @@ impl Reads {
             entries.retain(|entry| !page.contains(&entry.key, direction));
         }
 
+        // Only the page of a ready member counts for the read.
         if !replica.membership().counts_for_reads(from, page.responder) {
             return Ok(());
         }
@@ -148,6 +151,7 @@ impl Reads {
             return Ok(());
         }
 
+        // The scan cannot return keys beyond the end of any responder's page.
         let Some(mut read) = self.pending.remove(&page.id) else { return Ok(()) };
         if let Some(boundary) = boundary {
             read.end_scan_at(boundary, direction);
@@ -207,6 +211,7 @@ pub(super) fn answer_get(
         keys.clear();
     }
 
+    // Collect the objects that differ. `next` names the first key that no longer fits.
     let mut entries = Vec::new();
     let mut next = None;
     let mut bytes = 0;

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `Objects` | key | the object of the key |
 //! | `Dots` | dot | a run of the dot index that ends with this dot |
-//! | `Dots` | dot, 0, key | the key has garbage once the floor covers the dot |
+//! | `Dots` | dot, [`GARBAGE`], key | the key has garbage once the floor covers the dot |
 //! | `Tasks` | [`TIMED`], time, key | the key has garbage at that time |
 //! | `Tasks` | [`UNLISTED`], dot | an object contains the dot, and the clock does not list it yet |
 //!
@@ -24,9 +24,13 @@ pub(super) const DOT_BYTES: usize = 16;
 /// Size of a [`garbage_key`] without the object's key.
 pub(super) const GARBAGE_PREFIX_BYTES: usize = DOT_BYTES + 1;
 /// Size of a [`timed_key`] without the object's key.
-pub(super) const TIMED_PREFIX_BYTES: usize = 9;
+pub(super) const TIMED_PREFIX_BYTES: usize = 1 + size_of::<u64>();
 
+/// Separates the dot from the object's key in a [`garbage_key`].
+const GARBAGE: u8 = 0;
+/// The first byte of a [`timed_key`].
 const TIMED: u8 = 0;
+/// The first byte of an [`unlisted_key`].
 pub(super) const UNLISTED: u8 = 1;
 
 /// What the tables store about a dot: the key and the marks of its write.
@@ -44,11 +48,11 @@ pub(super) fn dot_of(key: &[u8]) -> Option<Dot> {
 
 /// The first key of [`Table::Dots`] after all keys that start with `dot`.
 pub(super) fn after_dot(dot: Dot) -> Vec<u8> {
-    [&dot_key(dot)[..], &[1]].concat()
+    [&dot_key(dot)[..], &[GARBAGE + 1]].concat()
 }
 
 pub(super) fn garbage_key(dot: Dot, key: &[u8]) -> Vec<u8> {
-    [&dot_key(dot)[..], &[0], key].concat()
+    [&dot_key(dot)[..], &[GARBAGE], key].concat()
 }
 
 pub(super) fn unlisted_key(dot: Dot) -> Vec<u8> {

@@ -60,6 +60,7 @@ impl Scrubber {
             return Ok(());
         }
 
+        // Start a scrub when it is due. A wall clock that was set back must not postpone it, so any distance counts.
         let elapsed_ms = step.now.wall_ms.abs_diff(replica.state.scrubbed_at_ms);
         if !self.is_running() && u128::from(elapsed_ms) >= replica.options.scrub_every.as_millis() {
             let peers = replica.peers.configured().to_vec();
@@ -67,6 +68,7 @@ impl Scrubber {
         }
         let Some(scrub) = &mut self.running else { return Ok(()) };
 
+        // Compare with the current peer, skip a peer that is gone, or finish after the last one.
         match scrub.peers.last() {
             Some(&node) if replica.peers.is_reachable(node) && replica.peers.configured().contains(&node) => {
                 scrub.request_range(replica, step, node, limit)?;
@@ -90,6 +92,7 @@ impl Scrubber {
         header: &Header,
         page: &Page,
     ) -> Result<(), Fault> {
+        // Accept only the response to the request in flight.
         let Some(scrub) = self.running.as_mut().filter(|scrub| scrub.peers.last() == Some(&from)) else {
             return Ok(());
         };
@@ -97,6 +100,7 @@ impl Scrubber {
             return Ok(());
         };
 
+        // The peer's page can end before the requested range does. The next request continues there.
         match page.next.clone().or(request.end) {
             Some(next) => scrub.start = next,
             None => scrub.next_peer(),
@@ -114,15 +118,18 @@ impl Scrub {
         node: NodeId,
         limit: usize,
     ) -> Result<(), Fault> {
+        // Repeat an unanswered request only after `silent_after`.
         let now = step.now.mono;
         if self.request.as_ref().is_some_and(|request| now.since(request.sent_at) < replica.options.silent_after) {
             return Ok(());
         }
 
+        // The local page defines the range. If reading it needs the disk, a later tick tries again.
         let page_bytes = replica.options.page_bytes;
         let page = step.try_read(|step| step.read_forward(Table::Objects, (&self.start, &[]), limit, page_bytes))?;
         let Some(page) = page else { return Ok(()) };
 
+        // The peer may send a larger page, because it can have objects that this replica has lost.
         let fetch = Fetch {
             id: replica.next_id(),
             start: self.start.clone(),
@@ -157,6 +164,7 @@ pub(super) fn restore_lost(
     page: &Page,
     is_suspect: fn(&Bytes) -> bool,
 ) -> Result<(), Fault> {
+    // The comparison is valid only between ready replicas that have retired the same actors.
     let are_both_ready = replica.state.ready && replica.membership().counts_for_reads(from, page.responder);
     if !are_both_ready || header.clean != replica.state.clean_below() {
         return Ok(());
@@ -170,6 +178,7 @@ pub(super) fn restore_lost(
     Ok(())
 }
 
+/// Adds the versions of a peer's object whose writes the local clock contains, but the local object lacks.
 fn restore_lost_versions(replica: &mut Replica, step: &mut Step<'_>, page: &Page, entry: &Entry) -> Result<(), Fault> {
     // The peer must have seen every write that could have replaced its versions.
     let mut stored = replica.load(step, &entry.key)?;

@@ -58,6 +58,7 @@ impl Step<'_> {
             return Ok(page);
         }
 
+        // The scan visits deleted records too, as `None`. Returning false ends it.
         let mut bytes = 0;
         let mut deleted = 0;
         self.store.scan(table, start, end, direction, &mut |key, value| {
@@ -70,6 +71,7 @@ impl Step<'_> {
                 return true;
             };
 
+            // The first record always fits, so that the caller makes progress.
             bytes += key.len() + value.len();
             let is_full = page.records.len() >= limit || bytes > max_bytes;
             if is_full && !page.records.is_empty() {

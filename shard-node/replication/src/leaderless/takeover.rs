@@ -71,6 +71,7 @@ impl Takeover {
         let version = self.admitted_in.unwrap_or(ConfigVersion::ZERO);
         let awaits_admissions = version > ConfigVersion::ZERO && !replica.state.timelines.is_active();
 
+        // Count the members whose writes this replica has. A report must be recent, and must know of the admission.
         let mut covers_all = true;
         let mut ready_members = 0;
         for member in membership.members_except(replica.options.node) {
@@ -91,6 +92,7 @@ impl Takeover {
 
     /// Concludes a complete takeover. A member becomes ready, and any other replica asks for its admission.
     pub fn become_ready_or_ask(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
+        // In a timeline that is not active yet, a member must first have its admission on disk.
         let is_durable = replica.state.is_membership_durable();
         if replica.is_member() {
             if is_durable || replica.state.timelines.is_active() {
@@ -99,6 +101,7 @@ impl Takeover {
             return;
         }
 
+        // Ask at most once per `retry_after`.
         let now = step.now.mono;
         let is_due = self.admission_asked_at.is_none_or(|at| now.since(at) >= replica.options.retry_after);
         if is_due && is_durable {

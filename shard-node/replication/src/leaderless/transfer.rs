@@ -126,6 +126,7 @@ pub(super) fn retry(replica: &mut Replica, now: Mono) {
         return;
     };
 
+    // A paused request is sent now. A copy that has its first page is repeated.
     let was_paused = sent_at.is_none();
     match copy {
         None if was_paused => pull(replica, now, source),
@@ -159,6 +160,7 @@ fn send(replica: &mut Replica, now: Mono, source: NodeId, id: u64, copy: Option<
     replica.transfers.request = Some(PageRequest { source, id, sent_at, copy });
 }
 
+/// The request for the page of a full copy that begins at `position`.
 fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
     let (CopyPosition::Marks(start) | CopyPosition::Objects(start)) = position;
     Fetch {
@@ -175,6 +177,7 @@ fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
     }
 }
 
+/// Whether the replica must not ask for a page now. See [`super::Core::pause_transfers`].
 fn must_pause(replica: &Replica) -> bool {
     let is_dispensable = !replica.state.ready && replica.quorums().others_suffice();
     replica.transfers.is_disk_full || (replica.transfers.is_paused && is_dispensable)

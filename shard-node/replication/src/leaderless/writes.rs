@@ -135,10 +135,12 @@ impl Writes {
             deadline: attempt.deadline,
             requested_quorum: attempt.requested_quorum,
             results: Vec::with_capacity(attempt.requests.len()),
+            // An inquiry was a round of messages.
             rounds: if attempt.has_inquiry() { 1 } else { 0 },
             receipt: QuorumReceipt { required: 0, siblings: 0, clock: VersionVector::new() },
         };
 
+        // Each request has its own result. A request that was rejected earlier keeps its error.
         for request in attempt.requests {
             match request {
                 Ok(changes) => {
@@ -152,6 +154,7 @@ impl Writes {
             }
         }
 
+        // The next flush sends the open batch.
         self.open.push(write);
         self.waiting += 1;
         Ok(())
@@ -164,6 +167,7 @@ impl Writes {
             return;
         }
 
+        // Each part has an id of its own. The batch takes the id of its first part.
         let batch_id = self.next_id;
         let entries = replica.take_unsent();
         let mut parts = Vec::new();
@@ -200,6 +204,8 @@ impl Writes {
         responder: Responder,
     ) {
         replica.peers.entry(from).on_durable_response(responder.version);
+
+        // Find the last batch that begins at or before this id.
         let Some((&batch_id, batch)) = self.batches.range_mut(..=id).next_back() else {
             return;
         };
@@ -212,6 +218,7 @@ impl Writes {
         }
     }
 
+    /// Answers the batches that have waited only for the local disk.
     pub fn on_persisted(&mut self, replica: &Replica, step: &mut Step<'_>) {
         while let Some((&id, batch)) = self.batches.range(self.last_durable + 1..).next()
             && replica.state.is_durable(batch.local_write)
@@ -299,6 +306,7 @@ pub(super) fn store_for_peer(
         replica.probe_if_due(step.now.mono, from);
     }
 
+    // A leaving replica acknowledges nothing, because its copy would no longer count for the quorum.
     if let Some(id) = id
         && has_accepted_all
         && !replica.is_leaving()

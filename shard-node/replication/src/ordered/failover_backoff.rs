@@ -39,6 +39,7 @@ impl FailoverBackoff {
             return;
         }
 
+        // Each failover in close succession doubles the pause.
         let is_soon = now.since(self.last_failover) < self.pause * 2;
         self.streak = if is_soon { self.streak + 1 } else { 1 };
         self.last_failover = now;

@@ -93,10 +93,13 @@ impl LocalState {
         let restart = Restart::new(&restored, now.mono);
         let hard = restart::take_hard_state(&options, &mut restored);
 
+        // The log consists of the entries in memory, and of older ones that only the disk keeps for lagging peers.
         let mut log = Log::new(restored.compacted, restored.compacted_time, &hard.epoch_starts, restored.log);
         for (after, bytes) in restored.evicted {
             log.add_evicted(after, bytes);
         }
+
+        // The state machine is never behind the compacted entries, and what it has applied is committed.
         let last = log.last().index;
         let applied = restored.applied.max(log.compacted().index).min(last);
 

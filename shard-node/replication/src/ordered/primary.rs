@@ -77,6 +77,7 @@ impl Primary {
         assert!(local.is_member(), "a replica outside the in-sync set must not lead");
         local.confirm_log(effects);
 
+        // Each peer starts with a probe at the no-op, because the primary does not know its log yet.
         let noop = local.log().last().index.next();
         let mut primary = Self {
             peers: local.peers().map(|node| (node, PeerProgress::new(node, noop, now.mono))).collect(),
@@ -94,6 +95,7 @@ impl Primary {
             to_sync: ChangeToSync::default(),
         };
 
+        // Append the no-op, and announce the new epoch.
         primary.tend_time(local, now);
         let entry = next_entry(local, now, Payload::Noop);
         local.append(vec![entry], effects);
@@ -194,11 +196,13 @@ impl Primary {
         }
         local.install_configuration(now.mono, next, effects);
 
+        // Drop the peers that have left the group.
         let nodes: Vec<NodeId> = local.peers().collect();
         for (_, removed) in self.peers.extract_if(.., |node, _| !nodes.contains(node)) {
             removed.release_snapshot(effects);
         }
 
+        // Add the new peers, and send the configuration to all.
         let next_index = local.log().last().index.next();
         for node in nodes {
             let peer = self.peers.entry(node).or_insert_with(|| PeerProgress::new(node, next_index, now.mono));

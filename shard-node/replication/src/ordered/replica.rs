@@ -90,6 +90,7 @@ impl OrderedReplica {
         }
     }
 
+    /// Drives the timers of the current role. A primary without a majority steps down.
     fn on_tick(&mut self, now: Now, disk_healthy: bool, effects: &mut Vec<Effect>) {
         self.local.set_disk_healthy(disk_healthy);
         self.local.tend_metadata(now, effects);
@@ -104,6 +105,7 @@ impl OrderedReplica {
         }
     }
 
+    /// Takes the next step towards leading, or reports that the group has no primary.
     fn tick_backup(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.backup.end_abandoned_incoming(now.mono);
         self.try_to_lead(now, effects);
@@ -138,6 +140,7 @@ impl OrderedReplica {
         self.compact(now, effects);
     }
 
+    /// Prepares for the stop of the node. A primary hands over, and a backup tells its primary at once.
     fn on_leave(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.local.begin_leaving();
         match &mut self.primary {
@@ -229,6 +232,7 @@ impl Replica for OrderedReplica {
         let local = &self.local;
         let mut status = self.common_status(now.mono);
 
+        // Add what only the current role knows. The peers' reports matter only while there is no primary.
         if let Some(primary) = &self.primary {
             status.role = Role::Primary;
             status.ready = primary.is_ready();

@@ -138,6 +138,8 @@ impl Batch {
         self.pages = self.pages.saturating_add(1);
         self.pass.pages = self.pass.pages.saturating_add(1);
         self.pass.cost += u64::from(page.cost);
+
+        // The pass continues while the source has more pages.
         if let Some(next) = &page.next {
             self.pass.resume = next.clone();
             return None;
@@ -150,6 +152,7 @@ impl Batch {
         self.keys_after = start.settled;
         self.passes += 1;
 
+        // A small pass promises a short pause. The other two cases give up on catching up.
         let is_small = is_first_page && page.keys < FEW_KEYS;
         let should_seal = is_small || is_growing || self.passes >= PASSES_MAX;
         Some(PassEnd { through: start.index, should_seal })

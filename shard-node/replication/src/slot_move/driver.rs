@@ -149,6 +149,7 @@ impl Driver {
             sleep: Duration::ZERO,
             store_answered_at: Mono::default(),
 
+            // A driver starts without knowledge. It learns the progress of earlier drivers from both groups.
             source: None,
             destination: None,
             source_round: 0,
@@ -198,6 +199,7 @@ impl Driver {
         let pending = self.pending.take();
         let began = pending.as_ref().map_or(now, |pending| pending.since);
 
+        // Update the driver's knowledge with the result, and then with the newest cluster map.
         match input {
             Input::Wake => {}
             Input::Stored(None) => return Effect::Done,
@@ -213,6 +215,7 @@ impl Driver {
             self.follow_assignment(observed_assignment);
         }
 
+        // A requested pause comes before the next action.
         let sleep = std::mem::take(&mut self.sleep);
         let effect = if sleep.is_zero() { self.next_action(now) } else { Effect::Sleep(sleep) };
         self.pending = Some(PendingEffect { effect: effect.clone(), since: now });
@@ -248,6 +251,7 @@ impl Driver {
             return;
         }
 
+        // The batch survives if it still catches up on slots that remain, or if the record holds this driver's seal.
         if let Some(batch) = &self.batch {
             let may_catch_up = batch.stage == Stage::CatchingUp && batch.slots.is_subset(&newer.record.remaining);
             if !may_catch_up && !batch.is_sealed_by(&newer.record, self.id) {
@@ -279,6 +283,7 @@ impl Driver {
             return effect;
         }
 
+        // Otherwise continue the transfer. It usually needs a round of this driver.
         if self.has_time_jumped {
             return self.change_record(MoveChange::Cancel);
         }
@@ -296,6 +301,8 @@ impl Driver {
     /// towards such a round, or `None` if the driver has one.
     fn acquire_round(&self) -> Option<Effect> {
         let SlotMove { from, round, driver, .. } = self.assignment.record;
+
+        // An abandoned round is unsealed at the source first, and then replaced by a claim.
         let is_abandoned = self.abandoned_round == Some(round);
         if is_abandoned && self.source_round <= round {
             return Some(self.call(from, MoveStep::Unseal { round: round + 1 }));
@@ -303,6 +310,8 @@ impl Driver {
         if is_abandoned || driver != self.id {
             return Some(self.change_record(MoveChange::Claim { driver: self.id }));
         }
+
+        // The source must know the round before it accepts a seal.
         if self.source_round < round {
             return Some(self.call(from, MoveStep::Unseal { round }));
         }
@@ -360,6 +369,8 @@ impl Driver {
     fn transfer(&mut self, now: Mono) -> Effect {
         let from = self.assignment.record.from;
         let to = self.assignment.record.to;
+
+        // The destination reports its progress when the driver opens it.
         let Some(destination) = self.destination.clone() else {
             let owned = self.assignment.destination_slots;
             let moving = self.assignment.record.remaining;
@@ -407,6 +418,7 @@ impl Driver {
         let slots = batch.slots;
         let changes = batch.next_pull(self.markers_after);
 
+        // Each stage has one action. A pass starts with small pages, except after the seal, when clients wait.
         let effect = match batch.stage {
             Stage::CatchingUp => {
                 self.pull(changes, batch.page_budget(burst_bytes / self.settings.burst_pages, burst_bytes))
@@ -443,10 +455,12 @@ impl Driver {
         Effect::Store { round, change }
     }
 
+    /// A step whose response the driver awaits.
     fn call(&self, to: GroupId, step: MoveStep) -> Effect {
         self.request(to, MoveRequest::Step(step))
     }
 
+    /// A step whose response the driver does not await.
     fn send(&self, to: GroupId, step: MoveStep) -> Effect {
         let operation = MoveOperation { id: self.assignment.record.id, request: MoveRequest::Step(step) };
         Effect::Send { to, operation }

@@ -17,6 +17,7 @@ use fulcrum_types::{Mono, NodeId};
 impl Core {
     /// Takes a configuration from the metadata store.
     pub(super) fn configure(&mut self, step: &mut Step<'_>, membership: Membership) {
+        // A configuration without members belongs to a new group.
         if membership.in_sync.is_empty() && membership.version >= self.replica.membership().version {
             self.takeover.record_founders(&membership);
         }
@@ -47,12 +48,14 @@ impl Core {
 
     /// Returns whether the sender shares this replica's history. Discards the replica's data if its timeline has ended.
     fn follow_timelines(&mut self, step: &mut Step<'_>, from: NodeId, theirs: Timelines) -> bool {
+        // A member reveals a newer active timeline. This replica's data then belongs to a history that has ended.
         let is_in_sync = self.replica.membership().is_in_sync(from);
         if theirs.active > self.timeline() && is_in_sync {
             self.discard(step, None);
             timeline::enter(&mut self.replica, theirs.active);
         }
 
+        // Ignore a sender of an older timeline, and one whose active timeline has not admitted this replica.
         let mine = self.replica.state.timelines;
         let oldest_accepted = if is_in_sync { mine.active } else { mine.admitted };
         if theirs.admitted < oldest_accepted || theirs.active > mine.admitted {
@@ -131,6 +134,7 @@ impl Core {
             return;
         }
 
+        // Wait until repair has brought enough data, and no full copy is left unfinished.
         self.takeover.track_admission(replica);
         if !self.takeover.has_enough_data(replica) {
             return;

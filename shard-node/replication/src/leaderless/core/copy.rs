@@ -20,6 +20,7 @@ use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
 
 impl Core {
+    /// Begins a full copy from `source`, with its marks.
     pub(super) fn start_copy(&mut self, now: Mono, source: NodeId) {
         // The peer's floor proves that this replica has lost writes, or that the group has continued without it.
         self.start_takeover(now);
@@ -50,6 +51,7 @@ impl Core {
             }
         };
 
+        // Store the page. The objects follow the last page of the marks.
         let next_position = match position {
             CopyPosition::Marks(_) => {
                 marks::store_page(&mut replica.state, step, &page.objects.entries, &floor)?;
@@ -79,6 +81,7 @@ impl Core {
         Ok(())
     }
 
+    /// Takes over the floor of the source, and lets ordinary repair fetch the later writes.
     fn finish_copy(&mut self, step: &mut Step<'_>, floor: &VersionVector) {
         self.replica.transfers.stop();
         self.replica.counts.full_copies += 1;

@@ -60,6 +60,7 @@ impl Core {
             object.versions.retain(|version| !version.is_seen());
         }
 
+        // Each value becomes a write of this replica, with its timestamp, its expiry and its request.
         for PortableValue { sibling, origin, request } in values {
             let origin = origin.map(|dot| (source, dot));
             let value = Value { bytes: sibling.value, expires_at_ms: sibling.expires_at_ms, origin };

@@ -38,6 +38,7 @@ impl Core {
     }
 }
 
+/// Checks the order of the clocks: swept <= floor <= clock. The actor's next dot must be unused.
 fn check_clock(replica: &Replica) -> Result<(), &'static str> {
     let state = &replica.state;
     let base = state.clock.base();
@@ -50,6 +51,7 @@ fn check_clock(replica: &Replica) -> Result<(), &'static str> {
     require(!state.clock.lists(Dot { counter: last.counter + 1, ..last }), "the actor's next dot is already used")
 }
 
+/// Checks that the replica's readiness, timelines and peers agree with its configuration.
 fn check_membership(replica: &Replica) -> Result<(), &'static str> {
     let state = &replica.state;
     require(!state.ready || replica.is_member(), "a ready replica is not a member")?;

@@ -41,11 +41,13 @@ impl Core {
     /// # Errors
     /// The store cannot read.
     pub fn prefetch_message(&self, message: &Message, store: &mut dyn Store) -> Result<(), Fault> {
+        // The core drops a message with a malformed header, so it needs no records.
         let mut rest = message.0.clone();
         if codec::take::<Header>(&mut rest).is_err() {
             return Ok(());
         }
 
+        // Read what the handler of each body will read, in the same way.
         let mut effects = Vec::new();
         let step = &mut reading_step(store, &mut effects);
         while let Ok(body) = codec::take(&mut rest) {

@@ -25,6 +25,7 @@ use std::time::Duration;
 const LARGE_PAGE_BYTES: usize = 64 * 1024;
 
 impl Core {
+    /// Probes the peers when that is due, and starts or continues the transfer of missing writes.
     pub(super) fn tick_repair(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let now = step.now.mono;
         detect_silent_peers(&mut self.replica, now);
@@ -34,6 +35,8 @@ impl Core {
 
         self.cover_reports(step);
         self.advance_transfer(now);
+
+        // Writes that objects contain but the clock does not list yet are added between transfers.
         if self.replica.state.has_unlisted && !self.replica.transfers.is_running() {
             self.replica.list_postponed(step, self.records_per_tick)?;
         }
@@ -47,6 +50,7 @@ impl Core {
             return options.retry_after;
         }
 
+        // The replica probes less often while nothing waits for retirement or for garbage collection.
         let has_retired_all = state.clock.forgotten == state.era && state.awaited < state.era;
         let is_idle = state.departed.is_empty() && has_retired_all && state.writes_above_floor() == 0;
         if is_idle { options.idle_repair_every } else { options.repair_every }
@@ -62,7 +66,9 @@ impl Core {
         }
     }
 
+    /// Takes a peer's answer to a probe: its clock, floor and wall clock.
     pub(super) fn on_report(&mut self, step: &mut Step<'_>, from: NodeId, report: Report) {
+        // Ignore the answer to a probe of an earlier incarnation, and an answer that a newer one has overtaken.
         if !self.replica.has_sent(report.probe) {
             return;
         }
@@ -74,6 +80,7 @@ impl Core {
         }
         peer.record_wall_clock(step.now.mono, &report);
 
+        // A report counts only if both replicas agree on the writes of retired actors.
         let is_compatible = self.reconcile_retirement(step, from, &report);
         if !is_compatible {
             return;
@@ -137,6 +144,7 @@ impl Core {
         }
         self.replica.transfers.stop();
 
+        // Merge the page. Progress with a removed replica extends the time for its hand-over.
         let accepted = match self.replica.sender(header, objects) {
             Some(sender) => self.replica.merge_all(step, &sender, &objects.entries)?,
             None => 0,
@@ -146,6 +154,7 @@ impl Core {
         }
         self.cover_reports(step);
 
+        // Continue with this peer while it has writes that this replica lacks, and otherwise choose the next one.
         let peer = self.replica.peers.entry(from);
         if accepted == 0 {
             // The peer cannot supply the rest. Its next report shows what to do.
@@ -180,6 +189,8 @@ fn next_source(replica: &Replica, now: Mono) -> Option<NodeId> {
         .reachable()
         .filter_map(|(node, peer)| Some((peer.oldest_uncovered_report()?.probe.sent, *node)))
         .min()?;
+
+    // The writes of a recent report are probably on their way. A takeover does not wait for them.
     let delay = if replica.state.ready { replica.options.retry_after / 2 } else { Duration::ZERO };
     (now.since(probed_at) >= delay).then_some(node)
 }

@@ -13,6 +13,7 @@ use crate::leaderless::step::Step;
 use fulcrum_types::{Mono, NodeId, ReadRequest, RequestError, WriteRequest};
 
 impl Core {
+    /// Admits and starts a read. Its level decides later how many replicas it needs.
     pub(super) fn read(
         &mut self,
         step: &mut Step<'_>,
@@ -27,6 +28,7 @@ impl Core {
         self.reads.start(&mut self.replica, step, id, request, deadline)
     }
 
+    /// Admits write requests. Applies them at once, unless they need an inquiry.
     pub(super) fn write(
         &mut self,
         step: &mut Step<'_>,
@@ -69,6 +71,7 @@ impl Core {
         header: &Header,
         known: &KnownMarks,
     ) -> Result<(), Fault> {
+        // Only a ready member's marks count.
         self.replica.peers.entry(from).on_response();
         if !self.replica.membership().counts_for_reads(from, known.responder) {
             return Ok(());
@@ -82,6 +85,7 @@ impl Core {
         let accepted = self.replica.merge_all(step, &sender, entries)?;
         let responder = if known.is_complete && accepted == entries.len() { Some(from) } else { None };
 
+        // The id belongs to a write or to a read.
         let Some(mut attempt) = self.attempts.remove(&known.id) else {
             return self.reads.on_known_marks(&mut self.replica, step, known, responder);
         };
@@ -98,6 +102,7 @@ impl Core {
 
     /// Applies an attempt once enough peers have answered its inquiry.
     fn advance_attempt(&mut self, step: &mut Step<'_>, inquiry_id: u64, mut attempt: Attempt) -> Result<(), Fault> {
+        // Check the admission again, because the replica or its peers may have changed during the wait.
         let required = attempt.required_quorum(&self.replica);
         let admission = match self.admit(step.now.mono, attempt.deadline, required) {
             _ if attempt.is_cancelled() => Err(RequestError::NotReady),
@@ -110,6 +115,7 @@ impl Core {
             return Ok(());
         }
 
+        // This replica counts as one of those that the inquiry needs.
         attempt.inquiry.forget_removed_responders(&self.replica);
         if attempt.inquiry.responders().len() + 1 >= self.replica.quorums().inquiry() {
             return self.writes.apply(&mut self.replica, step, attempt);

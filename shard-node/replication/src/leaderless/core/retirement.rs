@@ -37,6 +37,7 @@ impl Core {
         let retired = retirable_below(&replica.state, &reports);
         let floor = common_base(&replica.state, &reports);
 
+        // Take steps 1 to 4, as far as the reports allow.
         if needs_new_era(replica, &reports) {
             replica.actor.begin_era(&mut replica.state);
         }

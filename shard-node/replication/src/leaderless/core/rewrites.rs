@@ -40,6 +40,7 @@ impl Core {
         let mut sizes = BTreeMap::<&Bytes, usize>::new();
 
         for op in ops {
+            // Only the first write of a key reads its record. Later ones continue with the estimate.
             let size = match sizes.entry(&op.key) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(unknown) => {
@@ -49,6 +50,7 @@ impl Core {
                 }
             };
 
+            // With siblings, each write stores the remaining ones again, and adds its own value.
             if self.replica.options.conflicts == Conflicts::Siblings {
                 total.rewritten += OBJECT_BYTES_MAX.min(*size);
                 *size += op.context.len() + op.mutation.value().map_or(0, Bytes::len);
@@ -65,6 +67,8 @@ impl Core {
         if record.len() <= SMALL_RECORD_BYTES {
             return Ok(record.len());
         }
+
+        // Only a context of this group and timeline covers values by their dots.
         let context = match Context::decode(&op.key, &op.context) {
             Some(context) if context.group == self.replica.options.group && context.timeline == self.timeline() => {
                 context

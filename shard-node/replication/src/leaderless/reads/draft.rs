@@ -137,6 +137,7 @@ impl DraftBuilder {
         scan: &ScanQuery,
         slots: Option<&SlotSet>,
     ) -> Result<ScanStep, Fault> {
+        // Read the records up to the boundary that all responders have covered.
         let limit = (scan.limit as usize).max(1);
         let max_bytes = scan.max_bytes as usize;
         let direction = scan.direction;
@@ -144,6 +145,7 @@ impl DraftBuilder {
         let page =
             step.read_page(Table::Objects, (&start, &end), direction, limit + self.round.extra_records(), max_bytes)?;
 
+        // Turn the records into rows. Internal keys, other slots and objects without a visible value yield none.
         let mut rows = Vec::new();
         for (key, record) in page.records {
             let is_wanted = |slots: &SlotSet| slots.contains(step.store.slot_of(&key));
@@ -170,6 +172,7 @@ impl DraftBuilder {
             }
         }
 
+        // If the range continues and the page is empty, a second round spares the client an empty response.
         match page.next.or_else(|| self.round.end.clone()) {
             Some(next) if rows.is_empty() && !self.round.is_second => {
                 self.round = ScanRound { end: None, is_second: true };

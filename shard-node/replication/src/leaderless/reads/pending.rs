@@ -136,6 +136,7 @@ impl PendingRead {
         }
 
         loop {
+            // Stage 1: ask the peers until the level is proved.
             let Some(required) = self.check_level(replica, step.now)? else {
                 self.ask_peers(replica, step)?;
                 return Ok(Progress::AwaitsPeers);
@@ -148,6 +149,8 @@ impl PendingRead {
                     continue;
                 }
             }
+
+            // Stages 3 and 4.
             if let Some(draft) = self.draft.take() {
                 return Ok(self.reply_or_wait(replica, step, draft, required)?);
             }
@@ -198,6 +201,7 @@ impl PendingRead {
             }
         }
 
+        // The client must not see a write that a crash of this replica could still lose.
         let write = draft.durable_after;
         if !replica.state.is_durable(write) {
             self.draft = Some(draft);
@@ -206,7 +210,9 @@ impl PendingRead {
         Ok(Progress::Done(self.build_reply(replica, step.now.mono, draft, required)))
     }
 
+    /// Adds the receipt to a draft: the replicas that have answered, and the staleness that they prove.
     fn build_reply(&mut self, replica: &Replica, now: Mono, draft: Draft, required: usize) -> Reply {
+        // A complete quorum has every acknowledged write. Otherwise the last repair bounds the staleness.
         let (staleness, basis) = if self.has_complete_quorum(replica) {
             (Some(Duration::ZERO), StalenessBasis::Quorum)
         } else if let Some(at) = draft.fresh_at {
@@ -215,6 +221,7 @@ impl PendingRead {
             (None, StalenessBasis::None)
         };
 
+        // This replica is one of those that have answered.
         let mut replicas = std::mem::take(&mut self.responders);
         replicas.push(replica.options.node);
         replicas.sort_unstable();
@@ -261,6 +268,7 @@ impl PendingRead {
         Ok(None)
     }
 
+    /// Stops counting the responses that no longer prove anything.
     fn forget_outdated_responses(&mut self, replica: &Replica) {
         // A removal can lower the quorum, so the response of a removed replica must no longer count.
         self.responders.retain(|node| replica.membership().is_in_sync(*node));
@@ -368,6 +376,7 @@ impl PendingRead {
         self.asked_at = Some(now);
         self.rounds += 1;
 
+        // A get sends the digests of its objects, so that the peers return only those that differ.
         let covers_session = self.covers_session(replica);
         let body = match &mut self.request.query {
             Query::Get { keys, coalesced } => {
@@ -391,6 +400,7 @@ impl PendingRead {
         Ok(())
     }
 
+    /// Sends or repeats the inquiry. It counts as a round of its own.
     fn inquire(&mut self, replica: &mut Replica, step: &mut Step<'_>) -> Result<(), Fault> {
         if !self.inquiry.is_sent() {
             self.round_id = replica.next_id();

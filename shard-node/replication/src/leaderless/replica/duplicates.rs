@@ -86,6 +86,7 @@ impl Replica {
             return Ok(());
         }
 
+        // A tombstone spreads the removal to the other replicas.
         object.versions.retain(|version| !obsolete.contains(&version.dot));
         let dot = self.actor.write(object, NO_TIMESTAMP, Content::Deleted(Tombstone::default()));
         self.save_and_replicate(step, key, stored, &[dot])

@@ -41,11 +41,13 @@ pub struct MergeOutcome {
 impl Replica {
     /// Describes the sender of objects. Returns `None` if the replica must ignore them.
     pub fn sender<'a>(&self, header: &Header, objects: &'a Objects) -> Option<Sender<'a>> {
+        // Ignore a sender that has missed a retirement which this replica has completed.
         let may_hold_lost_writes = header.clean < self.state.clock.forgotten.max(self.state.discarded);
         if self.is_removed() || may_hold_lost_writes {
             return None;
         }
 
+        // Usually this replica has every write below the sender's floor, and nothing is ahead.
         let mut floor_ahead = VersionVector::new();
         if !self.state.durable_base().covers_all(&objects.floor) {
             let base = self.state.clock.base();
@@ -97,6 +99,7 @@ impl Replica {
         let extends_context = !entry.key.is_empty() && entry.dots.iter().any(|write| !is_known(write.dot));
         let losers_before = self.loser_count(&stored.object);
 
+        // Merge the versions. The object is also saved if only its context has grown.
         let changed = stored.object.merge(&self.state.floor, &theirs, sender.floor);
         if changed || extends_context {
             stored.object.context.merge(&sender.floor_ahead);

@@ -69,8 +69,11 @@ impl Backup {
         // The log now matches the primary's log up to the last of these entries.
         let through = Index(previous.index.0 + entries.len() as u64);
         self.matched = self.matched.max(through);
+
+        // `held` and `needed_after` tell this replica which entries its peers still need.
         self.held = self.held.max(held);
         self.needed_after = needed_after;
+
         if proves_log_complete(local, through, commit, heartbeat) {
             local.confirm_log(effects);
         }
@@ -122,6 +125,7 @@ impl Backup {
         let missing = local.log().missing_of(entries);
         let Some(first) = missing.first().map(|entry| entry.position) else { return true };
 
+        // The first missing entry either extends the log, or takes the place of an entry of another epoch.
         let has_conflict = first.index <= local.log().last().index;
         if has_conflict {
             if self.must_keep(local, first.index) {
@@ -152,6 +156,7 @@ impl Backup {
         refused: LogPosition,
         effects: &mut Vec<Effect>,
     ) {
+        // Suggest an entry before the refused one, and skip all entries of later epochs, which cannot match either.
         let highest = if refused.index <= local.log().last().index { refused.index.prev() } else { refused.index };
         let body = Body::Mismatch {
             refused,

@@ -143,6 +143,7 @@ impl Backup {
             return None;
         }
 
+        // The configured primary campaigns only to replace an epoch of its earlier incarnation.
         if primary == local.me().node && !local.is_voting() {
             let led_before_restart = local.hard_state().led == local.epoch() && !local.has_claimed_epoch();
             let needs_new_epoch = led_before_restart || local.may_have_led_before_restart();
@@ -182,6 +183,7 @@ impl Backup {
         last: LogPosition,
         given_up_at: Mono,
     ) -> CampaignProgress {
+        // The successor must be able to continue where the primary stops, without breaking a promise.
         let is_from_primary = local.has_current_configuration() && local.configuration().primary == Some(from);
         let has_whole_log =
             local.log().last() == last && self.matched == last.index && local.disk().persisted() == last.index;

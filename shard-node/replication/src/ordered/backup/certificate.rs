@@ -53,6 +53,7 @@ impl Backup {
             return;
         }
 
+        // This replica can tell that it has the whole log of the old epoch only if it has missed no epoch.
         let knows_old_epoch = epoch == current.epoch.next();
         let led_old_epoch =
             current.primary == Some(local.me().node) && local.is_member() && local.hard_state().led == current.epoch;
@@ -63,6 +64,7 @@ impl Backup {
             return;
         }
 
+        // The end of this log is the point after which the entries of the old primary are lost.
         let change = LogChange::OpenCertificate {
             old_epoch: epoch.prev(),
             new_epoch: epoch,
@@ -117,6 +119,8 @@ impl Backup {
         if !must_report || !has_led_earlier_epoch(local) {
             return;
         }
+
+        // Wait until the match with the primary's log extends beyond the led epoch.
         let Some(first_newer) = local.log().first_index_after_epoch(led_epoch) else { return };
         if first_newer > self.matched {
             return;

@@ -81,6 +81,8 @@ impl Backup {
     /// committed any of them, it also takes a new data id.
     pub(super) fn prepare_for_snapshot(&self, local: &mut LocalState, meta: &SnapshotMeta, effects: &mut Vec<Effect>) {
         let Some(from) = local.log().first_outside(meta.position, &meta.epoch_starts) else { return };
+
+        // Find the epoch of the snapshot's entry at `from`.
         let conflicting = match meta.epoch_starts.iter().rfind(|(_, first)| *first <= from) {
             Some((epoch, _)) => *epoch,
             None => meta.position.epoch,
@@ -109,6 +111,7 @@ impl Backup {
         epoch_starts: &[(Epoch, Index)],
         effects: &mut Vec<Effect>,
     ) {
+        // Only a replaced replica with something to report needs the history.
         let is_listed = local.configuration().replicas.contains(&local.me().node) || local.is_member();
         let is_replaced = local.has_current_configuration() && !is_listed;
         let was_async_primary = has_led_earlier_epoch(local) && local.may_have_lost(local.hard_state().led);
@@ -125,6 +128,7 @@ impl Backup {
         let old_epoch = if was_async_primary { local.hard_state().led } else { local.log().last().epoch };
         let Some(&(new_epoch, _)) = epoch_starts.iter().find(|(epoch, _)| *epoch > old_epoch) else { return };
 
+        // A former `async` primary also reports that it has lost nothing, because its certificate waits for that.
         if let Some(first_lost) = local.log().first_outside(committed, epoch_starts) {
             let is_committed = first_lost <= local.commit();
             if was_async_primary || is_committed || self.may_have_acknowledged(local, first_lost, new_epoch) {
@@ -149,6 +153,7 @@ impl Backup {
         let entry_epoch = local.log().epoch_at(from);
         let is_older_than = |later: Epoch| entry_epoch.is_none_or(|epoch| epoch < later);
 
+        // A forced start and an `async` failover can lose any entry of an earlier epoch.
         let forced_epoch = local.hard_state().forced;
         let is_lost_by_force = is_older_than(forced_epoch) && forced_epoch <= conflicting;
         if is_lost_by_force || local.may_have_lost(entry_epoch.unwrap_or_default()) {

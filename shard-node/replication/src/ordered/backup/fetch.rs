@@ -61,11 +61,13 @@ impl Backup {
         (previous, entries): (LogPosition, &[Entry]),
         effects: &mut Vec<Effect>,
     ) -> CampaignProgress {
+        // Accept entries only from a voter of this election, and only if they continue this log.
         let continues_log = is_well_formed(header, previous, entries) && local.log().holds(previous);
         if !continues_log || !self.has_vote_of(from, header) {
             return CampaignProgress::Unchanged;
         }
 
+        // The voter's log is more advanced, so its entries replace those that conflict.
         let missing = local.log().missing_of(entries);
         let Some(first) = missing.first().map(|entry| entry.position) else { return CampaignProgress::Unchanged };
         if first.index <= local.log().last().index {
@@ -75,6 +77,7 @@ impl Backup {
             }
         }
 
+        // Each batch postpones the next election, which would end the fetch.
         local.append(missing.to_vec(), effects);
         self.promises.set_election_timeout(now.mono + local.options().retry_after * BATCH_TIMEOUT_RETRIES);
         CampaignProgress::Advanced
@@ -100,10 +103,12 @@ impl Backup {
         epoch_starts: &[(Epoch, Index)],
         effects: &mut Vec<Effect>,
     ) {
+        // Answer only the candidate for which this replica has voted in this epoch.
         if local.hard_state().voted != Some((local.epoch(), from)) {
             return;
         }
 
+        // Find the first entry that the winner lacks. If it is compacted, only a snapshot can supply it.
         let log = local.log();
         let Some(first) = log.first_outside(last, epoch_starts) else { return };
         if first <= log.compacted().index {

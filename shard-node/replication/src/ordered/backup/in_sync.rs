@@ -213,6 +213,8 @@ impl Backup {
     fn propose_self(&self, local: &mut LocalState, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) {
         let current = local.configuration();
         let epoch = if reason == CampaignReason::Forced { local.hard_state().forced } else { current.epoch.next() };
+
+        // An epoch is unverified if its primary may lack committed entries.
         let is_verified = match reason {
             CampaignReason::NewGroup | CampaignReason::Planned => true,
             CampaignReason::Forced => false,
@@ -245,6 +247,7 @@ impl Backup {
             }
         }
 
+        // The candidate joins with its current data id, which replaces any older one.
         if !members.contains(&me) {
             members.retain(|member| member.node != me.node);
             members.push(me);

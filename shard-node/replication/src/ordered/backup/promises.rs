@@ -96,6 +96,7 @@ impl Promises {
         }
         self.round = self.round.max(heartbeat.round);
 
+        // A heartbeat of a primary without a lease releases the promises instead of asking for one.
         if heartbeat.unleased {
             self.heartbeat_ack = Some(sent);
             self.release_through(now, sent);

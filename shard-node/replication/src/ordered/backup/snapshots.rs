@@ -46,10 +46,13 @@ impl Backup {
         let Message { header, body: Body::Snapshot { transfer, chunk, .. } } = offer else { return };
         let Some(SnapshotOffer { meta, is_dispensable, .. }) = chunk.offer.as_deref() else { return };
 
+        // The offer must be current, and its snapshot must be ahead of the data that it would replace.
         let is_current = header.epoch == local.epoch() && header.version == local.configuration().version;
         let is_from_leader = is_current && self.leader == Some(from);
         let last = local.log().last().index;
         let has_outdated_state = last > Index::ZERO && last < meta.position.index;
+
+        // The group must be able to do without this replica's data.
         let may_be_promoted = (local.is_member() && !local.is_voting()) || !local.changes().is_settled();
         // Two damaged voters can each be dispensable, but not both. The runner rebuilds them in turn.
         let is_damaged_member = local.is_member() && local.is_state_damaged();
@@ -79,11 +82,16 @@ impl Backup {
     ) {
         let Body::Snapshot { transfer, chunk, covers } = message.body else { return };
         let source = TransferSource { node: from, boot: message.header.boot, transfer };
+        // `next` is the number of the chunk that this replica needs from this source. Only a transfer that has not
+        // begun needs chunk 0.
         let next = self.incoming.as_ref().map_or(0, |incoming| incoming.next_chunk_from(source));
-
-        // A new transfer must not replace a later one. A voter may send only while this replica holds its vote.
         let is_new = next == 0;
+
+        // A new transfer is obsolete if it would replace a later one.
         let is_obsolete = is_new && self.incoming.as_ref().is_some_and(|incoming| !incoming.is_older_than(transfer));
+
+        // A voter may send only one snapshot, and only while this replica holds its vote. Other chunks of a voter get
+        // no answer.
         if transfer == FROM_VOTER && (is_obsolete || !self.has_vote_of(from, message.header)) {
             return;
         }
@@ -99,6 +107,7 @@ impl Backup {
             return;
         }
 
+        // Stage the chunk, and ask for the following one.
         if is_new {
             self.incoming = Some(Incoming::new(now.mono, source, covers));
         }

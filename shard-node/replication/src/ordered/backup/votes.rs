@@ -61,6 +61,7 @@ impl Backup {
             return None;
         }
 
+        // Begin a round of probes, or a new one if the last round has timed out.
         match &self.campaign.probe {
             None => self.probe_peers(local, now, effects),
             Some(probe) if now.mono.since(probe.since) >= election_duration(local) => {
@@ -74,6 +75,7 @@ impl Backup {
             return None;
         }
 
+        // Count the voters that have agreed so far.
         let probe = self.campaign.probe.as_ref()?;
         let would_vote = |voter: Member| probe.answers.get(&voter.node).is_some_and(|answer| answer.eligible);
         if wins_with(local, would_vote) { Some(probe.newest_epoch) } else { None }

@@ -137,6 +137,7 @@ impl LocalState {
         }
         self.restart.has_stepped = true;
 
+        // Tell the runner what the restored state implies.
         if !self.restart.is_data_id_stored {
             self.persist_hard_state(effects);
         }
@@ -198,6 +199,7 @@ impl LocalState {
             return;
         }
 
+        // Only a peer's first answer counts for the epoch. Later epochs have begun after the restart.
         let earlier_answer = self.restart.answers.insert(from, (header, extent));
         if earlier_answer.is_none() {
             self.restart.newest_peer_epoch = self.restart.newest_peer_epoch.max(header.epoch);
@@ -218,6 +220,7 @@ impl LocalState {
             .map(move |member| (member.node, self.compare_answer(*member, candidate)))
     }
 
+    /// Classifies the last answer of one member.
     fn compare_answer(&self, member: Member, candidate: LogPosition) -> Comparison {
         match self.restart.answers.get(&member.node) {
             None => Comparison::Silent,
@@ -239,6 +242,7 @@ impl LocalState {
 
     /// Whether a log that ends at `candidate` holds every committed entry that this replica may have forgotten.
     pub(crate) fn is_verified(&self, candidate: LogPosition) -> bool {
+        // A longer log disproves the candidate's, and a complete set of answers proves it.
         let count = |wanted| self.comparisons(candidate).filter(|(_, comparison)| *comparison == wanted).count();
         if count(Comparison::Longer) > 0 {
             return false;

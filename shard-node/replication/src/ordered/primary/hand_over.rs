@@ -72,6 +72,7 @@ impl Primary {
         let Some(HandOver { successor, stage }) = self.hand_over else { return };
         let grace = local.options().grace;
 
+        // Draining ends when the primary gives up its lease. Yielding ends when a new epoch deposes this primary.
         match stage {
             Stage::Draining { since } => {
                 if self.is_drained(local, successor) {

@@ -17,11 +17,13 @@ const TIME_TOLERANCE: Duration = Duration::from_millis(250);
 impl Primary {
     /// If this primary is idle, returns when its first peer counts as silent. See [`crate::Idle::silent_at`].
     pub(crate) fn idle_until(&self, local: &LocalState, now: Now, silent_after: Duration) -> Option<Mono> {
+        // Any pending work needs ticks.
         let has_lease = self.serving_lease(local, now.mono).is_some();
         if !has_lease || self.has_work(local) || !is_fully_placed(local) || !is_on_time(local, now) {
             return None;
         }
 
+        // The primary must resume before any peer counts as silent, and before any promise stops giving a lease.
         let mut silent_at = now.mono + silent_after;
         for peer in self.peers.values() {
             if !is_peer_idle(local, peer) {
@@ -36,6 +38,7 @@ impl Primary {
         self.peers.keys().copied().collect()
     }
 
+    /// Whether a request, a slow disk or a change still needs the primary's attention.
     fn has_work(&self, local: &LocalState) -> bool {
         self.proposals.answered() < local.commit()
             || self.has_reads_in_flight(local)
@@ -79,6 +82,7 @@ fn is_on_time(local: &LocalState, now: Now) -> bool {
     agreed.abs_diff(Duration::from_millis(time.0)) <= TIME_TOLERANCE
 }
 
+/// Whether a peer is a member that has applied the whole log, and has no reason to leave the in-sync set.
 fn is_peer_idle(local: &LocalState, peer: &PeerProgress) -> bool {
     let has_caught_up = peer.is_following(local) && peer.persisted == local.commit() && peer.applied == local.commit();
     let may_be_removed = peer.is_leaving || peer.is_disconnected() || peer.pace.is_delaying();

@@ -82,6 +82,7 @@ impl Primary {
             return None;
         }
 
+        // This replica needs no promise from itself, so its own value is the longest possible lease.
         let longest = now + local.options().lease;
         self.quorum_value(local, Some(longest), None, of_peer).filter(|until| *until > now)
     }
@@ -119,6 +120,7 @@ impl Primary {
             return true;
         }
 
+        // Without contact, keep asking only while a quorum answers promptly, or late for a limited time.
         let slow_removal = options.slow.remove_after + options.silent_after * SLOW_REMOVAL_SILENCES;
         let tolerates_late = now <= self.lease.last_contact + slow_removal;
         self.has_quorum(local, |peer| {

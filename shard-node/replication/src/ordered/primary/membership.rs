@@ -64,12 +64,15 @@ impl Tolerance {
     /// Whether a member should stay in the in-sync set.
     fn keeps(self, local: &LocalState, now: Mono, peer: &PeerProgress, member: Member) -> bool {
         let options = local.options();
+
+        // No tolerance keeps a member that has lost its data.
         let is_gone = peer.is_disconnected() && !self.keeps_disconnected;
         let is_silent = peer.silence(now) > self.silence;
         if is_gone || is_silent || peer.has_other_data_than(member) {
             return false;
         }
 
+        // A member that answers must also keep up.
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
         let delays_commits = peer.is_leaving || peer.pace.is_slow(now, &options.slow);
@@ -90,6 +93,8 @@ impl Primary {
 
         // An attempt with an unknown outcome is settled only by a newer version, even one with the same members.
         let is_settled = !local.changes().has_unsettled();
+
+        // A mode change needs a stable in-sync set. The first check avoids building the set in the usual case.
         if is_settled && self.needs_no_change(local, now.mono) {
             return self.propose_mode_change(local, now, effects);
         }
@@ -118,6 +123,7 @@ impl Primary {
                 peer.finish_catch_up();
             }
 
+            // Commits wait briefly for a learner that is close, so that it can close the gap.
             let is_admissible = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
             if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
                 peer.delay_commits(now, local.options());
@@ -144,6 +150,7 @@ impl Primary {
         wanted
     }
 
+    /// The in-sync set under one tolerance, sorted. It always contains this primary.
     fn members_within(&self, local: &LocalState, now: Mono, tolerance: Tolerance) -> Vec<Member> {
         let others = self.peers.values().filter_map(|peer| self.membership_of(local, now, peer, tolerance));
         let mut members: Vec<Member> = others.chain([local.me()]).collect();
@@ -219,6 +226,8 @@ impl Primary {
 
         let mut next = local.configuration().clone();
         next.mode_change = Some(change);
+
+        // A mode with votes needs a version in its own numbering, which starts anew in each epoch.
         if change.to.is_voting() {
             // The group may have been in `raft` or `paxos` earlier in this epoch.
             next.version = ConfigVersion::first_of(next.epoch).max(next.version.next());

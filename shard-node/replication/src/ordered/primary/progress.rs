@@ -114,12 +114,14 @@ struct Lag {
 }
 
 impl PeerProgress {
+    /// A peer whose log is unknown. The search for the last common entry begins before `next`.
     pub(super) fn new(node: NodeId, next: Index, now: Mono) -> Self {
         Self {
             node,
             boot: None,
             data: None,
 
+            // Nothing counts until the peer has acknowledged it in this epoch.
             version: ConfigVersion::ZERO,
             persisted: Index::ZERO,
             applied: Index::ZERO,
@@ -136,6 +138,7 @@ impl PeerProgress {
             announced_commit: Index::ZERO,
             configuration_sent: None,
 
+            // The timers start now, so that a new peer does not count as silent or stuck.
             liveness: Liveness { last_heard: now, ..Liveness::default() },
             lag: Lag { last_progress: now, ..Lag::default() },
         }

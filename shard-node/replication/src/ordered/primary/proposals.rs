@@ -96,6 +96,7 @@ impl Admission {
         }
         self.room -= 1;
 
+        // Large commands also count against a limit in bytes.
         if proposal.command.len() >= LARGE_COMMAND_BYTES && !proposal.ends_doubt {
             let backlog = self.backlog_bytes.get_or_insert_with(|| log.bytes_after(self.answered));
             if *backlog > UNACKNOWLEDGED_BYTES_MAX {
@@ -153,6 +154,8 @@ impl Primary {
         if proposal.ends_doubt {
             self.proposals.resolutions.push_back(entry.position.index);
         }
+
+        // After a mode change, an `async` group protects transactional entries too (rule "protected entries").
         let has_changed_mode = local.configuration().mode_change.is_some();
         let is_protected = proposal.protected || (proposal.transactional && has_changed_mode);
         if is_protected && local.is_async() {
@@ -209,6 +212,7 @@ impl Primary {
         let lacks_write_lease = self.lacks_write_lease(local, now.mono);
         let resolutions = self.proposals.take_resolutions(commit);
 
+        // The usual case: one effect acknowledges all committed proposals.
         if has_enough_replicas && !lacks_write_lease {
             let has_waited = holders.len() > 1 && self.commits_wait_for_members(local, now.mono);
             let recheck_before = if local.is_async() { self.lease_until(local, now.mono) } else { None };
@@ -223,6 +227,7 @@ impl Primary {
             effects.push(Effect::AcknowledgeAlone { at: resolutions, by: holders });
         }
 
+        // The other proposals wait for members or for the lease, but only for a limited time.
         let since = *self.proposals.withheld_since.get_or_insert(now.mono);
         if now.mono.since(since) > local.options().acknowledge_within {
             let reason = if has_enough_replicas {

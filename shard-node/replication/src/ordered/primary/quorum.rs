@@ -28,12 +28,14 @@ impl Primary {
             self.progress_of(*member).map_or(unknown, &of_peer)
         };
 
+        // Without votes, the slowest member decides.
         if !local.is_voting() {
             let proposed = local.changes().proposals().flat_map(|proposal| &proposal.in_sync);
             let others = members.iter().chain(proposed).filter(|member| member.node != local.me().node);
             return others.map(of_member).fold(own, T::min);
         }
 
+        // During a change to `sync`, so does the slowest voter.
         let values = members.iter().map(of_member);
         if local.configuration().leaving_votes {
             return values.min().unwrap_or(unknown);

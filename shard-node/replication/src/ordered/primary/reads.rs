@@ -110,12 +110,14 @@ impl Primary {
             return;
         }
 
+        // Answer the reads that the quorum's latest round confirms.
         let confirmed = self.confirmed_round(local);
         self.answer_reads(local, now.mono, confirmed, effects);
         if confirmed >= self.reads.round {
             self.reads.end_round();
         }
 
+        // The reads that arrived during that round share the next one.
         if self.is_ready && !self.has_given_up_lease() && self.reads.needs_round() {
             self.reads.begin_round(local.commit());
             self.send_heartbeats(local, now, effects);
@@ -131,6 +133,7 @@ impl Primary {
         let lease_permit = self.permit_by_lease(local, now);
         let timeout_error = if self.is_ready { ReadError::Fenced } else { ReadError::NotReady };
 
+        // A round is preferred to the lease, because its permit needs no second check.
         self.reads.queue.retain(|read| {
             let answer = if self.is_ready && read.round.is_some_and(|round| round <= confirmed_round) {
                 ReadAnswer::Permit(read.permit_by_round())

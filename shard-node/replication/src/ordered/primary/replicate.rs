@@ -59,12 +59,14 @@ impl Primary {
         entries: Vec<Entry>,
         effects: &mut Vec<Effect>,
     ) {
+        // Drop entries that the log has replaced since the request.
         let Some(last) = entries.last().map(|entry| entry.position) else { return };
         let first = entries[0].position.index;
         if !local.log().holds(last) {
             return;
         }
 
+        // Drop them also if the peer no longer streams from the first of them.
         let writes_wait = self.awaits_catch_up(local, now.mono);
         let Some(sender) = self.begin_sending(local, now) else { return };
         let Some(peer) = self.peers.get_mut(&to) else { return };
@@ -72,6 +74,7 @@ impl Primary {
             return;
         }
 
+        // Evicted entries have their own window, which depends on the peer's lag and on whether writes wait for it.
         let batch = Batch { last: last.index, bytes: entries.iter().map(Entry::size).sum() };
         let lag = local.log().last().index.0 - last.index.0;
         peer.in_flight.add_evicted(now.mono, batch, lag, writes_wait);
@@ -178,6 +181,7 @@ impl Sender<'_> {
                 return;
             }
 
+            // Send the next batch from memory.
             let previous = peer.next.prev();
             let entries = log.batch(previous, options.append_bytes);
             let Some(last) = entries.last().map(|entry| entry.position.index) else { return };

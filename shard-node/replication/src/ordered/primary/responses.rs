@@ -50,12 +50,15 @@ impl Primary {
             return peer.resend_configuration(local, now, effects);
         }
 
+        // Acknowledgements can arrive out of order, so indexes and clock readings only rise.
         peer.note_persisted(now.mono, persisted, disk_time);
         peer.applied = peer.applied.max(applied);
         peer.round = peer.round.max(round);
         peer.own_clock = peer.own_clock.max(Some(own_clock));
         peer.is_leaving = leaving;
         peer.awaited_snapshot = awaited_snapshot;
+
+        // A promise extends the lease, unless the primary has released it since.
         if !promise.is_zero() && self.lease.counts_promise(heartbeat_ack) {
             peer.note_promise(heartbeat_ack, local.options().lease_for(promise));
         }
@@ -86,6 +89,9 @@ impl Primary {
             Flow::Stream => refused.index < peer.next && refused.index > peer.persisted,
             Flow::Snapshot(_) => false,
         };
+
+        // Take the peer's suggestion if this log has it, and otherwise the last earlier entry that can match. Each step
+        // of the search must move backwards.
         let log = local.log();
         let common = if log.holds(try_next) { try_next } else { log.last_within(try_next.index, try_next.epoch) };
         if !is_current || common.index >= refused.index {
@@ -107,6 +113,8 @@ impl Primary {
 
     /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
     fn send_history(&self, local: &LocalState, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
+        // Only `async` failovers and unverified epochs leave anything to report. The history is final only once the
+        // primary is ready.
         let may_have_lost = local.may_have_lost(Epoch::ZERO) || local.configuration().unverified > Epoch::ZERO;
         if !may_have_lost || !self.is_ready || self.peers.contains_key(&to) {
             return;

@@ -56,6 +56,7 @@ fn kept_for(local: &LocalState, now: Mono, peer: &PeerProgress) -> Option<Index>
         return None;
     }
 
+    // A peer that answers, or has begun to catch up, may keep a longer log than an absent one.
     let limit = if silence <= options.silent_after || peer.is_catching_up() {
         options.catch_up_log_bytes(peer.snapshot_count())
     } else {

@@ -23,13 +23,16 @@ impl Primary {
     /// Starts a snapshot transfer to each peer that needs entries which are no longer in the log. Resends unconfirmed
     /// chunks, and ends the transfers that cannot succeed.
     pub(super) fn tend_snapshots(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        // These facts are the same for all peers.
         let envelope = local.envelope(now);
         let stored_after = local.log().stored_after();
         let silent_after = local.options().silent_after;
         let absence_max = local.options().absence_max();
+
         // On a full disk, a transfer continues even if the entries after it are gone. Each new transfer doubles the
         // log's size limit there, so quick restarts would use up the disk.
         let may_restart = local.options().serves_absent_peers();
+
         // A peer that receives a snapshot does not follow the log.
         let is_sending = self.peers.values().any(|peer| matches!(peer.flow, Flow::Snapshot(_)));
         // A damaged primary may be unable to finish a snapshot, and the peer may have the last copy of a record.
@@ -42,7 +45,9 @@ impl Primary {
 
             match &mut peer.flow {
                 Flow::Snapshot(outgoing) => {
-                    if (needs_new_snapshot && may_restart) || silence > absence_max {
+                    // A transfer is futile if the log cannot continue after it, or if the peer stays away.
+                    let is_futile = (needs_new_snapshot && may_restart) || silence > absence_max;
+                    if is_futile {
                         peer.abort_transfer(effects);
                     } else if outgoing.offer_wait(now.mono) > OFFER_WAIT_MAX && outgoing.covers() < local.applied() {
                         peer.withdraw_offer(effects);
@@ -51,6 +56,7 @@ impl Primary {
                         outgoing.resend(now.mono, resend_timeout(local.options()), envelope, effects);
                     }
                 }
+                // Only a peer that answers gets a snapshot, because the snapshot occupies this node's disk.
                 Flow::Probe { .. } if needs_new_snapshot && silence <= silent_after => {
                     let transfer = local.transfers.next_id();
                     peer.begin_snapshot(Outgoing::begin(now.mono, peer.node, transfer, local.applied(), effects));
@@ -96,6 +102,7 @@ impl Primary {
         next: u64,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        // A report on a repair or on a transfer of an earlier epoch does not concern the peer's flow.
         let Some(peer) = self.peers.get_mut(&from) else { return true };
         let stall = match &peer.flow {
             Flow::Snapshot(outgoing) if outgoing.matches(from, transfer) => outgoing.stalled_for(now),
@@ -105,6 +112,7 @@ impl Primary {
             return false;
         }
 
+        // After a long stall, a peer that asks for chunk 0 has discarded what it had staged.
         peer.note_heard(now);
         let has_discarded_chunks = next == 0 && stall > CHUNK_WAIT_MAX;
         if has_discarded_chunks {

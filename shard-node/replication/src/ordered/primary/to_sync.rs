@@ -62,6 +62,7 @@ impl Primary {
             _ => return local.write_record(now, effects),
         };
 
+        // Freeze the voters. The configuration names the revision on which the decision will depend.
         let frozen = GroupConfiguration {
             version: current.version.next(),
             replicas_version: revision,
@@ -75,12 +76,15 @@ impl Primary {
     /// Proposes `sync` once all voters are frozen, or ends an attempt that cannot succeed.
     pub(super) fn continue_change_to_sync(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let Some(attempt) = self.to_sync.attempt else { return };
+
+        // The change is cancelled if another write of the record has unfrozen this replica.
         let is_cancelled = !local.is_frozen();
         let is_withdrawn = !attempt.is_proposed && self.should_withdraw(local, now.mono, attempt);
         if is_cancelled || is_withdrawn {
             return self.end_attempt(local, now, effects);
         }
 
+        // Propose only once the barrier is committed. Repeat the proposal while its outcome is unknown.
         let are_all_frozen = local.commit() >= self.barrier;
         let awaits_outcome = attempt.is_proposed && !local.changes().may_try(now.mono);
         if !are_all_frozen || awaits_outcome {
@@ -99,10 +103,10 @@ impl Primary {
     /// Whether the attempt is no longer wanted, or delays commits or a hand-over for too long.
     fn should_withdraw(&self, local: &LocalState, now: Mono, attempt: Attempt) -> bool {
         let heard_from_all = self.quorum_value(local, now, attempt.since, |peer| peer.last_heard());
-        local.pending_mode_change() != Some(attempt.change)
-            || self.hand_over.is_some()
-            || now.since(heard_from_all) > local.options().prompt_within()
-            || now.since(attempt.since) > local.options().silent_after
+        let is_unwanted = local.pending_mode_change() != Some(attempt.change) || self.hand_over.is_some();
+        let has_silent_voter = now.since(heard_from_all) > local.options().prompt_within();
+        let is_overdue = now.since(attempt.since) > local.options().silent_after;
+        is_unwanted || has_silent_voter || is_overdue
     }
 
     /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.

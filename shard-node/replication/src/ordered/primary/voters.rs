@@ -24,6 +24,8 @@ impl Primary {
         if current.leaving_votes {
             return self.continue_change_to_sync(local, now, effects);
         }
+
+        // The next change waits for the barrier of the last one (rule "one voter change").
         let is_changing = local.commit() < self.barrier;
         if !self.is_ready || is_changing || self.hand_over.is_some() || !local.is_healthy(now.mono) {
             return;
@@ -35,6 +37,8 @@ impl Primary {
             _ => current,
         };
         let voters = self.next_voters(local, now.mono, &placement.replicas);
+
+        // A change between `raft` and `paxos` is an ordinary new configuration.
         let mode_change = match local.pending_mode_change() {
             Some(change) if change.to.is_voting() => Some(change),
             _ => current.mode_change,
@@ -99,6 +103,7 @@ impl Primary {
         if alive >= majority_of(remaining.len()) { Some(remaining) } else { None }
     }
 
+    /// The first learner among `replicas` that has caught up.
     fn voter_to_add(&self, local: &LocalState, now: Mono, replicas: &[NodeId]) -> Option<Member> {
         let learner = self
             .peers

@@ -144,6 +144,7 @@ impl OrderedReplica {
         }
     }
 
+    /// In `raft` and `paxos`, the record is usually only a copy of the configuration.
     fn on_cas_outcome_of_voter(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
         // A compare-and-swap that succeeds late is harmless. It stores a configuration that was in force, or creates
         // the group. A primary that has proposed `sync` remembers that itself (`to_sync`).
@@ -186,6 +187,8 @@ impl OrderedReplica {
     /// "lasting promises").
     pub(super) fn try_to_lead(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Self { local, backup, primary: None } = self else { return };
+
+        // Winning is not enough: the old primary's lease can last until this replica's promises end.
         let has_won = local.is_elected() && local.is_member() && !local.may_have_led_before_restart();
         if !has_won || !local.is_healthy(now.mono) || !backup.promises.have_ended(now.mono) {
             return;

@@ -33,10 +33,13 @@ impl OrderedReplica {
         if from == self.local.me().node {
             return;
         }
+
+        // Every message carries a reading of the sender's wall clock, even one that fencing rejects.
         if self.local.peers().any(|peer| peer == from) {
             self.local.wall_clocks.note_reading(from, header.wall_ms, now.mono);
         }
 
+        // The message must pass two checks: of the sender's mode, and of its epoch.
         match self.local.fence_mode(&message) {
             ModeFencing::Accept => {}
             ModeFencing::AcceptAndInform => self.local.send_configuration(now, from, effects),
@@ -151,6 +154,7 @@ impl OrderedReplica {
         }
     }
 
+    /// Counts the votes again if a message has brought this candidate closer to winning.
     fn continue_election(&mut self, now: Now, progress: CampaignProgress, effects: &mut Vec<Effect>) {
         match progress {
             CampaignProgress::Advanced => self.count_votes(now, effects),
@@ -158,6 +162,7 @@ impl OrderedReplica {
         }
     }
 
+    /// Answers the probe of a replica that knows no primary. A primary announces itself instead of supporting it.
     fn on_probe(&mut self, now: Now, from: NodeId, header: Header, extent: LogExtent, effects: &mut Vec<Effect>) {
         self.backup.note_report(now.mono, from, header, extent);
 
@@ -172,6 +177,7 @@ impl OrderedReplica {
         }
     }
 
+    /// Records the extent of a peer's log, and continues the campaign that has asked for it.
     fn on_probe_reply(
         &mut self,
         now: Now,

@@ -20,6 +20,7 @@ impl OrderedReplica {
             return None;
         }
 
+        // A quiescent replica resumes after this much silence, and in any case before the lease ends.
         let options = local.options();
         let round_trip = match &self.primary {
             Some(primary) => primary.longest_round_trip(local, now.mono),
@@ -32,6 +33,7 @@ impl OrderedReplica {
             return Some(describe_idle(local, local.me().node, primary.peer_nodes(), silent_at, silent_after));
         }
 
+        // A backup exchanges heartbeats only with its primary, which it trusts for `grace` after the last one.
         let leader = self.backup.idle_leader(local)?;
         let last_heartbeat = self.backup.promises.trusts_until() - options.grace;
         let idle = describe_idle(local, leader, vec![leader], last_heartbeat + silent_after, silent_after);

@@ -35,6 +35,7 @@ impl OrderedReplica {
             return;
         }
 
+        // End a transfer that is complete, has stalled for too long, or goes to a node that has left the group.
         let absence_max = self.local.options().absence_max();
         let peers: Vec<NodeId> = self.local.peers().collect();
         self.local.transfers.end_where(effects, |outgoing| {
@@ -44,6 +45,7 @@ impl OrderedReplica {
                 || !peers.contains(&outgoing.receiver())
         });
 
+        // Continue the others, but only with a snapshot that the current history is known to contain.
         let envelope = self.local.envelope(now);
         let timeout = resend_timeout(self.local.options());
         let committed = self.committed_in_epoch();
@@ -86,10 +88,12 @@ impl OrderedReplica {
         mut chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
+        // The runner knows no epochs, so the core adds them to the description of the snapshot.
         for meta in chunk.last.iter_mut().chain(chunk.offer.as_mut().map(|offer| &mut offer.meta)) {
             meta.epoch_starts = self.local.log().starts_through(meta.position.index);
         }
 
+        // The transfer may have ended while the runner read the chunk.
         let Some(outgoing) = self.find_transfer(to, transfer) else {
             return effects.push(Effect::SnapshotDone { to, transfer });
         };

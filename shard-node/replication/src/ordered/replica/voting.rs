@@ -37,6 +37,7 @@ impl OrderedReplica {
             return self.cancel_change_to_sync(now, effects);
         }
 
+        // Begin an election, unless one is running.
         if !self.backup.awaits_votes(now.mono) {
             // A hand-over needs no pre-vote, because the primary has asked for the election.
             let newest_epoch = match self.backup.handed_over_at() {
@@ -77,6 +78,7 @@ impl OrderedReplica {
             return;
         }
 
+        // In `paxos`, the winner first needs the most advanced log among its voters (rule "log recovery").
         if let Some(voter) = backup.voter_to_fetch_from(local) {
             let body = Body::Fetch { last: local.log().last(), epoch_starts: local.log().starts().to_vec() };
             return local.envelope(now).send(voter, body, effects);
@@ -133,6 +135,8 @@ impl OrderedReplica {
         if !self.local.is_voting() {
             return;
         }
+
+        // A candidate with an older epoch or configuration gets the current one instead of a vote.
         if header.epoch < self.local.epoch() || header.version < self.local.configuration().version {
             return self.local.send_configuration(now, from, effects);
         }
@@ -153,6 +157,7 @@ impl OrderedReplica {
             self.cast_vote(now, header.epoch, from, effects);
         }
 
+        // The vote gives the candidate one `grace` to lead, before this replica campaigns itself.
         self.backup.promises.set_election_timeout(now.mono + self.local.options().grace);
         self.local.envelope(now).send(from, Body::Vote { last: self.local.log().last() }, effects);
     }

@@ -58,6 +58,7 @@ impl Outgoing {
     ) -> Self {
         effects.push(Effect::SnapshotWanted { to, transfer });
 
+        // The first request is on its way, so the transfer starts by waiting for the runner.
         Self {
             to,
             transfer,

@@ -75,6 +75,7 @@ impl Driver {
             Err(error) => return self.on_error(group, &error),
         };
 
+        // Every answer tells how fast the group grows, and what its replicated time is.
         self.sample_growth(group, &request, answer.added);
         let reading = answer.time.map(|time| Reading { time, sent, received: now });
         if let Some(reading) = reading
@@ -83,6 +84,8 @@ impl Driver {
             self.note_destination_time(reading);
         }
 
+        // The state in the answer shows the group's part in the move. Each page carries the difference between the two
+        // groups' times.
         match (request, answer.state) {
             (MoveRequest::Pull { pull, .. }, MoveState::Page(page)) => {
                 let shift_ms = match (reading, self.destination_time) {
@@ -92,6 +95,7 @@ impl Driver {
                 self.on_page(pull, MovePage { shift_ms, ..page });
             }
             (MoveRequest::Step(step), MoveState::Source { begun, is_swept, owned, seal }) => {
+                // A source that reports another start has lost its progress.
                 if let (MoveStep::Seal { .. }, Some(batch)) = (&step, &mut self.batch) {
                     batch.is_swept = is_swept;
                 }
@@ -118,6 +122,7 @@ impl Driver {
         self.has_time_jumped |= earlier.is_some_and(|earlier| reading.has_jumped_since(earlier));
     }
 
+    /// Repeats a failed request later, or gives up the batch whose slots wait for it.
     fn on_error(&mut self, group: GroupId, error: &RequestError) {
         let reason = format!("a request to group {group} failed: {}", error.why());
         if matches!(error, RequestError::HistoryLost { .. }) {
@@ -167,6 +172,7 @@ impl Driver {
         }
     }
 
+    /// Records that the source has entered `round`, and holds no earlier seal.
     fn on_unseal(&mut self, round: u64) {
         self.source_round = self.source_round.max(round);
         let Some(abandoned_round) = self.abandoned_round else { return };
@@ -250,6 +256,7 @@ impl Driver {
         self.has_lost_progress |= self.destination.as_ref().is_some_and(|known| imported < known.imported);
         self.destination = Some(Destination { copy_start: copy_start.clone(), imported });
 
+        // Only three steps tell the driver more.
         match step {
             MoveStep::Import { page, copy_start: page_start, .. } => {
                 self.burst.finish(copy_start.as_ref(), &mut self.progress);
@@ -304,6 +311,7 @@ impl Driver {
         let Some(batch) = &mut self.batch else { return };
         let lag = Duration::from_millis(seal.time.0.saturating_sub(time.0));
 
+        // A large lag would make expired values visible again at the destination.
         if lag > TOLERANCE && !batch.is_swept {
             let advice = if self.assignment.is_leaderless {
                 "correct the clocks of their nodes"
