@@ -29,7 +29,7 @@ pub(super) struct Incoming {
     begun: MoveStartId,
     /// The key at which the copy continues. `None` if the copy is complete.
     copy_start: Option<Bytes>,
-    /// The source's index at which the newest imported page was read.
+    /// The source's last change number when it read the newest imported page. The move protocol carries it as an index.
     imported: Index,
     /// The replica refuses pages in this round and in earlier ones.
     closed_round: u64,
@@ -64,6 +64,7 @@ impl LeaderlessService {
                 return Ok(Outcome::AwaitsReplicas);
             }
             MoveRequest::Step(MoveStep::Import { page, copy_start, after }) => {
+                // Store only the page that continues the progress, and only in an open round.
                 let is_open = slot_move.round > incoming.closed_round && !slot_move.cancelled;
                 let is_in_order = (*after..=page.read_at.index).contains(&incoming.imported);
                 if is_open && is_in_order && incoming.copy_start == *copy_start {
@@ -73,6 +74,7 @@ impl LeaderlessService {
             _ => {}
         }
 
+        // Every other step only reports the progress. An import counts as stored once all replicas have confirmed it.
         Ok(done(MoveState::Destination {
             begun: incoming.begun,
             time: ReplicatedTime(self.core.group_time_ms(attempt.now)),
@@ -91,6 +93,7 @@ impl LeaderlessService {
         page: &MovePage,
         is_copy: bool,
     ) -> Result<Outcome, ReplicaFault> {
+        // Decode the page. Keys of slots that no longer move must not overwrite the writes of clients.
         if !node.may_import(self.id, attempt.now.mono) {
             return Ok(failed(RequestError::Overloaded));
         }
@@ -110,6 +113,7 @@ impl LeaderlessService {
         }
         self.with_core(node, |core, store| core.import_marks(attempt.now, &marks, store))?;
 
+        // Record the progress, which tells the next page from a repeated one.
         if let Some((_, Task::Destination(incoming))) = &mut self.moves.task {
             incoming.imported = page.read_at.index;
             // Copy the key, because it shares the memory of the whole page.

@@ -11,7 +11,7 @@
 
 use super::super::LeaderlessService;
 use super::page::{Budget, put_mark, put_object, record_id, slot_of, split_record_id};
-use super::touched::ChangeRange;
+use super::touched::{ChangeNumber, ChangeRange};
 use super::{Attempt, Outcome, Task, done, has_ended};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
@@ -65,9 +65,11 @@ impl LeaderlessService {
         let slot_move = attempt.slot_move;
         let time = ReplicatedTime(self.core.group_time_ms(attempt.now));
 
+        // The first `Begin` starts the move. A repeated one only reports the progress.
         let is_begin = matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }));
         if is_begin && self.moves.task.is_none() && !has_ended(slot_move) {
-            self.records.touched.start_listing(slot_move.remaining, time.0.saturating_mul(CHANGES_PER_MS));
+            let numbers_above = ChangeNumber(time.0.saturating_mul(CHANGES_PER_MS));
+            self.records.touched.start_listing(slot_move.remaining, numbers_above);
             let begun = MoveStartId { issuer: node.boot.0, sequence: node.next_internal_id().0 };
             self.moves.task = Some((slot_move.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
         }
@@ -86,14 +88,17 @@ impl LeaderlessService {
                 return Ok(Outcome::AwaitsReplicas);
             }
             MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
+            // Confirm only the seal that the cluster map holds, and only after all replicas have stopped serving its
+            // slots.
             &MoveRequest::Step(MoveStep::Seal { round, slots })
                 if round == slot_move.round && slots == slot_move.sealed =>
             {
                 if !attempt.is_confirmed {
                     return Ok(Outcome::AwaitsReplicas);
                 }
-                let position = self.records.touched.last_position();
-                let version = self.records.touched.last_version();
+                let last_change = self.records.touched.last_change();
+                let position = last_change.as_position();
+                let version = last_change.as_version();
                 outgoing.seal = Some(Seal { round, slots, position, time, version });
             }
             MoveRequest::Step(_) => {}
@@ -131,9 +136,10 @@ impl LeaderlessService {
             put_mark(&mut records, mark);
         }
 
+        let last_change = self.records.touched.last_change();
         Ok(done(MoveState::Page(MovePage {
-            read_at: self.records.touched.last_position(),
-            settled: self.records.touched.last_version(),
+            read_at: last_change.as_position(),
+            settled: last_change.as_version(),
             records: records.freeze(),
             keys,
             examined: selection.examined,
@@ -182,6 +188,7 @@ impl LeaderlessService {
         start: &Bytes,
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
+        // The cursor names a table and a key in it. The marks follow the last object.
         let (mut table, start) = split_record_id(start);
         let mut selection = Selection::default();
         let mut next = self.select_from_table(node, slots, table, &start, budget, &mut selection)?;
@@ -251,6 +258,7 @@ impl LeaderlessService {
         let store = &node.io.store;
         let mut selection = Selection::default();
 
+        // The index sorts by slot and change number. The page gets the current record of each listed key.
         for slot in slots.iter() {
             for touched in self.records.touched.of_slot(store, slot, changes, start) {
                 let touched = touched?;

@@ -32,11 +32,29 @@ pub(in crate::leaderless) struct TouchedKeys {
     generation: Generation,
     /// The slots whose changes are listed. `None` between moves.
     moving_slots: Option<Box<SlotSet>>,
-    /// The number of the last change.
-    last_change: u64,
+    last_change: ChangeNumber,
     cleanup: Cleanup,
     /// Loads the entries that the cleanup deletes next.
     cleanup_fetch: Fetch,
+}
+
+/// The place of a change among all changes that one replica has listed.
+///
+/// The move protocol is shared with the ordered modes, which identify a change by its log position and its version. A
+/// change number stands in for both.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ChangeNumber(pub(super) u64);
+
+impl ChangeNumber {
+    /// The stand-in for a log position. A leaderless group has no failovers, so the epoch is constant.
+    pub(super) fn as_position(self) -> LogPosition {
+        LogPosition::new(Epoch::ZERO, Index(self.0))
+    }
+
+    /// The stand-in for a version, by which the move protocol selects changes.
+    pub(super) fn as_version(self) -> Version {
+        Version(self.0)
+    }
 }
 
 /// How far the entries of past moves are deleted.
@@ -70,7 +88,7 @@ impl TouchedKeys {
             group,
             generation,
             moving_slots: None,
-            last_change: 0,
+            last_change: ChangeNumber(0),
             // A move before the restart may have left entries.
             cleanup: Cleanup::NotStarted,
             cleanup_fetch: Fetch::default(),
@@ -78,7 +96,7 @@ impl TouchedKeys {
     }
 
     /// Starts to list the changes of `slots`. Entries of an earlier move may remain.
-    pub(super) fn start_listing(&mut self, slots: SlotSet, numbers_above: u64) {
+    pub(super) fn start_listing(&mut self, slots: SlotSet, numbers_above: ChangeNumber) {
         self.moving_slots = Some(Box::new(slots));
         self.cleanup = Cleanup::NotStarted;
         self.last_change = self.last_change.max(numbers_above);
@@ -89,15 +107,8 @@ impl TouchedKeys {
         self.moving_slots = None;
     }
 
-    /// The last change number as a log position, which the move protocol expects. A leaderless group has no failovers,
-    /// so the epoch is constant.
-    pub(super) fn last_position(&self) -> LogPosition {
-        LogPosition::new(Epoch::ZERO, Index(self.last_change))
-    }
-
-    /// The last change number as a version. The move protocol selects changes by their versions.
-    pub(super) fn last_version(&self) -> Version {
-        Version(self.last_change)
+    pub(super) fn last_change(&self) -> ChangeNumber {
+        self.last_change
     }
 
     /// Lists a changed record if its slot is moving away.
@@ -110,9 +121,9 @@ impl TouchedKeys {
             store.delete(Space::State, previous);
         }
 
-        self.last_change += 1;
+        self.last_change.0 += 1;
         store.put(Space::State, self.listing_key(slot, self.last_change, &id), Bytes::new());
-        store.put(Space::State, self.pointer_key(&id), Bytes::copy_from_slice(&self.last_change.to_be_bytes()));
+        store.put(Space::State, self.pointer_key(&id), Bytes::copy_from_slice(&self.last_change.0.to_be_bytes()));
     }
 
     /// Loads the pointer of an object into memory, so that [`Self::touch`] does not wait for the disk.
@@ -134,7 +145,7 @@ impl TouchedKeys {
     fn follow_pointer(&self, store: &Store, slot: Slot, id: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let Some(mut pointer) = store.get(Space::State, &self.pointer_key(id))? else { return Ok(None) };
         let Ok(change) = pointer.try_get_u64() else { return Ok(None) };
-        Ok(Some(self.listing_key(slot, change, id)))
+        Ok(Some(self.listing_key(slot, ChangeNumber(change), id)))
     }
 
     /// Whether the record `id` has a listing. Its pointer is no proof, because a cleanup deletes the listings first.
@@ -175,6 +186,7 @@ impl TouchedKeys {
             return Ok(());
         }
 
+        // Read the next entries, without waiting for the disk.
         let start = self.store_key(cursor);
         let (_, end) = state_range(self.group, self.generation, StateKind::Touched);
         let read = || store.range(Space::State, &start, &end).take(limit).collect::<Result<Vec<_>, _>>();
@@ -189,8 +201,8 @@ impl TouchedKeys {
         Ok(())
     }
 
-    fn listing_key(&self, slot: Slot, change: u64, id: &[u8]) -> Bytes {
-        self.store_key(&touched_key(slot, Version(change), id))
+    fn listing_key(&self, slot: Slot, change: ChangeNumber, id: &[u8]) -> Bytes {
+        self.store_key(&touched_key(slot, change.as_version(), id))
     }
 
     fn pointer_key(&self, id: &[u8]) -> Bytes {
