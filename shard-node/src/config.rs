@@ -134,12 +134,14 @@ pub struct TimesConfig {
 impl Default for ShardNodeConfig {
     fn default() -> Self {
         Self {
+            // Identity and addresses.
             node: 1,
             cluster_id: "fulcrum".to_owned(),
             listen: SocketAddr::from(([127, 0, 0, 1], 7401)),
             advertise: None,
             insecure_listen: false,
             metrics_listen: None,
+            // The node's place: its disk, zone and machine.
             data_dir: PathBuf::from("data/shard-node"),
             zone: None,
             machine: None,
@@ -147,6 +149,7 @@ impl Default for ShardNodeConfig {
             index: 0,
             memory: None,
             failpoints: None,
+            // The sections have their own defaults.
             limits: LimitsConfig::default(),
             times: TimesConfig::default(),
             slow_replicas: SlowReplicasConfig::default(),
@@ -219,11 +222,13 @@ impl ShardNodeConfig {
 
 impl Validate for ShardNodeConfig {
     fn validate(&self) -> Result<(), ConfigError> {
+        // The node needs a number and a cluster.
         if self.node == 0 {
             return Err(invalid("node", "must be 1 or more"));
         }
         self.cluster()?;
 
+        // The other processes must be able to reach it.
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             let reason = format!(
@@ -238,6 +243,7 @@ impl Validate for ShardNodeConfig {
         }
         check_setting(self.memory, MEMORY_MIN)?;
 
+        // Each section checks its own keys.
         self.limits.validate()?;
         self.connections.validate()?;
         self.slow_replicas.validate()?;

@@ -172,6 +172,7 @@ impl OwnCluster {
         Ok(())
     }
 
+    /// Claims the node's number for this data directory. Stops the node if another directory or process has it.
     async fn claim_node_number(&self) -> Result<Compare, MetadataError> {
         let directory = self.read_or_create(DIRECTORY_ID_FILE, random_id)?;
         let location = Location::of(&self.data_dir)
@@ -293,6 +294,8 @@ impl Metadata for OwnCluster {
 
     async fn txn(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         let claimed = self.ensure_claim().await.map_err(not_applied)?;
+
+        // The transaction applies only while the claim holds. If it fails, check whether the claim was the cause.
         compare.push(claimed.clone());
         let outcome = self.metadata.txn(compare, ops).await?;
         if let TxnOutcome::Failed { .. } = outcome {

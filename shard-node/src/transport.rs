@@ -108,6 +108,7 @@ impl Transport {
         };
         let Some(message) = message else { return };
 
+        // The first message to a peer opens its link.
         let link = match self.links.get(&to) {
             Some(link) => link,
             None => {

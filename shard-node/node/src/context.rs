@@ -102,6 +102,7 @@ impl NodeContext {
 
     /// Runs the checks that do not depend on the request's group: map version, keyspace, deadline and the node's load.
     pub(crate) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
+        // The sender's map must not be newer than this node's, and must name a keyspace that exists.
         let map_version = self.map_version();
         let Some(map) = &self.map else {
             return Err(RequestError::NotReady);
@@ -113,6 +114,7 @@ impl NodeContext {
             return Err(RequestError::UnknownKeyspace { keyspace: request.keyspace.to_string() });
         }
 
+        // Reject work that is too late or too much, before it costs anything.
         if request.deadline.is_zero() {
             return Err(RequestError::DeadlineExceeded);
         }
@@ -130,6 +132,7 @@ impl NodeContext {
         mutations: impl Iterator<Item = &'a Mutation>,
     ) -> Result<(), RequestError> {
         if let Some(node) = self.full_node(group) {
+            // A full disk still accepts renewals and deletes.
             let mut has_deletes = false;
             for mutation in mutations {
                 match mutation {
@@ -147,13 +150,17 @@ impl NodeContext {
         if self.is_journal_behind() { Err(RequestError::Overloaded) } else { Ok(()) }
     }
 
+    /// Whether the writes that are not durable yet exceed their limit in memory, or their share of the free disk space.
     fn is_journal_behind(&self) -> bool {
         let pending = self.io.store.pending_bytes();
+        if pending > self.settings.staged_bytes_max {
+            return true;
+        }
         let is_large = pending as u64 > STAGED_BYTES_MIN;
-        pending > self.settings.staged_bytes_max
-            || (is_large && pending as u64 > self.io.store.spare_bytes() / STAGED_SPACE_DIVISOR)
+        is_large && pending as u64 > self.io.store.spare_bytes() / STAGED_SPACE_DIVISOR
     }
 
+    /// Whether a node of the group lacks the disk space even for deletes.
     fn has_exhausted_node(&self, group: GroupId) -> bool {
         let has_replica = |node| self.map.as_ref().is_some_and(|map| map.replicas(group).contains(node));
         self.io.store.fullness() == Fullness::Exhausted

@@ -95,6 +95,7 @@ impl LeaderlessService {
         start: Start,
         is_disk_unchecked: bool,
     ) -> Result<Self, ReplicaFault> {
+        // The core reads its clock from the records. The hard state holds the last known configuration.
         let storage = opened.storage;
         let id = storage.group();
         let options = options(node, id, &keyspace, is_disk_unchecked);
@@ -129,6 +130,7 @@ impl LeaderlessService {
             is_stopping: false,
         };
 
+        // Restore the state of slot moves and the membership. The flush writes what the start has changed.
         service.load_oldest_map(node)?;
         service.resume_membership(node, now)?;
         service.run_periodic_checks(node, now)?;
@@ -143,6 +145,7 @@ impl LeaderlessService {
             self.run_periodic_checks(node, now)?;
         }
 
+        // An idle core skips most ticks.
         if now.mono >= self.core.next_tick() {
             self.core.share_thread(tick.replicas);
             self.step(node, now, Input::Tick)?;
@@ -178,6 +181,7 @@ impl LeaderlessService {
         // so the service drops messages. Repair fetches the writes later.
         let is_disk_behind = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
 
+        // A slot move can require a newer cluster map than the sender has.
         self.raise_oldest_map_if_joining(node);
         if !self.accepts_sender(node, from, &message.header) {
             return Ok(());
@@ -285,6 +289,7 @@ impl LeaderlessService {
         Ok(())
     }
 
+    /// Sends a message to a peer. The header names this replica's data and the version of its cluster map.
     fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
         // A leaderless group uses the header's version for that of the cluster map. See `moves/barrier.rs`.
         let header =
@@ -292,6 +297,7 @@ impl LeaderlessService {
         node.emit(Output::Send { to, group: self.id, message: Message { header, body } });
     }
 
+    /// Notes which storage batch contains a disk write of the core, and how durable that batch must be.
     fn persist(&mut self, node: &mut NodeContext, write: WriteId) {
         // The admission to a timeline must survive a crash, whatever the keyspace's `fsync` is.
         if self.core.timeline() != self.synced_timeline {

@@ -127,6 +127,7 @@ impl Node {
         now: Now,
         cores: Cores,
     ) -> Result<Self, StorageError> {
+        // Only the cluster map tells whether a group on the disk still belongs here.
         let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
         let orphans = hosting::groups_on_disk(&store, Space::Meta)?;
         let groups_with_certificates = hosting::groups_on_disk(&store, Space::Certificates)?;
@@ -261,6 +262,7 @@ impl Node {
         }
     }
 
+    /// Drives the timers of the requests, of all active replicas, and of the node itself.
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire_requests(now);
         self.tick_quiescence(now, disk_healthy);
@@ -294,6 +296,7 @@ impl Node {
     /// Handles a message for the node itself, or passes it to its replica. `fetch` holds the disk reads of a message
     /// that was parked, and is new otherwise.
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
+        // These messages concern the node, not the core of a replica.
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
             Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
@@ -304,16 +307,19 @@ impl Node {
             _ => {}
         }
 
+        // Drop a message that would needlessly resume a quiescent replica, or for which the node has no room.
         let is_wanted = !self.quiescence.is_redundant(group, &message) && !self.is_isolated(group);
         if !is_wanted || !self.has_room_for(&message.body) || !self.admit_snapshot(now, from, group, &message) {
             return;
         }
 
+        // A message from a peer resumes the replica, but does not keep it active.
         let Some(message) = self.prefetch_or_park_message(now.mono, from, group, message, fetch) else { return };
         self.resume(now, group);
         self.with_replica(now, group, |replica, node| replica.receive(node, now, from, message));
     }
 
+    /// Passes an input from the metadata store or from an operator to a replica.
     fn control(&mut self, now: Now, group: GroupId, input: Input) {
         self.with_active(now, group, |replica, node| replica.control(node, now, input));
     }
@@ -380,6 +386,7 @@ impl Node {
         }
     }
 
+    /// Tells the replicas that a storage batch is durable. A failed write stops the node.
     fn batch_done(&mut self, now: Now, done: BatchDone) {
         if let Err(error) = done.result {
             return self.stop_node(error.to_string());
@@ -436,6 +443,7 @@ impl Node {
 
     /// Stops or rebuilds a replica that cannot continue.
     fn on_replica_fault(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
+        // The faults range from the whole node to one snapshot.
         match fault {
             ReplicaFault::Node(reason) => self.stop_node(reason),
             ReplicaFault::Stopped(reason) => {

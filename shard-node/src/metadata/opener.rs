@@ -32,6 +32,7 @@ impl Opener {
     pub(super) async fn run(self, opened: watch::Sender<Option<ClusterStore>>, may_start: watch::Sender<bool>) {
         let mut pauses = BACKOFF.build();
         let (store, recorded) = loop {
+            // A store that Fulcrum does not support is fatal. Any other failure may pass.
             match self.open().await {
                 Ok(open) => break open,
                 Err(StoreError::Unsupported(error)) => return self.signals.fail(error.to_string()),
@@ -43,6 +44,7 @@ impl Opener {
                 ),
             }
 
+            // A node that can start from its copy keeps trying to open the store.
             if !*may_start.borrow() && self.may_start_from_copy() {
                 tracing::warn!("starting from the last copy of the metadata; restarted voters wait for each other");
                 self.inbox.event(Event::DiskVersionUnknown);
@@ -51,6 +53,7 @@ impl Opener {
             tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
         };
 
+        // The event loop must get the disk version before the replicas may start.
         self.inbox.event(Event::DiskVersion { recorded });
         opened.send_replace(Some(store));
         may_start.send_replace(true);

@@ -83,6 +83,7 @@ pub(crate) struct Placer {
 impl Placer {
     /// Runs a placement check at regular intervals until the future is dropped.
     pub(crate) async fn run(self) {
+        // Placement forgets its measurements of absent nodes if its checks are further apart than `gap_max`.
         let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
         let gap_max = (interval + DEADLINE) * MISSED_CHECKS_MAX;
         let mut active = None;
@@ -90,6 +91,7 @@ impl Placer {
             tokio::time::sleep(interval).await;
             let Some(store) = self.store.borrow().clone() else { continue };
 
+            // A node that becomes active starts with a new core, because an old one has missed the changes in between.
             match self.try_to_lead(&store).await {
                 Ok(Some((leader, view))) => {
                     let active = active.get_or_insert_with(|| ActivePlacement {
@@ -170,6 +172,7 @@ impl Placer {
         let mut effects = Vec::new();
         core.step(self.clock.now().mono, cluster_state, &mut effects);
 
+        // Log a reason that blocks rebuilds only when it is new.
         self.metrics.record_check(&assess(cluster_state), core);
         for rebuild in core.rebuilt() {
             tracing::info!(group = %rebuild.group, node = %rebuild.node, "a rebuilt replica joined the in-sync set");
@@ -185,6 +188,7 @@ impl Placer {
     /// Applies one change. A failure needs no retry here, because the next check finds that the change is still needed.
     async fn run_effect(&self, store: &ClusterStore, leader: Leader, effect: Effect) {
         match effect {
+            // The store applies the change only if the group is unchanged, and this node still leads placement.
             Effect::Place { group, expected, placed, replicas, reason } => {
                 tracing::info!(%group, change = reason.name(), ?replicas, "changing the replicas of a group");
                 let change = Replacement { group, expected, placed, replicas };
@@ -197,6 +201,7 @@ impl Placer {
                 }
             }
 
+            // The group's primary transfers its role itself.
             Effect::HandOver { group, from, to } => {
                 tracing::info!(%group, %from, %to, "requesting a transfer of the primary role");
                 match self.ask_for_hand_over(group, from, to).await {
@@ -209,6 +214,7 @@ impl Placer {
         }
     }
 
+    /// Asks the primary on `from` to transfer its role. The error is a reason for the log.
     async fn ask_for_hand_over(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<(), String> {
         let view = self.table.view();
         let address = view.map.address(from).ok_or("the primary's node is not in the cluster map")?;
@@ -222,8 +228,10 @@ impl Placer {
     }
 }
 
+/// Tells the operator why no rebuild can start, and what to do.
 fn log_blocked(blocked: &RebuildBlocked) {
     match blocked {
+        // So many failures suggest a partition or an outage, which rebuilds would not repair.
         RebuildBlocked::TooManyGone { gone, of } => {
             tracing::warn!(
                 gone,

@@ -78,6 +78,8 @@ impl Registration {
     async fn renew_until_ended(&self, store: &ClusterStore, lease: NodeLease) {
         let node = self.membership.node;
         let interval = self.membership.lease / RENEWALS_PER_LEASE;
+
+        // Only the store's answer ends a lease. After a failed call, the lease may still be valid.
         while let Some(()) = self.leaving.run_until_cancelled(tokio::time::sleep(interval)).await {
             let is_alive = with_deadline(store.keep_node_alive(lease)).await;
             self.metrics.metadata_call("renew_lease", outcome_of(&is_alive));
@@ -93,6 +95,7 @@ impl Registration {
             }
         }
 
+        // The node is leaving. Revoking the lease tells the cluster at once.
         self.lease.send_replace(None);
         if let Err(error) = with_deadline(store.leave_node(lease)).await {
             tracing::warn!(%node, %error, "cannot revoke the node lease; it will expire on its own");

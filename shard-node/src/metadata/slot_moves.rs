@@ -105,6 +105,7 @@ impl MoveRunner {
             }
         }
 
+        // Start a driver for each move that this node must drive and does not drive yet.
         for keyspace in view.map.keyspaces().values() {
             if !drivers.contains_key(&keyspace.id)
                 && let Some(assignment) = keyspace.assignment()
@@ -114,6 +115,7 @@ impl MoveRunner {
             }
         }
 
+        // Forget the reports of dropped keyspaces.
         let mut reports = self.reports.lock();
         reports.retain(|keyspace, _| view.map.keyspace(*keyspace).is_some());
         self.set_driver_gauges(&reports);
@@ -142,6 +144,7 @@ impl MoveRunner {
         tracing::info!(keyspace = driver.keyspace, id = %driver.id, keys, bytes, reason, "stopped driving a slot move");
     }
 
+    /// Starts the driver of a move in its own task.
     fn start(self: &Arc<Self>, store: &ClusterStore, keyspace: &Keyspace, assignment: MoveAssignment) -> RunningDriver {
         let SlotMove { id, from, to, .. } = assignment.record;
         let slots = assignment.record.remaining.len();
@@ -156,6 +159,7 @@ impl MoveRunner {
         }
         report.driver = Some((id, Progress::default()));
 
+        // A driver's id is random and not 0.
         let settings = self.driver_settings(&assignment);
         let task = DriverTask {
             runner: self.clone(),
@@ -195,9 +199,11 @@ struct DriverTask {
 }
 
 impl DriverTask {
+    /// Steps the driver and runs its effects, one at a time, until the move is over.
     async fn run(mut self) {
         let mut input = Input::Wake;
         loop {
+            // A newer cluster map can show a change by another driver, or a cancel.
             let map = self.runner.table.view().map.clone();
             if let Some(assignment) = map.keyspace(self.keyspace).and_then(|keyspace| keyspace.assignment()) {
                 self.driver.observe(&assignment);
@@ -208,6 +214,7 @@ impl DriverTask {
             self.publish_progress();
             self.log_waiting();
 
+            // The result of each effect is the next input.
             input = match effect {
                 Effect::Call { to, operation } => self.call(Participant::new(self.keyspace, to), operation).await,
                 Effect::Send { to, operation } => self.send(Participant::new(self.keyspace, to), operation),
@@ -272,6 +279,8 @@ impl DriverTask {
         let pauses = self.driver.take_pauses();
         let progress = self.driver.progress();
         let mut reports = self.runner.reports.lock();
+
+        // A driver that the runner has stopped reports nothing more.
         let Some(report) = reports.get_mut(&self.keyspace) else {
             return;
         };
@@ -279,6 +288,7 @@ impl DriverTask {
             return;
         };
 
+        // The driver reports totals. The metrics and the scale's report need the increase.
         let keys = progress.keys.saturating_sub(reported.keys);
         let bytes = progress.bytes.saturating_sub(reported.bytes);
         reported.clone_from(progress);
@@ -290,6 +300,7 @@ impl DriverTask {
         self.runner.set_driver_gauges(&reports);
     }
 
+    /// Warns at intervals while the move makes no progress.
     fn log_waiting(&mut self) {
         let progress = self.driver.progress();
         let Some(reason) = &progress.waiting else {

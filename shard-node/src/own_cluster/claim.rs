@@ -110,6 +110,7 @@ impl Claim {
         directory: &str,
         location: &Location,
     ) -> Result<Option<ClaimOutcome>, MetadataError> {
+        // A record that already names this directory and location needs no write.
         let record = format!("{directory} {location}");
         let existing = metadata.get(&self.key).await?;
         let revision = existing.as_ref().map_or(Revision::ABSENT, |existing| existing.mod_revision);
@@ -134,6 +135,7 @@ impl Claim {
             }
         }
 
+        // The write succeeds only if nothing that was read has changed.
         match metadata.txn(conditions, vec![Op::put(self.key.clone(), record)]).await {
             Ok(TxnOutcome::Succeeded { revision }) => Ok(Some(ClaimOutcome::Granted(self.unchanged_since(revision)))),
             Ok(TxnOutcome::Failed { .. }) | Err(MetadataError::Unknown(_)) => Ok(None),

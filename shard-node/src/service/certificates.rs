@@ -46,6 +46,7 @@ impl CertificateEncoder {
             response.parts.extend(certificate_to_wire(self.node, keyspace, bases, certificate, self.with_entries));
         }
 
+        // The router needs version bases only together with lost entries.
         if self.with_entries {
             for status in self.replicas.iter().filter(|status| group.is_none_or(|only| only == status.group)) {
                 response.version_bases.push(bases_to_wire(status, self.bases.entry(status.group).or_default()));
@@ -82,6 +83,7 @@ fn certificate_to_wire(
     };
     let mut parts = Vec::new();
 
+    // The opening says where the promoted replica's log ended.
     if let Some(opening) = certificate.opening {
         parts.push(report::Certificate {
             promotion: Some(opening.promotion.into()),
@@ -90,6 +92,7 @@ fn certificate_to_wire(
         });
     }
 
+    // Each record of diverged entries counts its lost entries. It lists them only on request.
     for divergence in &certificate.diverged {
         let mut part = report::Certificate {
             extent_known: divergence.complete,
@@ -145,6 +148,7 @@ fn notes_to_wire(certificate: &Certificate) -> Vec<internal::EpochNote> {
         notes.push(note(old_epoch, Note::Won(member_to_wire(deposed))));
     }
 
+    // A replica that has missed epochs names the primary before them.
     if let Some(never_led) = certificate.never_led {
         if let Some(primary) = never_led.before {
             notes.push(note(never_led.first.prev(), Note::Won(member_to_wire(primary))));

@@ -56,12 +56,14 @@ fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: 
         return reject(RequestError::Overloaded);
     }
 
+    // Decode the request, and limit its deadline.
     let trace = trace::from_wire(&wire.trace);
     let request = match request_from_wire(wire) {
         Ok(request) => GroupRequest { deadline: cap_deadline(request.deadline), ..request },
         Err(malformed) => return reject(malformed.into()),
     };
 
+    // The event loop calls `reply` with the result. If it rejects the request, it drops `reply` without a call.
     let outbox = outbox.clone();
     let reply = move |result: Result<Answered, RequestError>| {
         let result = result.and_then(|answered| outbox.throttle_if_too_large(answered, allowance as usize));

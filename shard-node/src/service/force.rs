@@ -37,6 +37,7 @@ fn check_no_election_possible(
     replica: &Status,
     dead: &BTreeSet<NodeId>,
 ) -> Result<(), String> {
+    // `raft` and `paxos` need a majority of the voters. In the other modes, one member is enough.
     let in_sync = &replica.configuration.in_sync;
     let alive: Vec<String> = in_sync
         .iter()
@@ -44,6 +45,8 @@ fn check_no_election_possible(
         .map(|member| member.node.to_string())
         .collect();
     let can_elect = if mode.is_voting() { alive.len() * 2 > in_sync.len() } else { !alive.is_empty() };
+
+    // The replica itself can know better, from its peers' reports of their data.
     if can_elect && !replica.needs_forced_start {
         return Err(format!(
             "{group} was not started: these in-sync members are considered alive and can elect a primary: {}. \
@@ -98,12 +101,14 @@ fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<Nod
     // counts as stuck if a member is dead.
     let is_any_dead = replica.configuration.in_sync.iter().any(|other| dead.contains(&other.node));
 
+    // The replica knows its own state.
     if member.node == node {
         let has_lost_data = replica.role == Role::Learner;
         let is_stuck = is_any_dead && !replica.waits_for.is_empty();
         return !has_lost_data && !is_stuck;
     }
 
+    // It knows the state of a peer from that peer's last report.
     let has_lost_data =
         replica.probed.iter().any(|peer| peer.member.node == member.node && peer.member.data != member.data);
     let is_stuck = is_any_dead && replica.probed.iter().any(|peer| peer.member == *member && peer.waits);

@@ -93,6 +93,8 @@ fn role_to_wire(role: Role, is_damaged: bool) -> v1::Role {
 /// Describes a group as its replica on `node` sees it.
 fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group {
     let core = &status.core;
+
+    // This replica's own state.
     let own = Replica {
         node: node.0,
         reachable: true,

@@ -105,6 +105,7 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
 
 /// The group that an observation concerns.
 pub(crate) fn group_of(observation: &Observation) -> GroupId {
+    // Every observation names its group.
     match observation {
         Observation::RoleChanged { group, .. }
         | Observation::ElectionStarted { group, .. }

@@ -106,6 +106,8 @@ impl Traces {
             return Vec::new();
         }
 
+        // An append passes the traces of its entries on. This node's acknowledgement ends the spans of received
+        // entries.
         match &message.body {
             Body::Append { entries, .. } => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {

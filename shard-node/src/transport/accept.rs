@@ -47,6 +47,7 @@ impl PeerIncarnations {
         self.last.lock().insert(node, boot);
     }
 
+    /// Fails if the peer has opened a link with another boot id since.
     fn check(&self, node: NodeId, boot: BootId) -> Result<(), Status> {
         match self.last.lock().get(&node) {
             Some(last) if *last != boot => {
@@ -103,6 +104,7 @@ impl PeerService {
         delayed: &mut VecDeque<(Instant, PeerBatch)>,
     ) -> Result<Option<PeerBatch>, Status> {
         loop {
+            // Wait for the next batch from the network, or for the oldest delayed one to become due.
             let received = match delayed.front().map(|(due, _)| *due) {
                 None => batches.message().await?,
                 Some(due) => tokio::select! {
@@ -146,6 +148,7 @@ impl PeerService {
     }
 }
 
+/// Decodes a message, with the trace contexts of its entries. An invalid trace context is skipped.
 fn decode(from: NodeId, wire: &PeerMessage) -> Result<FromPeer, Malformed> {
     let message = codec::sharing(&wire.body, codec::decode_versioned)?;
     let mut traced = Vec::new();
@@ -160,6 +163,7 @@ fn decode(from: NodeId, wire: &PeerMessage) -> Result<FromPeer, Malformed> {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn link(&self, request: Request<Streaming<PeerBatch>>) -> Result<Response<LinkClosed>, Status> {
+        // The first batch identifies the sender.
         let mut batches = request.into_inner();
         let Some(mut first) = batches.message().await? else {
             return Ok(Response::new(LinkClosed { reason: "the sender closed the link without a message".to_owned() }));
@@ -169,6 +173,7 @@ impl Peer for PeerService {
         })?;
         self.deliver(from, first);
 
+        // Deliver the later batches until the sender closes the link or restarts.
         let mut delayed = VecDeque::new();
         while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
             self.incarnations.check(from, boot).inspect_err(|status| {

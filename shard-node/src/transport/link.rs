@@ -55,6 +55,8 @@ pub(super) async fn run(
             }
         };
         queues.set_online(false);
+
+        // After an established connection or a new address, reconnect without a pause.
         if !has_failed {
             pauses = BACKOFF.build();
             continue;
@@ -133,6 +135,7 @@ async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
     dialer.now(&endpoint).await
 }
 
+/// Builds the first batch of a stream, which identifies both nodes.
 fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
     let release = Some(Release::current().into());
     let hello =

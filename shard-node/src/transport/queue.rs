@@ -127,6 +127,7 @@ impl StreamQueue {
         Arc::new(Self { state: Mutex::default(), bound_bytes })
     }
 
+    /// Queues a message, and drops the oldest ones if the queue is over its limit.
     pub(crate) fn push(&self, message: PeerMessage) {
         let mut state = self.state.lock();
         // An oversized message would break the link that all groups share, and again with each retransmission.
@@ -135,6 +136,7 @@ impl StreamQueue {
             return;
         }
 
+        // The new message stays even if it exceeds the limit alone.
         state.bytes += queued_size(&message.body);
         state.messages.push_back(message);
         while state.messages.len() > 1 && state.bytes > self.bound_bytes {
@@ -144,6 +146,7 @@ impl StreamQueue {
             state.shrink_for_offline();
         }
 
+        // Wake the stream outside the lock.
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -181,6 +184,7 @@ impl StreamQueue {
         Batches { queue: self.clone(), connection_number: self.state.lock().connection_number, introduction }
     }
 
+    /// Takes the next batch for the stream of a connection. Ends that stream if the connection has closed.
     fn poll_batch(&self, connection_number: u64, context: &mut Context<'_>) -> Poll<Option<PeerBatch>> {
         let mut state = self.state.lock();
         if state.connection_number != connection_number {
@@ -191,6 +195,7 @@ impl StreamQueue {
             return Poll::Pending;
         }
 
+        // A batch has at least one message, whatever its size.
         let mut batch = PeerBatch::default();
         let mut bytes = 0;
         while let Some(next) = state.messages.front() {

@@ -84,6 +84,7 @@ impl NodeSettings {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
+            // Memory and disk.
             waiting_max: 20_000,
             staged_bytes_max: 64 * 1024 * 1024,
             cache_bytes: 32 * 1024 * 1024,
@@ -91,22 +92,26 @@ impl NodeSettings {
             log_bytes: None,
             log_bytes_max: usize::MAX,
 
+            // Watches.
             watches_a_group: 8_192,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 32 * 1024 * 1024,
             watched_for: Duration::from_secs(600),
 
+            // Transactions.
             lock_wait: Duration::from_millis(600),
             lock_waiters_max: 10_000,
             in_doubt_timeout: Duration::from_secs(1),
             in_doubt_max: Duration::from_secs(4),
 
+            // Replication and reads.
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
             slow_replicas: SlowLimits::default(),
             read_tries: 3,
             quiesce_after: Some(Duration::from_secs(1)),
             resume_every: Duration::from_secs(60),
+            // `leaderless_options` replaces the group, the conflicts and the replication factor.
             leaderless: leaderless::Options::new(GroupId::ZERO, node, Conflicts::default(), 1),
             scrub: ScrubSettings::default(),
         }

@@ -76,6 +76,7 @@ impl KeyValueService {
         }
     }
 
+    /// Checks write requests, and queues them as one command.
     fn admit_writes(
         &mut self,
         node: &mut NodeContext,
@@ -92,6 +93,7 @@ impl KeyValueService {
         Ok(())
     }
 
+    /// Checks a read, and starts it.
     fn admit_read(
         &mut self,
         node: &mut NodeContext,
@@ -132,6 +134,7 @@ impl KeyValueService {
             return Ok(());
         }
 
+        // A read needs no permit, because the pinned snapshot never changes.
         let result = self.cuts.read(&self.replica, operation)?.map(|CutRead { position, answer }| {
             let receipt = self.replica.receipt(node, ServedRequest::CutRead, position, now, now);
             Answered { answer: Answer::Cut(answer), receipt }

@@ -47,6 +47,7 @@ pub(crate) fn open_empty_machine(
     group: GroupId,
     keyspace: &Keyspace,
 ) -> Result<StateMachine, StorageError> {
+    // No stored state has this generation.
     let unused = Generation(u32::MAX);
     open_machine(node, group, unused, keyspace)
 }
@@ -119,6 +120,7 @@ impl KeyValueService {
         while self.may_apply(node)
             && let Some(entry) = self.replica.log.next_committed()
         {
+            // Each entry counts at least 1 and its writes, even if the cache has served all its reads.
             let outcome = self.replica.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
             let writes = outcome.as_ref().map_or(0, ApplyOutcome::writes);
             let work = 1 + node.io.store.take_work().max(writes);
@@ -160,6 +162,7 @@ impl KeyValueService {
         node: &mut NodeContext,
         snapshot: Option<LogPosition>,
     ) -> Result<(), ReplicaFault> {
+        // The waiting writes can no longer be matched with their entries. Without any state, reads fail too.
         let group = self.replica.id;
         self.lose_writes(node, Index::ZERO);
         match snapshot {

@@ -102,6 +102,7 @@ impl Cuts {
         now: Mono,
         step: CutStep,
     ) -> Result<(), RequestError> {
+        // Only a pause can need a new snapshot.
         let new_cut = match step {
             // The groups of a keyspace that is being dropped pause forever, so that they accept no new transactions.
             CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER && replica.keyspace().dropping => None,
@@ -113,6 +114,7 @@ impl Cuts {
             CutStep::Resume { .. } | CutStep::Keep { .. } | CutStep::End { .. } => None,
         };
 
+        // The primary rejects a new cut if it could not pin it. A repeated pause needs no room.
         self.expire(store, now);
         if let Some(id) = new_cut
             && replica.log.is_primary()
@@ -151,6 +153,7 @@ impl Cuts {
         }
     }
 
+    /// Pins the current state for a cut, if this replica has room.
     fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, id: CutId, point: CutPoint) {
         self.expire(store, now);
         // A restart can replay the pause of a recovered snapshot.

@@ -129,6 +129,7 @@ impl Counters {
         self.period_start = now;
         self.samples = 0;
 
+        // A longer period gives the old rate less weight.
         let seconds = elapsed.as_secs_f32();
         let old_weight = (-seconds / DECAY_SECONDS).exp();
         let mut total = SlotCounter::default();
@@ -139,6 +140,7 @@ impl Counters {
             total.bytes.per_second += counter.bytes.per_second;
         }
 
+        // Forget the slots that have cooled down.
         self.slots.retain(|_, counter| counter.requests.per_second >= RATE_MIN);
         self.traffic = Traffic::new(total.rate(), self.slots.iter().map(|(slot, counter)| (*slot, counter.rate())));
     }

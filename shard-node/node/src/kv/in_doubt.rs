@@ -157,6 +157,7 @@ impl InDoubt {
             return;
         }
 
+        // Read locks get no heartbeats, so they have a longer timeout.
         let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
         let timeout = match read_locks {
             Some(locks) => settings.in_doubt_timeout.max(read_lock_duration(id, locks.priority)),
@@ -226,6 +227,7 @@ impl InDoubt {
             }
         }
 
+        // A heartbeat since the last check has moved the deadline.
         while let Some(id) = self.schedule.next_due(now) {
             match self.doubts.get(&id).map(|doubt| doubt.deadline(&node.settings)) {
                 Some(deadline) if deadline > now => self.reschedule(id, NextStep::Check(deadline)),
@@ -243,11 +245,13 @@ impl InDoubt {
         now: Mono,
         id: TransactionId,
     ) {
+        // The transaction may have been resolved meanwhile.
         let Some(prepared) = replica.transactions().find_prepared(id) else {
             self.remove(id);
             return;
         };
 
+        // Read locks name this group as their home, and a drained home group no longer exists.
         let home = prepared.home;
         if home.group == replica.id || node.is_drained(home.group) {
             self.reschedule(id, NextStep::Check(now + RETRY_AFTER));

@@ -66,6 +66,7 @@ impl KeyValueService {
         transaction: TransactionId,
         result: Result<Answered, RequestError>,
     ) -> Result<(), ReplicaFault> {
+        // The answer serves all reads that have waited for this call. Without a verdict, the transaction is undecided.
         let reads = self.transactions.pending_reads.finish_lookup(call);
         let state = match result {
             Ok(Answered { answer: Answer::Transaction(TransactionAnswer::State(state)), .. }) => Some(state),

@@ -27,6 +27,7 @@ impl KeyValueService {
         arrival: &Arrival,
         operation: MoveOperation,
     ) -> Result<(), ReplicaFault> {
+        // A page is a read at the level of the group's writes, so it sees every acknowledged write.
         match &operation.request {
             MoveRequest::Pull { pull, budget } => {
                 let kind = ReadKind::Pull { id: operation.id, pull: Box::new(pull.clone()), budget: *budget };
@@ -45,6 +46,7 @@ impl KeyValueService {
         }
     }
 
+    /// Rejects a step that refers to lost entries, would overload the disk, or has a damaged page.
     fn check_move_step(&self, node: &NodeContext, now: Mono, step: &MoveStep) -> Result<(), RequestError> {
         match step {
             MoveStep::Confirm { read_at } => self.replica.check_seen(node, Some(*read_at)),
@@ -69,6 +71,7 @@ impl KeyValueService {
     /// Restores the group's slots from the cluster map if its state lacks the end of a finished move. This happens only
     /// after a loss of data, such as a forced start. The group would otherwise reject its own slots forever.
     pub(super) fn repair_slots(&mut self, node: &mut NodeContext, now: Mono) {
+        // Only the primary repairs, and only while the group takes part in no move.
         let scaling = &self.replica.keyspace().scaling;
         let id = scaling.last_move(self.replica.id);
         let is_moving =

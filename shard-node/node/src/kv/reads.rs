@@ -70,6 +70,7 @@ impl KeyValueService {
         };
         read.rounds += permit.rounds;
 
+        // Evaluate the read at once if its index is applied and this iteration has work left.
         let is_applied = permit.at <= self.replica.applied().index;
         let permitted = PermittedRead { id, read, permit };
         if is_applied && self.reads.may_evaluate(node) {
@@ -79,6 +80,7 @@ impl KeyValueService {
         Ok(())
     }
 
+    /// Answers a read with the error that tells the router where or when to retry.
     fn reject_read(&self, node: &mut NodeContext, id: RequestId, read: &Read, reason: &ReadError) {
         let hint = self.replica.log.hint(&node.io);
         let cannot_serve = |bound| RequestError::CannotServe { level: read.level, bound, hint };
@@ -146,6 +148,7 @@ impl KeyValueService {
             }
         }
 
+        // `release_reads` checks the lease again and sends the answer.
         let position = self.replica.position_of(&answer);
         let role = self.replica.log.last_status().role;
         let evaluated =
@@ -166,7 +169,9 @@ impl KeyValueService {
         self.run_core(node, now)
     }
 
+    /// Answers one evaluated read, unless its lease has expired or it must wait for the decisions of intents.
     fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
+        // The permit proves nothing if its lease may have ended during the evaluation.
         let permit = &evaluated.permit;
         let has_lapsed = !evaluated.is_lease_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
         if has_lapsed {

@@ -55,6 +55,7 @@ impl LocalReplica {
         let options = &keyspace.options;
         self.log.set_fsync(options.fsync);
 
+        // The core needs only three of the options.
         let mode_change = keyspace.alteration.mode_change;
         let concerns_core = options.min_in_sync != self.keyspace.options.min_in_sync
             || options.wait_after_restart != self.keyspace.options.wait_after_restart

@@ -87,6 +87,7 @@ impl Scrub {
             }
         }
 
+        // A member is finished with its own checksum. The primary also waits for those of all members.
         let has_all_members = comparison.members.values().all(Option::is_some);
         let is_complete = has_all_members && matches!(comparison.stage, Stage::Finished(_));
         if is_complete || now >= comparison.deadline {
@@ -100,6 +101,7 @@ impl Scrub {
             return self.postpone(node, now);
         };
 
+        // Only checksums of the same log position are comparable.
         let position = own.checksum.position;
         let mut has_missed_member = false;
         for (peer, checksum) in members {
@@ -119,6 +121,7 @@ impl Scrub {
             return self.postpone(node, now);
         }
 
+        // The next range follows at once. After the last range, the next pass waits for its interval.
         self.due = if own.next_start.is_some() { now } else { now + node.settings.scrub.every };
         self.next_start = own.next_start.unwrap_or_default();
     }
@@ -151,6 +154,7 @@ impl KeyValueService {
             return false;
         }
 
+        // The scrub compares the members of the in-sync set. A primary without any has nothing to compare.
         let status = self.replica.log.status(now);
         let members = status.peers.iter().filter(|peer| peer.in_sync);
         let members: BTreeMap<_, _> = members.map(|peer| (peer.node, None)).collect();

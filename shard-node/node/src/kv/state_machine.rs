@@ -129,11 +129,13 @@ impl StateMachine {
         limits: Limits,
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
+        // A state that holds half an entry, or needs a newer release, must not be opened.
         let place = Place { group, generation };
         interruption::check(store, place)?;
         let cluster_version = upgrade::load(store, place)?;
         let applied = Applied::read(store, group, generation)?;
 
+        // Each part loads its own records.
         Ok(StateMachine {
             place,
             cluster_version,
@@ -229,6 +231,7 @@ impl StateMachine {
             return Ok(None);
         }
 
+        // If damage stops the entry halfway, record that, so that a restart does not continue from this state.
         let changes_before = store.changes();
         let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()));
         let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Damaged { .. }));
@@ -262,12 +265,14 @@ impl StateMachine {
         entry: &Entry,
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
+        // Advance the clocks to the time of the entry.
         let Self { expiry_clock, values, moves, retries, transactions, last_cut, .. } = self;
         let swept_at = expiry_clock.now();
         expiry_clock.advance(store, entry.position.epoch, entry.time);
         let writer = &mut EntryWriter::new(store, values, moves, expiry_clock, entry);
         retries.advance_clock(self.time, entry.time);
 
+        // Pass the command to the part that owns it.
         let outcome = match command {
             None => ApplyOutcome::Noop,
             Some(Command::Write(requests)) => coalesced::apply(writer, retries, transactions, requests)?,

@@ -68,6 +68,7 @@ impl KeyValueService {
     /// Whether the service needs ticks or iterations of the event loop. A primary also needs them if a record expires
     /// within `expiry_within`.
     pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
+        // A value that is due soon needs an entry, which only an active primary proposes.
         if self.replica.log.is_primary()
             && let Some(due) = self.replica.machine.next_due()
         {
@@ -84,6 +85,7 @@ impl KeyValueService {
     /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
     /// the reason.
     pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
+        // These conditions need a repair, an operator or another member, in any role.
         let id = self.replica.id;
         if self.replica.log.awaits_repair() {
             return Err(format!("{id}: the replica on this node is damaged, and waits for an intact copy"));
@@ -99,12 +101,14 @@ impl KeyValueService {
             return Err(format!("{id}: the restarted replica waits for {member}, which may hold writes that it lacks"));
         }
 
+        // Otherwise the role decides.
         if status.role == Role::Primary {
             return if status.ready { Ok(()) } else { Err(format!("{id}: this node is taking over as primary")) };
         }
         self.backup_readiness(node, &status).map_err(|reason| format!("{id}: {reason}"))
     }
 
+    /// A backup is ready if it is in sync, and has heard from its primary recently.
     fn backup_readiness(&self, node: NodeId, status: &Status) -> Result<(), String> {
         let heard_within = self.replica.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
         if status.staleness.is_none_or(|staleness| staleness > heard_within) {

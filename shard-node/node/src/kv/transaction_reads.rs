@@ -77,6 +77,7 @@ fn observe(
     let mut observations = Observations::default();
     let mut bytes = 0;
 
+    // The values of keys and ranges share one size limit.
     for key in keys {
         let observed = machine.observe(store, key)?;
         bytes += observed.value.as_ref().map_or(0, |value| value.value.len());
@@ -86,6 +87,7 @@ fn observe(
         observations.observed.push(observed);
     }
 
+    // `met_intents` tells the read path that it must look for intents, and ask for their decisions.
     for query in ranges {
         let observed = machine.observe_range(store, query, &mut bytes)?;
         observations.met_intents |= machine.transactions().writers_in(&observed.check.range).next().is_some();
@@ -151,6 +153,7 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
     let machine = &replica.machine;
     let limit = (limit as usize).min(MAX_TRANSACTION_KEYS);
 
+    // The transactions that this group has prepared, and whose decision it lacks.
     let in_doubt = machine.transactions().prepared().take(limit).map(|(id, prepared)| TransactionInfo {
         id,
         pending: Pending::InDoubt,
@@ -162,6 +165,7 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
         keys: u32::try_from(prepared.keys()).unwrap_or(u32::MAX),
     });
 
+    // The commits that this group has recorded as the home group, and that a participant has not resolved.
     let unresolved = machine.transactions().unresolved().take(limit).map(|(id, committed)| TransactionInfo {
         id,
         pending: Pending::Unresolved,
@@ -173,6 +177,7 @@ fn list(replica: &LocalReplica, tasks: &TransactionTasks, now: Mono, limit: u32)
         keys: 0,
     });
 
+    // Merge both lists, and keep the first `limit`.
     let mut all: Vec<TransactionInfo> = in_doubt.chain(unresolved).collect();
     all.sort_by_key(|info| (info.pending != Pending::InDoubt, std::cmp::Reverse(info.age), info.id));
     all.truncate(limit);

@@ -58,6 +58,7 @@ impl KeyValueService {
             | TransactionOperation::List { .. } => return self.start_transaction_read(node, arrival, operation),
         };
 
+        // A command that must queue behind a lock waits without a log entry. The others go into the next proposal.
         node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
         match self.lock_waits().queued_behind(&command) {
             Some(by) => self.lock_waits().wait_for_lock(node, arrival.now, arrival.id, now, by, &command.encode()),
@@ -90,6 +91,7 @@ impl KeyValueService {
         Ok(Command::Resolve(resolutions))
     }
 
+    /// Starts a request that needs no log entry. It is a linearizable read, except for the lookup of a known decision.
     fn start_transaction_read(
         &mut self,
         node: &mut NodeContext,

@@ -97,6 +97,8 @@ impl KeyValueService {
         let index = entry.position.index;
         let Some(ordered_position) = self.writes.position_at(index) else { return };
 
+        // Turn the outcome into the response. If another entry has taken the index, the request's own outcome is
+        // unknown.
         let result = match (outcome, &entry.payload) {
             _ if ordered_position != entry.position => Err(overwritten()),
             (ApplyOutcome::Noop, _) | (_, Payload::Noop) => {
@@ -121,6 +123,7 @@ impl KeyValueService {
             (ApplyOutcome::Rejected(error), _) => Err(error.into()),
         };
 
+        // The response also needs the core's acknowledgement, which may have come first.
         self.writes.set_outcome(index, result);
         self.answer_if_complete(node, now.mono, index);
     }
@@ -150,6 +153,7 @@ impl KeyValueService {
         }
     }
 
+    /// Sends the response to a complete write, with its receipt.
     fn answer_write(
         &self,
         node: &mut NodeContext,

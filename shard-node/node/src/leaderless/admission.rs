@@ -87,6 +87,7 @@ impl LeaderlessService {
         id: RequestId,
         request: GroupRequest,
     ) -> Result<(), ReplicaFault> {
+        // Run the checks that come before the request's slots and sizes.
         let deadline = now.mono + request.deadline;
         if let Err(error) = self.check_request(node, &request) {
             node.reply(id, Err(error));
@@ -99,6 +100,7 @@ impl LeaderlessService {
             return Ok(());
         }
 
+        // Reads and writes go to the core after their own checks. The service answers the steps of a move itself.
         let core_id = leaderless::RequestId(id.0);
         match request.operation {
             Operation::Write(requests) => match self.admit_writes(node, now.mono, &requests) {
@@ -200,6 +202,7 @@ impl LeaderlessService {
         node: &mut NodeContext,
         requests: &[WriteRequest],
     ) -> Result<Option<RequestError>, ReplicaFault> {
+        // A single write on a replica that is not busy needs no measurement. The limits of one object bound it.
         let is_busy = self.large_writes.budget.is_spent()
             || node.io.store.pending_bytes() > node.settings.staged_bytes_max / BUSY_DIVISOR;
         let is_single_write = matches!(requests, [request] if request.ops.len() == 1);
@@ -214,6 +217,7 @@ impl LeaderlessService {
         let ops = requests.iter().flat_map(|request| &request.ops);
         let bytes = self.with_core(node, |core, store| core.stored_bytes(ops, limit, store))?;
 
+        // A batch above the fixed limits is invalid. One that only exceeds the limit of a busy replica is throttled.
         if bytes.read > limit.read {
             let reason = format!("the keys hold more than {} bytes; no write was applied; split the batch", limit.read);
             return Ok(Some(RequestError::Invalid { reason }));
@@ -239,6 +243,7 @@ impl LeaderlessService {
         RequestError::Invalid { reason }
     }
 
+    /// Checks the sizes and slots of writes, and that the disk can take them. Counts them towards the hot slots.
     fn admit_writes(&self, node: &NodeContext, now: Mono, requests: &[WriteRequest]) -> Result<(), RequestError> {
         let ops = requests.iter().flat_map(|request| &request.ops);
         validate_writes(ops.clone())?;
@@ -276,6 +281,7 @@ impl LeaderlessService {
         Ok(kind)
     }
 
+    /// Checks that this replica serves a slot. A sealed slot is still mapped here, and its request can be retried.
     fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
         if self.served_slots.contains(slot) {
             Ok(())

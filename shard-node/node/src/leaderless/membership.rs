@@ -68,6 +68,7 @@ impl HandOver {
         let reaches_members = members.clone().all(|peer| peer.reachable);
         let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);
 
+        // The stall lasts while the backlog stays the same.
         let since = match self.stalled_since {
             Some(since) if backlog == self.backlog => since,
             _ => now,
@@ -211,6 +212,7 @@ impl LeaderlessService {
 
     /// Reads the configuration if it is outdated, and decides whether a removed replica may be deleted.
     pub(super) fn check_membership(&mut self, node: &mut NodeContext, now: Mono, status: &Status) {
+        // Read the configuration after a start, and whenever a peer or the cluster map suggests a newer one.
         let membership = &mut self.membership;
         let known = &membership.configuration;
         let differs_from_map = node.map.as_ref().is_some_and(|map| map.replicas(self.id) != known.replicas);
@@ -225,6 +227,7 @@ impl LeaderlessService {
         let is_refused = stalled_for > 2 * self.options.hand_over_within;
         let is_done = is_removed && (status.handed_over || is_refused);
 
+        // Report once that the replica gives up writes which the members have not fetched.
         if is_done && !membership.hand_over.is_finished && !status.handed_over {
             node.observe(Observation::DataDiscarded { group: self.id });
         }

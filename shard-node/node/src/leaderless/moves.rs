@@ -158,6 +158,7 @@ impl LeaderlessService {
         self.send_probes(node, now.mono);
         self.prepare_probe_reply(node);
 
+        // Once all replicas have passed the barrier, the step runs a second time. It must not need another barrier.
         let Some(waiting) = self.moves.waiting.take() else { return Ok(()) };
         let result = match waiting.barrier.result(now.mono, self.core.clock()) {
             None => {
@@ -200,6 +201,7 @@ impl LeaderlessService {
         operation: &MoveOperation,
         confirmation: Confirmation,
     ) -> Result<Outcome, ReplicaFault> {
+        // Only the group's first replica answers. The error sends the driver there.
         let map = node.map.as_ref();
         let first = map.and_then(|map| map.replicas(self.id).first().copied());
         let keyspace = match map.and_then(|map| map.keyspace_of(self.id)) {
@@ -207,6 +209,7 @@ impl LeaderlessService {
             _ => return Ok(failed(RequestError::NotPrimary { hint: first })),
         };
 
+        // A move that the cluster map no longer shows has ended. The task of an earlier move is obsolete.
         let Some(slot_move) = keyspace.scaling.current.as_ref().filter(|slot_move| slot_move.id == operation.id) else {
             return Ok(done(MoveState::Ended));
         };

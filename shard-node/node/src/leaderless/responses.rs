@@ -35,6 +35,7 @@ impl LeaderlessService {
             return;
         };
 
+        // A bound from repair grows until the response leaves, so `release` sends that response.
         match self.build_response(node, now, &request, result) {
             Ok(response) if response.receipt.basis == StalenessBasis::Repair => {
                 node.requests.remove(id);
@@ -69,6 +70,7 @@ impl LeaderlessService {
             let bound = response.receipt.staleness.map(|bound| bound + elapsed);
             response.receipt.staleness = bound;
 
+            // A bounded read fails if the wait has made it too stale.
             let result = match response.receipt.achieved {
                 level @ Level::Bounded(limit) if bound.is_some_and(|bound| bound > limit) => {
                     Err(RequestError::CannotServe { level, bound, hint: None })

@@ -49,6 +49,7 @@ impl LeaderlessService {
 
     /// Returns the status in the form that all modes share. Epoch and indexes are 0.
     fn common_status(&self, status: &leaderless::Status) -> Status {
+        // A peer's lag is its backlog of writes, and the time for which it has delayed garbage collection.
         let configuration = self.membership.configuration().clone();
         let peer = |peer: &leaderless::PeerStatus| PeerStatus {
             node: peer.node,
@@ -60,6 +61,7 @@ impl LeaderlessService {
             snapshot: false,
         };
 
+        // A replica that has not taken over the data yet appears as a learner.
         Status {
             role: if status.ready { Role::Peer } else { Role::Learner },
             epoch: Epoch::ZERO,

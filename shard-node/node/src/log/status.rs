@@ -131,6 +131,7 @@ impl ReplicatedLog {
         };
         let old = std::mem::replace(&mut self.last_status, new);
 
+        // Report only the changes.
         let new = &self.last_status;
         if (old.role, old.epoch) != (new.role, new.epoch) {
             io.observe(Observation::RoleChanged { group: self.id, was: old.role, role: new.role, epoch: new.epoch });
@@ -144,6 +145,7 @@ impl ReplicatedLog {
         old
     }
 
+    /// The voters that do not answer, if they leave a `raft` or `paxos` group without a primary and a majority.
     fn missing_voters(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
         let has_primary = status.role == Role::Primary || self.failover.hears_primary(now, self.contacts.timeout());
         if self.last_status.mode.is_voting() && !has_primary {
@@ -157,6 +159,8 @@ impl ReplicatedLog {
     pub(crate) fn report_progress(&mut self, io: &mut NodeIo, now: Now, old: &CoreStatus) {
         let group = self.id;
         let new = &self.last_status;
+
+        // Only the primary reports changes of the in-sync set, so that each appears once.
         if new.role == Role::Primary {
             for node in old.in_sync.iter().filter(|node| !new.in_sync.contains(node)) {
                 io.observe(Observation::Evicted { group, node: *node });

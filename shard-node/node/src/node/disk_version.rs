@@ -67,6 +67,8 @@ impl DiskVersion {
             return Ok(Self { current, dropped_tail_id, has_lost_writes, ..Self::default() });
         }
 
+        // The new id makes the replicas compare their logs with those of their peers. Zero would mean "no dropped
+        // tail".
         let version = Self {
             current: current.unwrap_or(UNREADABLE_VERSION),
             dropped_tail_id: entropy().max(1),
@@ -105,6 +107,8 @@ impl DiskVersion {
             return;
         }
         self.reverted = self.current < recorded;
+
+        // Both marks stand for an unknown version, so the node continues from the recorded one.
         let is_unknown = matches!(self.current, UNREADABLE_VERSION | LOST_WRITES);
         self.current = if is_unknown { recorded } else { self.current.max(recorded) };
         self.next_increment = Some(now);
@@ -122,6 +126,8 @@ impl DiskVersion {
     /// Increments the version if an increment is due and something was written since the last one.
     fn increment_if_due(&mut self, node: &mut NodeContext, now: Mono) {
         let is_due = self.next_increment.is_some_and(|next_increment| now >= next_increment) && self.pending.is_none();
+
+        // The first increment after a start is always made. A later one needs a write since the last increment.
         let is_first = self.last_batch == BatchId::default();
         let has_written = node.io.store.open_batch() > BatchId(self.last_batch.0 + 1);
         if !is_due || !(is_first || has_written) {

@@ -125,6 +125,7 @@ impl Node {
         self.host(now, id, started);
     }
 
+    /// Replays the log of an opened replica. If its state is unreadable, the replica halts instead of failing.
     fn start(&mut self, now: Now, opened: Result<HostedReplica, ReplicaFault>) -> Result<HostedReplica, ReplicaFault> {
         let mut replica = opened?;
         if let HostedReplica::Ordered(service) = &mut replica {

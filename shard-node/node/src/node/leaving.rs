@@ -123,6 +123,7 @@ impl Node {
     /// still needs it, and deletes data that belongs elsewhere.
     pub(super) fn clean_up_orphans(&mut self, now: Now, map: &ClusterMap) {
         for group in self.orphans.clone() {
+            // An orphan that may belong here stays untouched, until a map places it or proves otherwise.
             match (self.belonging(map, group), map.keyspace_of(group)) {
                 (Belonging::Here, _) => {}
                 (Belonging::Retained, Some(keyspace)) => {

@@ -43,11 +43,13 @@ impl Node {
         request: GroupRequest,
         mut fetch: Fetch,
     ) -> Option<GroupRequest> {
+        // Most requests can wait for the disk inside their replica.
         let replica = self.replicas.get_mut(&request.group)?;
         if !replica.reads_at_once(&request.operation) {
             return Some(request);
         }
 
+        // Parked requests keep their deadline.
         match fetch.attempt(|| replica.prefetch_request(&mut self.context, &request.operation)) {
             None => {
                 self.context.requests.insert(id, request.group, now + request.deadline);
@@ -75,6 +77,7 @@ impl Node {
         let Some(bytes) = content_with_reads(&message) else { return Some(message) };
         let Some(replica) = self.replicas.get_mut(&group) else { return Some(message) };
 
+        // A dropped message counts as lost in the network.
         match fetch.attempt(|| replica.prefetch_message(&mut self.context, bytes)) {
             None if self.parked.message_bytes < MESSAGE_BYTES_MAX => {
                 self.parked.message_bytes += bytes.len();
@@ -90,6 +93,7 @@ impl Node {
     pub(super) fn unpark(&mut self, now: Now) {
         let ready: Vec<_> = self.parked.events.extract_if(.., |parked| !parked.fetch.is_pending()).collect();
 
+        // Each event starts over, and can be parked again if it needs further blocks.
         for ParkedEvent { event, fetch, since } in ready {
             match event {
                 Event::Request { id, mut request } => {

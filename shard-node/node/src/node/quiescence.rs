@@ -147,6 +147,7 @@ impl Quiescence {
         let primaries = self.quiescent.iter().filter(|(_, replica)| replica.idle.primary == own);
         self.schedule.note_heartbeat(now, primaries.clone().map(|(_, replica)| replica.idle.heartbeat));
 
+        // All groups that share a peer go into one message.
         let mut heartbeats = BTreeMap::new();
         for (group, QuiescentReplica { idle, .. }) in primaries {
             for peer in &idle.peers {
@@ -171,6 +172,7 @@ impl Quiescence {
         }
         self.acknowledged.insert(contact.from, (contact.boot, contact.clock));
 
+        // An acknowledgement counts for a group only if its primary is still in the listed state.
         for listed in groups {
             let Some(quiescent) = self.quiescent.get_mut(&listed.group) else { continue };
             let idle = &quiescent.idle;
@@ -238,6 +240,7 @@ impl Node {
         let wall_clock = self.quiescence.wall_steps.observe(own, now.mono, now.wall_ms);
         let is_disturbed = wall_clock == WallClock::Stepped || !disk_healthy;
 
+        // A disturbance resumes all replicas, because their promises and their time need the ordinary protocol.
         match self.quiescence.schedule.due(now.mono) {
             DueWork::Resume => {
                 self.quiescence.schedule.resume_at(now.mono + self.context.settings.resume_every);
@@ -256,6 +259,7 @@ impl Node {
         }
     }
 
+    /// Makes the idle primaries quiescent that have had no request for `quiesce_after`.
     fn quiesce_primaries(&mut self, now: Now) {
         let Some(after) = self.context.settings.quiesce_after else {
             return;
@@ -359,6 +363,7 @@ impl Node {
             self.quiescence.quiesce(now.mono, group, idle);
         }
 
+        // A delayed heartbeat gets no promise, because the backup keeps only the newest one.
         let quiescent = self.quiescence.quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
         let promise = quiescent.idle.promise;
         let is_newest = quiescent.keep_if_newest(Contact { promise, ..contact });

@@ -18,6 +18,7 @@ impl Node {
             return Err(format!("the node is stopping: {reason}"));
         }
 
+        // The node must know the cluster, and the cluster must know the node.
         let node = self.context.settings.node;
         let Some(map) = &self.context.map else {
             return Err("no cluster map yet; waiting for the metadata store".to_owned());
@@ -26,6 +27,7 @@ impl Node {
             return Err(format!("{node} is not registered in the cluster map yet"));
         }
 
+        // Its disk and all its replicas must work.
         if !disk_healthy {
             return Err("the disk is unhealthy: an fsync is overdue or has failed".to_owned());
         }

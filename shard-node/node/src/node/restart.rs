@@ -71,6 +71,7 @@ impl Opener<'_> {
         opened: &OpenedGroup,
         keyspace: &Keyspace,
     ) -> DataId {
+        // An empty disk, or one that has lost a part of its journal, needs a new id in any case.
         let Some(stored) = opened.hard_state.as_ref().map(|state| state.data).filter(|data| *data != DataId::ZERO)
         else {
             return self.new_data_id();
@@ -80,6 +81,8 @@ impl Opener<'_> {
             node.observe(Observation::NewData { group, reason });
             return self.new_data_id();
         }
+
+        // Without `fsync = always`, only a clean shutdown proves that all acknowledged writes are on the disk.
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
         if trusted && !self.disk.is_reverted() {
             return stored;
@@ -121,6 +124,8 @@ impl Opener<'_> {
             Err(error @ StorageError::Unreadable { .. }) => (open_empty_machine(node, group, &keyspace)?, Some(error)),
             machine => (machine?, None),
         };
+
+        // The core of an ordered replica needs to know everything that makes its disk doubtful.
         let data = self.choose_data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
@@ -135,6 +140,7 @@ impl Opener<'_> {
             grace: keyspace.options.timing.grace,
         };
 
+        // A replica with an unreadable state starts halted, and waits for a repair.
         let mut log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
         if let Some(error) = damage {
             log.set_state_health(StateHealth::Halted(error.to_string()));

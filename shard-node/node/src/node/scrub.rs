@@ -27,6 +27,7 @@ impl ScrubSchedule {
 }
 
 impl Node {
+    /// Lets one replica begin a comparison, and runs one step of the comparison that has waited longest.
     pub(super) fn tick_scrubs(&mut self, now: Now) {
         self.offer_scrub_turn(now);
 
@@ -45,6 +46,7 @@ impl Node {
             return;
         };
 
+        // A replica that leads a comparison keeps the turn.
         if let HostedReplica::Ordered(service) = replica
             && service.lead_scrub(&mut self.context, now)
         {

@@ -33,6 +33,7 @@ impl Verification {
             return Ok(());
         }
 
+        // The attempt returns whether it has reached the end of the replica's keys.
         let mut last_key = None;
         let attempt = self.fetch.attempt(|| -> Result<bool, StorageError> {
             let mut work = 0;

@@ -48,6 +48,7 @@ impl LeaderlessMetrics {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
             Observation::TimelineBegun { .. } => count(&self.timelines_total, &1),
             Observation::LeaderlessCounts { dropped_writes, read_repairs, repair_bytes, .. } => {
+                // Adding 0 only creates the series.
                 count(&self.timelines_total, &0);
                 count(&self.dropped_writes, dropped_writes);
                 count(&self.read_repairs_total, read_repairs);

@@ -68,6 +68,7 @@ impl NodeMetrics {
         self.transactions_in_doubt_oldest_seconds.reset();
     }
 
+    /// Sets the gauges that every replica has.
     fn add_replica(&self, status: &GroupStatus, labels: &[&str]) {
         let keyspace = status.name.as_str();
         self.replicas.with_label_values(&[keyspace, status.core.role.name()]).inc();
@@ -85,6 +86,7 @@ impl NodeMetrics {
         }
     }
 
+    /// Sets the gauges that only a group's primary exports, so that each group has one series.
     fn add_primary(&self, status: &GroupStatus, labels: &[&str]) {
         self.in_sync_replicas.with_label_values(labels).set(gauge(status.core.configuration.in_sync.len()));
         self.min_in_sync.with_label_values(labels).set(i64::from(status.min_in_sync));
@@ -100,6 +102,7 @@ impl NodeMetrics {
             seconds.set(seconds.get().max(peer.lag.as_secs_f64()));
         }
 
+        // A peer that often delays commits alone is slow.
         if let Some(peer) = sole_peer_delaying_commit(&status.core) {
             self.commit_waits_total.with_label_values(&[peer.to_string()]).inc();
         }
@@ -161,6 +164,7 @@ impl NodeMetrics {
         self.damaged_replicas.set(gauge(status.damaged.len()));
         self.damaged_files_kept.set(i64::from(has_set_aside_files));
 
+        // The storage engine keeps running totals. The counters catch up with them.
         for (counter, total) in [
             (&self.damaged_files_total, status.storage.damaged_files),
             (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),

@@ -88,6 +88,7 @@ impl RequestMetrics {
 
     /// Records a response.
     pub(crate) fn answered(&mut self, labels: RequestLabels, took: Duration, result: &Result<Answered, RequestError>) {
+        // A keyspace that the map lacks has no histograms. Only its errors count.
         let Some(keyspace) = self.keyspaces.get_mut(&labels.keyspace) else {
             if let Err(error) = result {
                 self.metrics.errors_total.with_label_values(&[UNKNOWN_KEYSPACE, error.code()]).inc();
@@ -95,6 +96,7 @@ impl RequestMetrics {
             return;
         };
 
+        // Errors count towards the latency too.
         let metrics = &self.metrics;
         let KeyspaceMetrics { name, mode, latency, staleness } = keyspace;
         latency
@@ -104,6 +106,7 @@ impl RequestMetrics {
             })
             .observe(took.as_secs_f64());
 
+        // A successful read also records its staleness bound, if it has one.
         match result {
             Err(error) => metrics.errors_total.with_label_values(&[name, error.code()]).inc(),
             Ok(answered) if labels.level != NO_LEVEL => {

@@ -102,6 +102,7 @@ impl RequestSpans {
         self.iteration += 1;
     }
 
+    /// Starts the trace of a request, unless too many are traced.
     pub(super) fn request_dequeued(
         &mut self,
         id: RequestId,
@@ -114,6 +115,7 @@ impl RequestSpans {
             return;
         }
 
+        // Reserve the span's id now, because child spans refer to it before it is recorded.
         let traced = RequestTrace {
             parent,
             context: trace::reserve(parent).unwrap_or(parent),
@@ -131,6 +133,7 @@ impl RequestSpans {
 
     /// Finds the log entries of the traced writes that the iteration has proposed.
     pub(super) fn iteration_ended(&mut self, node: &Node, batch: BatchId, now: Mono) {
+        // Look for writes that have a position in the log which their trace does not know yet.
         for (id, traced) in &mut self.requests {
             if !traced.is_write {
                 continue;
@@ -180,6 +183,7 @@ impl RequestSpans {
         indexes: RangeInclusive<Index>,
         now: Mono,
     ) -> Vec<TracedEntry> {
+        // Each traced entry in the message gets the `replicate` span as the parent of the backup's spans.
         let mut traced = Vec::new();
         let range = (group, *indexes.start())..=(group, *indexes.end());
         for ((_, index), write) in self.by_index.range_mut(range) {
@@ -200,6 +204,7 @@ impl RequestSpans {
 
     /// Notes a backup's acknowledgement, and ends the `replicate` spans that have waited only for it.
     pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index, now: Mono) {
+        // An acknowledgement covers all entries up to its index.
         let mut fully_acknowledged = Vec::new();
         for (key, write) in self.by_index.range_mut((group, Index::ZERO)..=(group, through)) {
             let answered = matches!(write, TracedWrite::Answered { .. });
@@ -235,6 +240,7 @@ impl RequestSpans {
             return;
         };
 
+        // Record the request's span with its phases.
         let anchor = Anchor::now();
         traced.record(&anchor, keyspace_of(traced.group), result, now);
         if traced.has_waited(self.iteration) {
@@ -278,6 +284,7 @@ impl RequestTrace {
 
     /// Records the span of the request, and a child span for each phase that it has reached.
     fn record(&self, anchor: &Anchor, keyspace: &str, result: &Result<Answered, RequestError>, now: Mono) {
+        // The attributes describe the request, and its receipt or its error.
         let mut attributes: Vec<(&'static str, Value)> = vec![
             ("db.system.name", "fulcrum".into()),
             ("db.operation.name", self.name.into()),
@@ -292,6 +299,7 @@ impl RequestTrace {
             Err(error) => attributes.push(("fulcrum.outcome", error.code().into())),
         }
 
+        // The span covers the time from the arrival to the response.
         trace::record(FinishedSpan {
             context: self.context,
             parent: Some(self.parent.span),
@@ -306,6 +314,7 @@ impl RequestTrace {
         self.record_phases(anchor, result, now);
     }
 
+    /// Records a child span for each phase: queue, propose, fsync and apply. A read has only the first.
     fn record_phases(&self, anchor: &Anchor, result: &Result<Answered, RequestError>, now: Mono) {
         let phase = |name, start, end| ChildSpan::new(self.context, name, start, end);
         trace::record(phase("queue", self.arrived, self.dequeued).into_record(anchor));
@@ -320,6 +329,7 @@ impl RequestTrace {
         fsync.attributes.push(("fulcrum.fsync_us", sync_us.into()));
         trace::record(fsync.into_record(anchor));
 
+        // Applying begins when the entry is durable here and on the backups that the receipt names.
         if let Ok(answered) = result {
             let committed = entry.replicated_at(&answered.receipt).unwrap_or(durable).max(durable);
             trace::record(phase("apply", committed, now).into_record(anchor));
@@ -337,6 +347,7 @@ impl EntryTrace {
     }
 }
 
+/// Records the `replicate` span, with an event for each acknowledgement up to `done`.
 fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &EntryTrace, done: Mono) {
     let mut span = ChildSpan::new(parent, "replicate", entry.sent.unwrap_or(entry.proposed), done);
     span.context = entry.replicate;

@@ -48,6 +48,7 @@ impl LocalReplica {
             return Ok(Evaluation::Finished(ReadResult::rejected(error)));
         }
 
+        // Read the applied state, which contains no intents.
         let store = &node.io.store;
         let mut answer = match &read.kind {
             ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
@@ -66,6 +67,7 @@ impl LocalReplica {
             },
         };
 
+        // The caller must learn the decisions of the intents that could change this answer.
         let intents = match &mut answer {
             Ok(answer) => self.find_intents(store, read, answer)?,
             Err(_) => Vec::new(),
@@ -130,6 +132,7 @@ impl LocalReplica {
                 found => found?,
             };
 
+            // An ordinary get returns the first values, and the client asks for the rest.
             bytes += value.as_ref().map_or(0, |found| found.value.len());
             if bytes > MAX_BATCH_BYTES && !coalesced {
                 break;

@@ -26,6 +26,7 @@ impl LocalReplica {
             return Ok(Vec::new());
         }
 
+        // Look only at the keys and ranges that the answer covers.
         let mut intents = match (&read.kind, answer) {
             (ReadKind::Query(Query::Get { keys, .. }), Answer::Values(values)) => {
                 self.intents_of_keys(store, &keys[..values.len()])?

@@ -28,6 +28,7 @@ impl LocalReplica {
         arrived: Mono,
         now: Mono,
     ) -> Receipt {
+        // Each kind of request adds what it can prove to the weakest receipt.
         let weakest = self.receipt_without_guarantees(node, position, arrived, now);
 
         match served {
@@ -49,6 +50,7 @@ impl LocalReplica {
         }
     }
 
+    /// A receipt that names the replica and its position, and claims the level `eventual`.
     fn receipt_without_guarantees(
         &self,
         node: &NodeContext,
@@ -56,6 +58,7 @@ impl LocalReplica {
         arrived: Mono,
         now: Mono,
     ) -> Receipt {
+        // The caller raises the level if the request has proved more.
         let level = Level::Eventual;
 
         Receipt {

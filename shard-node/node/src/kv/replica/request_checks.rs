@@ -16,6 +16,7 @@ impl LocalReplica {
             self.check_slots(node, slots)?;
         }
 
+        // Each kind of query has its own limits.
         match &mut request.query {
             Query::Get { keys, .. } => self.check_keys(node, keys)?,
             Query::Scan(scan) | Query::Current(scan) => {

@@ -46,6 +46,7 @@ impl LocalReplica {
         // A replica that has not begun the group's last move has an outdated record of its slots, or none.
         let is_current = self.machine.moves().has_begun(self.keyspace.scaling.last_move(self.id));
 
+        // The primary will serve the slot again or lose it soon. Another replica may only lag.
         if is_served && is_current {
             Ok(())
         } else if self.log.is_primary() {

@@ -24,6 +24,7 @@ impl LocalReplica {
     ) -> Result<(), RequestError> {
         self.check_mode(operation)?;
 
+        // Commands, which become log entries.
         match operation {
             TransactionOperation::Transact(request) => {
                 self.check_part(node, &request.part)?;
@@ -36,6 +37,7 @@ impl LocalReplica {
             }
             TransactionOperation::Forget(ids) => check_ids(ids.iter()),
 
+            // Reads. Their keys must belong to this group.
             TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
                 self.check_begin_time(now, *begun_at_ms)?;
                 self.check_read_set(node, keys.iter(), ranges.iter().map(|query| &query.range))?;
@@ -47,6 +49,7 @@ impl LocalReplica {
             }
             TransactionOperation::LookUpBySlot { home_slot, .. } => self.check_slot(node, *home_slot),
 
+            // These requests name no keys.
             TransactionOperation::Decide(_)
             | TransactionOperation::Heartbeat(_)
             | TransactionOperation::LookUp(_)
@@ -77,6 +80,7 @@ impl LocalReplica {
         }
     }
 
+    /// Checks the keys and ranges of a read or a validation: their number, and that this group owns them.
     fn check_read_set<'a>(
         &self,
         node: &NodeContext,
@@ -99,6 +103,7 @@ impl LocalReplica {
 
     /// Checks this group's part of a transaction.
     fn check_part(&self, node: &NodeContext, part: &Part) -> Result<(), RequestError> {
+        // A part has at least one operation or range.
         let keys = part.reads.len() + part.conditions.len() + part.writes.len();
         if keys > MAX_TRANSACTION_KEYS || keys + part.ranges.len() == 0 {
             return Err(invalid(format!(
@@ -125,6 +130,7 @@ impl LocalReplica {
             )));
         }
 
+        // A key can have only one intent.
         let written: BTreeSet<&Bytes> = written_keys.collect();
         if written.len() < part.writes.len() {
             return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
@@ -142,6 +148,7 @@ impl LocalReplica {
         ranges.try_for_each(|range| self.check_slot(node, validate_range(range, self.keyspace.options.partitioning())?))
     }
 
+    /// Checks the participants, the votes and this group's part.
     fn check_prepare(&self, node: &NodeContext, request: &PrepareRequest) -> Result<(), RequestError> {
         let participants = &request.participants;
         if participants.len() > MAX_PARTICIPANTS {
@@ -150,6 +157,8 @@ impl LocalReplica {
                 participants.len()
             )));
         }
+
+        // The list must name this group and the home group.
         for needed in [self.as_participant(), request.home] {
             if !participants.contains(&needed) {
                 return Err(invalid(format!("the list of participants lacks group {}", needed.group)));

@@ -70,6 +70,7 @@ impl RangeReader {
         attempt.unwrap_or(Ok(None))
     }
 
+    /// Adds records to the checksum until the range ends, or the step has done its work. Returns the digest at the end.
     fn read_records(&mut self) -> Result<Option<RangeDigest>, StorageError> {
         let mut work = 0;
         for record in self.snapshot.records(Space::State, &self.unread.start, &self.unread.end) {

@@ -75,9 +75,11 @@ struct ChangeList<'a> {
 }
 
 impl ChangeList<'_> {
+    /// Adds the changes of a command's writes. The annotation refers to each write by its number.
     fn add_writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         let mut incremented = annotation.incremented.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
+            // A write can replace an expired value that the sweep has not removed yet. Watches see that expiry first.
             for (_, version) in annotation.upon_expired.iter().filter(|(write, _)| *write == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });
             }

@@ -29,6 +29,7 @@ pub(super) fn apply(
         return Ok(outcome);
     }
 
+    // The annotation tells watches which writes had no effect. It numbers them across all requests.
     let mut results = Vec::with_capacity(requests.len());
     let mut first_write = 0;
     for request in requests {

@@ -60,6 +60,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
             }
             bytes += key.len();
 
+            // A key can have a value, an intent, or both.
             if let Some(stored) = values.take(&key)?
                 && let Some(row) = self.row(&key, stored, owned.as_ref(), now)?
             {

@@ -19,6 +19,8 @@ impl StateMachine {
     pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, entry: &Entry) {
         let now = entry.time;
         let mut writes = 0;
+
+        // Read what the command itself will read.
         match command {
             Some(Command::Write(requests)) => writes = self.prefetch_writes(store, requests, now),
             Some(Command::Transact { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
@@ -89,6 +91,7 @@ impl StateMachine {
         }
     }
 
+    /// Reads the records that an import replaces, or that a purge examines.
     fn prefetch_move(&mut self, store: &Store, request: &MoveRequest) {
         match request {
             MoveRequest::Step(MoveStep::Purge { budget }) => self.moves.prefetch_purge(store, *budget as usize),

@@ -99,6 +99,9 @@ impl StateMachine {
         let mut records = self.values.walk(store, &scan.range, direction, self.expiry_clock.now());
         let mut rows = Vec::new();
         let mut bytes = 0;
+
+        // `skipped_work` is the work that has added nothing to the page. `foreign_keys` counts the keys of other slots
+        // since the last row or jump.
         let mut skipped_work = 0;
         let mut foreign_keys = 0;
 
@@ -118,12 +121,8 @@ impl StateMachine {
                     if foreign_keys >= SEEK_AFTER
                         && let Some(next) = self.after_partition(&key, direction)
                     {
-                        records = self.values.walk(
-                            store,
-                            &scan.range.rest(direction, next),
-                            direction,
-                            self.expiry_clock.now(),
-                        );
+                        let rest = scan.range.rest(direction, next);
+                        records = self.values.walk(store, &rest, direction, self.expiry_clock.now());
                         skipped_work += SEEK_WORK;
                         foreign_keys = 0;
                     }
@@ -150,6 +149,7 @@ impl StateMachine {
                 }
             }
 
+            // End the page early, so that skipped records cannot block the event loop.
             if skipped_work >= SKIPPED_MAX {
                 return Ok(Rows { rows, next: Some(direction.after(&key)) });
             }

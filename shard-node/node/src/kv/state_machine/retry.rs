@@ -221,6 +221,7 @@ impl RetryTable {
         mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
         recording: Recording,
     ) -> Result<(), StorageError> {
+        // Renew the client's record, and take over the mark from its request.
         let id = key.client;
         let mut client = match self.unstaged_clients.remove(&id) {
             Some(client) => client,
@@ -240,6 +241,7 @@ impl RetryTable {
             self.put_outcomes(writer, id, &mut client, key.sequence.0, outcomes.collect(), recording);
         }
 
+        // Delete old outcomes in batches, so that most writes cause no scan.
         client.since_trim = (client.since_trim + 1) % TRIM_EVERY;
         let trimmed = if client.since_trim == 0 { self.trim(writer, id, &mut client, TRIM_MAX) } else { Ok(0) };
 

@@ -249,6 +249,7 @@ impl Values {
         self.size.replace(replaced.size(key), summary.size(key));
         let mut cost = added_cost(key, self.write_stored(store, key, &summary));
 
+        // A large value has a record of its own, which must go when a small value replaces it.
         if let Content::Value { value, .. } = &record.content
             && summary.is_large()
         {

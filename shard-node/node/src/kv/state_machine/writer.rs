@@ -155,6 +155,7 @@ impl<'a> EntryWriter<'a> {
         Ok(())
     }
 
+    /// Replaces the record of a key, and lists the change for a running slot move.
     fn replace(&mut self, key: &[u8], replaced: &Summary, record: &ValueRecord) {
         let Moment { time: now, expiry_time, .. } = self.moment;
         self.moves.touch(self.store, key, replaced.version, record.version);
@@ -206,6 +207,7 @@ impl<'a> EntryWriter<'a> {
             return;
         }
 
+        // The delay equals the time since the expiry, so it doubles with each postponement, within its limits.
         let now = self.moment.expiry_time;
         let delay_ms = (now.0 - expired.due_ms).clamp(POSTPONE_MIN_MS, POSTPONE_MAX_MS);
         let until = ReplicatedTime(now.0.saturating_add(delay_ms));
@@ -228,6 +230,7 @@ pub(super) fn effect_of(
     let current = found.live_version(moment.expiry_time);
     let expires_at_ms = expiry_clock.expiry_after(mutation, current.map(|_| found.due_ms));
 
+    // A put or a delete cannot fail. Only an increment depends on the old value.
     let Mutation::Increment { by, at_least, .. } = *mutation else {
         let content = match mutation.value() {
             Some(value) => Content::Value { value: value.clone(), expires_at_ms },

@@ -26,6 +26,7 @@ impl<'a> RequestWrites<'a> {
         Self { idempotency: request.idempotency.as_ref(), ops: &request.ops, first_number }
     }
 
+    /// Applies the request, or returns why it has no effect.
     pub(super) fn apply(
         &self,
         writer: &mut EntryWriter<'_>,
@@ -51,11 +52,13 @@ impl<'a> RequestWrites<'a> {
             return Ok(ApplyOutcome::Blocked { by });
         }
 
+        // Each write has its own outcome. A failed condition does not stop the others.
         let mut outcomes = Vec::with_capacity(self.ops.len());
         for (number, op) in (self.first_number..).zip(self.ops) {
             outcomes.push(writer.write(number, op)?);
         }
 
+        // Record the outcomes with their slots, so that a slot move can pass them on.
         if let Some(key) = self.idempotency {
             let partitioning = writer.moves.partitioning();
             let slots = self.ops.iter().map(|op| slot_of(&op.key, partitioning));
@@ -74,6 +77,7 @@ impl<'a> RequestWrites<'a> {
         key: &IdempotencyKey,
         mut recorded: RequestOutcomes,
     ) -> Result<ApplyOutcome, StorageError> {
+        // Usually all writes have their outcomes already.
         let Some(known) = self.match_outcomes(writer.moves, &recorded) else {
             return Ok(ApplyOutcome::Repeated(without_slots(recorded)));
         };
@@ -87,6 +91,7 @@ impl<'a> RequestWrites<'a> {
             return Ok(ApplyOutcome::Blocked { by });
         }
 
+        // Apply only the missing writes. Watches must not report the others a second time.
         let mut outcomes = Vec::with_capacity(self.ops.len());
         for ((number, op), known) in (self.first_number..).zip(self.ops).zip(known) {
             if let Some(outcome) = known {
@@ -99,6 +104,7 @@ impl<'a> RequestWrites<'a> {
             }
         }
 
+        // The record now covers the whole request.
         retries.record(writer, key, recorded.into_iter(), Recording::Replacement)?;
         Ok(ApplyOutcome::Written(outcomes))
     }

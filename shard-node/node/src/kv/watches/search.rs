@@ -52,6 +52,7 @@ pub(crate) fn answer_poll(
         }));
     };
 
+    // The log no longer has the entries after the cursor.
     if first_index_after(after) <= replica.log.kept_after() {
         return Ok(Err(RequestError::Compacted {
             group: replica.id,
@@ -106,6 +107,7 @@ fn search_log(
     max_bytes: u32,
     selects: impl Fn(&[u8]) -> bool,
 ) -> Result<FoundChanges, ReplicaFault> {
+    // Search only applied entries, because their annotations tell what they have changed.
     let applied = replica.machine.applied();
     let mut found =
         FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
@@ -122,6 +124,8 @@ fn search_log(
         let position = annotated.entry.position;
         let index = position.index;
         let damaged = |error| ApplyError::Command { index, error };
+
+        // No watch can follow a reset of the slots, so the search ends before it.
         if resets_slots(&annotated).map_err(damaged)? {
             found.reset_at = Some(index);
             break;
@@ -138,6 +142,7 @@ fn search_log(
             break;
         }
 
+        // Collect the watched changes that an earlier response has not sent.
         let changes = changes_of(&annotated, replica.machine.version_bases()).map_err(damaged)?;
         for change in changes.into_iter().skip(already_sent.unwrap_or(0) as usize) {
             if selects(&change.key) {
@@ -146,6 +151,7 @@ fn search_log(
             }
         }
 
+        // The search ends only between two entries.
         found.reached = Cursor::behind(position);
         searched_bytes += annotated.entry.size() + OVERHEAD_BYTES;
         if found_bytes >= max_bytes as usize || searched_bytes >= LOG_BYTES_PER_SEARCH {

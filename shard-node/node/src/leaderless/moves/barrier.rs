@@ -169,6 +169,7 @@ impl LeaderlessService {
         }
     }
 
+    /// Handles a probe or a reply. Only the latest probe is kept for an answer.
     fn on_probe(&mut self, from: NodeId, probe: Probe) {
         if probe.is_reply {
             return self.note_probe_reply(from, probe);

@@ -15,6 +15,7 @@ impl LeaderlessService {
     /// Ends the move, or continues its purge. Each step first passes a barrier. The first replica then has every key,
     /// and all replicas have the deletes of the previous step.
     pub(super) fn purge(&mut self, node: &mut NodeContext, attempt: &Attempt) -> Result<Outcome, ReplicaFault> {
+        // A purge follows only an ended move, and only in a group that may hold foreign keys.
         let id = attempt.slot_move.id;
         if !has_ended(attempt.slot_move) {
             return Ok(done(MoveState::NotBegun));
@@ -34,6 +35,8 @@ impl LeaderlessService {
             return Ok(done(MoveState::Purging));
         };
 
+        // The second run of the step deletes the next keys. Without a cursor, the previous step has deleted the last
+        // ones.
         if !attempt.is_confirmed {
             return Ok(Outcome::AwaitsReplicas);
         }
@@ -41,6 +44,7 @@ impl LeaderlessService {
             return Ok(done(MoveState::Ended));
         };
 
+        // Replacing an object by no values deletes its key.
         let foreign = SlotSet::ALL - self.mapped_slots;
         let (keys, next) = self.select_keys(node, foreign, &start, *budget)?;
         for key in keys {

@@ -54,6 +54,7 @@ impl Moves {
         copy_start: Option<&Bytes>,
         after: Index,
     ) -> Option<SlotSet> {
+        // A page must follow the last imported one, and continue the copy where it stands.
         let Task::Destination(incoming) = &mut self.ownership.task else { return None };
         let is_in_order = (after..=page.read_at.index).contains(&incoming.imported);
         if !is_in_order || incoming.copy_start.as_ref() != copy_start {
@@ -93,6 +94,7 @@ pub(super) fn import_page(
         return Ok(false);
     };
 
+    // The page's first record can bring the source's expiry clock, which the later keys need.
     let mut source_clock = None;
     let mut rest = page.records.clone();
     while !rest.is_empty() {

@@ -62,6 +62,7 @@ impl StateMachine {
             page.budget += page.cost();
         }
 
+        // Fill the page from the copy or from the current pass.
         let next = match pull {
             Pull::Copy { start } => source.read_values(&mut page, start)?,
             Pull::Changes { slots, keys_after, keys_through, markers_after, resume } => {
@@ -193,6 +194,7 @@ impl PageSource<'_> {
         pass: &ChangePass,
         resume: &[u8],
     ) -> Result<Option<Bytes>, StorageError> {
+        // The cursor names a section and a key in it. Each later section begins at its first key.
         let is_first_pass = pass.markers_after < self.outgoing.begun.index;
         let (&first_section, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
 
@@ -232,6 +234,8 @@ impl PageSource<'_> {
         start: &[u8],
     ) -> Result<Option<Bytes>, StorageError> {
         let place = self.machine.place;
+
+        // The index sorts by slot and version. Skip the slots that earlier pages have covered.
         for slot in pass.slots.iter() {
             let first_change = touched_end(slot, pass.keys_after);
             let first = place.key(StateKind::Touched, start.max(&first_change));
@@ -247,6 +251,7 @@ impl PageSource<'_> {
                     return Ok(Some(change));
                 }
 
+                // Send the key's current record, not the listed change. A key without a record is sent as `None`.
                 let key = change.get(TOUCHED_PREFIX..).ok_or_else(|| damaged("touched keys", "a key is too short"))?;
                 let stored = self.store.get(Space::State, &place.key(StateKind::Value, key))?;
                 let encoded = stored.map(|stored| place.encoded_record(self.store, key, stored)).transpose()?;
@@ -286,6 +291,7 @@ impl PageSource<'_> {
                 }
             }
 
+            // A record that stays in this group still counts towards the page's cost.
             match self.export(&clients, change)? {
                 Some(moved) => page.push(&moved),
                 None => page.overhead += skip_cost(&key, &value),

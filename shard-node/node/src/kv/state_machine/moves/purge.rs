@@ -33,6 +33,7 @@ impl Moves {
         let in_values = cursor.in_values;
         let step = self.next_purge_step(store, cursor, budget)?;
 
+        // Values go through `Values`, which also keeps their sizes and expiry times.
         for (key, value) in step.records {
             if in_values {
                 values.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?);
@@ -41,6 +42,7 @@ impl Moves {
             }
         }
 
+        // Continue in this phase, go on to the values, or finish.
         self.ownership.task = match step.next {
             Some(key) => Task::Purge(PurgeCursor { in_values, key }),
             None if in_values => Task::Idle,
@@ -57,6 +59,7 @@ impl Moves {
         }
     }
 
+    /// Finds the records that the next step deletes, within `budget` in the unit of `MovePage::cost`.
     fn next_purge_step(&self, store: &Store, cursor: &PurgeCursor, budget: usize) -> Result<PurgeStep, StorageError> {
         let kind = if cursor.in_values { StateKind::Value } else { StateKind::Touched };
         let budget = if cursor.in_values { budget } else { budget.max(LIST_BUDGET_MIN) };
@@ -70,6 +73,7 @@ impl Moves {
                 return Ok(PurgeStep { records, next: Some(Bytes::copy_from_slice(&key[STATE_PREFIX..])) });
             }
 
+            // Each record costs its read. The values of served slots stay, and all other records cost a delete too.
             total_cost += skip_cost(&key, &value);
             let is_needed = cursor.in_values && self.serves(self.slot_of(&key[STATE_PREFIX..]));
             if !is_needed {

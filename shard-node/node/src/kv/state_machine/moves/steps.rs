@@ -42,6 +42,7 @@ pub(crate) fn apply(
     operation: &MoveOperation,
     applied_time: ReplicatedTime,
 ) -> Result<ApplyOutcome, StorageError> {
+    // Imports and purges change keys. The other steps change only the ownership, and a pull is no log entry.
     let id = operation.id;
     let mut has_stored_page = false;
     match &operation.request {
@@ -58,6 +59,7 @@ pub(crate) fn apply(
     }
     writer.moves.ownership.stage(writer.store, writer.moves.place);
 
+    // The response is the state after the step. It also tells the driver whether its page was stored.
     let mut state = writer.moves.state_of(id, writer.values, applied_time, writer.moment.expiry_time);
     if let MoveState::Destination { stored, .. } = &mut state {
         *stored = has_stored_page;
@@ -210,6 +212,7 @@ impl Moves {
             return;
         }
 
+        // The group serves the slots from this entry on.
         let position = moment.position();
         let first = *ownership.first_adoption.get_or_insert(position);
         incoming.adoption = Some(Adoption { position, first });
@@ -220,6 +223,7 @@ impl Moves {
         ownership.bases.raise_above(moment.index, seal.version, moment.time);
         ownership.adopted_time = ownership.adopted_time.max(seal.time);
 
+        // The annotation tells watches that they follow these slots here.
         let sealed_at = seal.position;
         annotation.ownership = Some(Box::new(OwnershipChange::Adopted { slots, from, sealed_at }));
     }
@@ -233,11 +237,13 @@ impl Moves {
             return;
         }
 
+        // The slots leave the move, the seal and this group.
         outgoing.moving = outgoing.moving - slots;
         outgoing.seal = outgoing.seal.filter(|seal| seal.slots != slots);
         let owned = self.ownership.owned.unwrap_or_default() - slots;
         self.ownership.owned = Some(owned);
 
+        // The annotation tells watches to continue at the destination.
         let was_last = owned.is_empty();
         annotation.ownership = Some(Box::new(OwnershipChange::Released { slots, to, adoption, was_last }));
     }

@@ -58,6 +58,7 @@ impl Moves {
             return;
         }
 
+        // Only a change during this move has an entry to remove.
         let begun = self.ownership.bases.version_at(outgoing.begun.index);
         if let Some(previous) = previous
             && previous > begun

@@ -57,12 +57,14 @@ impl<'a> ClientExport<'a> {
         Ok(moved)
     }
 
+    /// Converts a client's mark, and the outcomes of one request, if they concern the moving slots.
     fn export(
         &self,
         id: ClientId,
         client: &Client,
         sequence: Option<u64>,
     ) -> Result<Option<MovedClient>, StorageError> {
+        // A client that has never written to the moving slots need not move.
         let slots = client.slots & self.moving_bits;
         if slots == 0 {
             return Ok(None);

@@ -53,6 +53,7 @@ impl RetryTable {
             client.since_trim += 1;
         }
 
+        // The entry deletes outcomes only when a trim or a visit of the client is due.
         for (id, client) in &clients {
             let is_visit_due = client.has_scheduled_visit() && client.due_ms <= self.clock(now);
             if client.since_trim >= TRIM_EVERY || is_visit_due {

@@ -73,6 +73,7 @@ impl RetryTable {
         due_ms: u64,
         budget: &mut usize,
     ) -> Result<Visit, StorageError> {
+        // The visit itself costs one unit of work.
         if *budget == 0 {
             return Ok(Visit::OutOfBudget);
         }
@@ -119,6 +120,7 @@ impl RetryTable {
             return Ok(0);
         }
 
+        // Delete the records in order. A slot move must no longer list them.
         let first = self.place.outcome(id, client.stored.start);
         let last = self.place.outcome(id, end);
         let records: Vec<_> = writer.store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;

@@ -87,6 +87,7 @@ impl Transactions {
             return None;
         }
 
+        // An older holder aborts the prepare at once. Otherwise it waits for the first holder.
         let rank = Rank { priority: request.priority, id: request.id };
         let may_die = !waits_for_any_holder(request);
         let mut first_holder = None;

@@ -31,6 +31,8 @@ impl Transactions {
         request: &Decide,
     ) -> Result<ApplyOutcome, StorageError> {
         let id = request.id;
+
+        // The first record is final.
         if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
             return Ok(match record {
                 TransactionRecord::Committed(commit) => decision_outcome(commit.decision()),

@@ -79,6 +79,7 @@ impl Transactions {
         request: &PrepareRequest,
         give_way: Option<TransactionId>,
     ) -> Result<ApplyOutcome, StorageError> {
+        // A transaction with a record here gets the answer that follows from the record.
         let id = request.id;
         let record = if request.decides() {
             // Watches must ignore the writes in this command, unless `commit` applies them.
@@ -90,6 +91,8 @@ impl Transactions {
         if let Some(record) = record {
             return Ok(repeated_prepare(record, request, writer.moves));
         }
+
+        // These checks leave no record, so a later attempt can pass them.
         let keys = match self.admit_prepare(writer, last_cut, request) {
             Ok(keys) => keys,
             Err(rejection) => return Ok(ApplyOutcome::Rejected(rejection)),
@@ -170,6 +173,7 @@ impl Transactions {
             return Ok(Some(AbortCause::ReadInvalidated { group, read }));
         }
 
+        // Conditions count only after all reads have proved valid.
         for (condition, test) in (0..).zip(&part.conditions) {
             let found = writer.read_summary(&test.key)?;
             if !writer.values.holds(writer.store, &test.key, &found, &test.condition, now)? {
@@ -228,10 +232,12 @@ impl Transactions {
         request: &PrepareRequest,
         keys: LockKeys,
     ) -> Result<(), StorageError> {
+        // The intents stay invisible until the decision.
         for write in &request.part.writes {
             self.put_intent(writer, request.id, write)?;
         }
 
+        // The record lists the locks, so that a restart or a new primary takes them again.
         let prepared = PreparedTransaction {
             version: writer.moment.version,
             priority: request.priority,
@@ -276,6 +282,8 @@ fn repeated_transact(record: TransactionRecord, request: &Transact, moves: &Move
 /// Answers a prepare whose transaction already has a record in this group. The record determines the answer.
 fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, moves: &Moves) -> ApplyOutcome {
     let id = request.id;
+
+    // Another fingerprint means that another transaction uses the same id.
     let fingerprint = match &record {
         TransactionRecord::Prepared(prepared) => Some(prepared.fingerprint),
         TransactionRecord::Resolved { fingerprint, .. } => Some(*fingerprint),
@@ -308,6 +316,7 @@ fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, moves: 
     }
 }
 
+/// Whether a repeated prepare has the same home group, participants and locks as the recorded one.
 fn is_same_part(prepared: &PreparedTransaction, request: &PrepareRequest) -> bool {
     let keys = LockKeys::of(&request.part);
     prepared.home == request.home

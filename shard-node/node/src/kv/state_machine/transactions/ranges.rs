@@ -185,6 +185,7 @@ impl StateMachine {
         let mut rows = Vec::new();
         let mut next = None;
 
+        // Removed keys count for the tally and the budget, but yield no row.
         for record in self.range_records(store, range, *direction, self.expiry_clock.now()) {
             let record = record?;
             budget.spend(&record)?;
@@ -194,6 +195,7 @@ impl StateMachine {
                 return Err(LimitError::TooManyRows.into());
             }
 
+            // The rows share one size limit with the rest of the response.
             let row = self.place.record(store, &key, stored)?.visible(self.expiry_clock.now());
             *bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
             if *bytes > MAX_TRANSACTION_BYTES {
@@ -201,6 +203,7 @@ impl StateMachine {
             }
             rows.extend(row.map(|row| (key.clone(), row)));
 
+            // The check covers only the part of the range up to the last row.
             if tally.rows == *limit as usize {
                 next = Some(direction.after(&key));
                 break;
@@ -247,6 +250,7 @@ impl StateMachine {
             _ => return Ok(true),
         };
 
+        // Continue the walks of this entry, or begin them. Values count as expired by the time of that entry.
         let mut ranges = std::mem::take(&mut self.transactions.entry_ranges);
         if ranges.entry != entry.position {
             ranges = EntryRanges::new(entry.position, checks);
@@ -264,6 +268,7 @@ impl StateMachine {
         ranges: &mut EntryRanges,
         now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
+        // Each walk keeps its position in `rest`, so the next call continues there.
         let mut work = 0;
         while let Some(RangeWalk { tally, rest }) = ranges.walks.get_mut(ranges.finished) {
             for record in self.range_records(store, rest, Direction::Forward, now) {
@@ -272,6 +277,7 @@ impl StateMachine {
                 rest.start = Direction::Forward.after(&record.key);
                 work += record.work;
 
+                // A range with more rows than any read returns has changed, so the rest does not matter.
                 if tally.is_overfull() {
                     break;
                 }

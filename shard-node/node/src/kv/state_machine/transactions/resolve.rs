@@ -40,6 +40,7 @@ impl Transactions {
         Ok(ApplyOutcome::Transaction(TransactionAnswer::Resolved(results)))
     }
 
+    /// Applies a commit. The intents become values, and a marker replaces the prepared transaction.
     fn resolve_commit(
         &mut self,
         writer: &mut EntryWriter<'_>,
@@ -77,6 +78,7 @@ impl Transactions {
             return Ok(Resolved::Nothing);
         };
 
+        // An abort of a committed transaction has no effect, but is reported as a bug.
         let is_target = |fingerprint| target.is_none_or(|target| target == fingerprint);
         match record {
             TransactionRecord::Prepared(prepared) if is_target(prepared.fingerprint) => {
