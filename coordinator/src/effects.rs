@@ -20,7 +20,9 @@ use tokio::sync::{mpsc, oneshot};
 /// A client request that waits for its response.
 struct WaitingClient {
     reply: oneshot::Sender<Result<Reply, RequestError>>,
+    /// Whether the core cancels the request when the client stops waiting.
     ends_with_its_client: bool,
+    /// The memory account under which the calls for this request run.
     account: Account,
 }
 
@@ -96,6 +98,7 @@ impl Effects {
         self.metrics.set_gauges(&total.status, total.calls);
     }
 
+    /// Executes one effect of the core.
     pub(crate) fn run(&mut self, now: Mono, effect: Effect) {
         match effect {
             Effect::Call { call, to, operation, deadline, request } => {
@@ -146,6 +149,7 @@ impl Effects {
         groups.submit(request, Box::new(respond));
     }
 
+    /// Records an observation in the metrics, and logs it if it ends a transaction.
     fn observe(&self, observation: &Observation) {
         self.metrics.observe(observation);
         match observation {

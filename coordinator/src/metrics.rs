@@ -3,7 +3,9 @@
 use fulcrum_server::metrics::gauge;
 use fulcrum_two_phase::{Ending, Observation, Status};
 
+/// Histogram buckets for the replication rounds of a commit.
 const ROUND_BUCKETS: &[f64] = &[0.0, 1.0, 2.0, 3.0, 4.0, 8.0];
+/// Histogram buckets for the groups of a transaction.
 const GROUP_BUCKETS: &[f64] = &[1.0, 2.0, 3.0, 4.0, 8.0, 16.0, 32.0];
 
 fulcrum_server::declare_metrics! {

@@ -140,6 +140,7 @@ fn with_index(mut config: ShardNodeConfig) -> Option<ShardNodeConfig> {
     }
     config.node = config.node.checked_add(index.into())?;
 
+    // Shift the ports. Port 0 stays, because it selects a free one.
     let addresses = config.metrics_listen.iter_mut().chain([&mut config.listen]);
     for address in addresses.filter(|address| address.port() != 0) {
         address.set_port(address.port().checked_add(index)?);

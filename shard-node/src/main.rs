@@ -75,6 +75,7 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
     announce(&node.node().to_string(), node.local_addr(), node.metrics_addr(), None)?;
 
+    // The node runs until it fails, the metadata access stops it, or a signal arrives.
     tokio::select! {
         ended = node.ended() => return Err(ExitReason::of_end(ended)),
         reason = metadata.stop_reason() => {

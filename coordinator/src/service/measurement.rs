@@ -53,6 +53,7 @@ impl Measurement {
         Self { level, operation, began: Instant::now(), keyspaces: Vec::new() }
     }
 
+    /// Notes that the request uses a keyspace, and the group of `key` in it. Skips an unknown keyspace.
     fn add(&mut self, map: &ClusterMap, name: &str, key: Option<&[u8]>) {
         let Some(keyspace) = map.keyspace_by_name(name) else { return };
         let group = key.map(|key| keyspace.group_of(key));
@@ -62,6 +63,7 @@ impl Measurement {
         }
     }
 
+    /// Records one sample in each keyspace of the request.
     pub(super) fn end(self, metrics: &RequestMetrics, error: Option<&RequestError>) {
         let took = self.began.elapsed();
         for (keyspace, mut groups) in self.keyspaces {

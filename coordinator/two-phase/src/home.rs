@@ -123,6 +123,7 @@ impl TwoPhase {
             transaction.rounds += 1;
         }
 
+        // A commit counts only if it is of this very request. Every other decision ends this attempt without a commit.
         match decision {
             Decision::Committed { fingerprint, parts } if fingerprint == transaction.fingerprint() => {
                 self.announce_commit(key, parts, receipt);

@@ -36,6 +36,7 @@ pub(super) struct CallRunner {
 }
 
 impl CallRunner {
+    /// Starts the queued calls, at most [`CALLS_MAX`] at a time. Returns when the queue is closed.
     pub(super) async fn run(self, mut waiting: mpsc::Receiver<Call>) {
         let mut in_flight = JoinSet::new();
         loop {

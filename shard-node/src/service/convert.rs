@@ -37,6 +37,7 @@ impl RequestConverter {
         }
     }
 
+    /// Builds the request to a group, if the keyspace allows the operation.
     fn request(&self, keyspace: &Keyspace, group: GroupId, operation: Operation) -> Result<GroupRequest, RequestError> {
         keyspace.check_operation(&operation)?;
         let map_version = self.map.version();
@@ -65,6 +66,7 @@ impl RequestConverter {
         self.request(keyspace, group, operation)
     }
 
+    /// Converts a request for the outcome of an earlier write. It goes to the group of that write's key.
     pub(super) fn outcome(&self, wire: v1::GetOutcomeRequest) -> Result<GroupRequest, RequestError> {
         let keyspace = self.keyspace(&wire.keyspace)?;
         let reason = "idempotency is missing; set it to the write's idempotency key".to_owned();

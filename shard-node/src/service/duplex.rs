@@ -120,6 +120,7 @@ impl<In: Message + Default, Out: StreamResponse> Duplex<In, Out> {
         Self { input, outbox: Outbox::new(), submit, has_input_ended: false }
     }
 
+    /// Submits the batches that have arrived, up to [`MESSAGES_PER_POLL`].
     fn accept_messages(&mut self, context: &mut Context<'_>) {
         for _ in 0..MESSAGES_PER_POLL {
             if self.has_input_ended || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX {

@@ -131,6 +131,7 @@ impl ServiceContext {
             };
             let ready = tokio::time::timeout(deadline_at.since(self.clock.now().mono), ready).await;
 
+            // The next attempt gets the time that is left. Without time or memory, the request fails.
             request.deadline = deadline_at.since(self.clock.now().mono);
             reserved = match ready {
                 Ok(Ok(reserved)) if !request.deadline.is_zero() => reserved,

@@ -117,6 +117,7 @@ impl Backlog {
             return base;
         }
 
+        // Measure the log up to the base. The oldest bytes beyond the limit are the surplus.
         let mark_at_base = self.marks.iter().take_while(|mark| mark.index <= base).last();
         let bytes_before_base = mark_at_base.map_or(0, |mark| mark.bytes);
         let Some(surplus_bytes) = bytes_before_base.checked_sub(self.limit_bytes) else {

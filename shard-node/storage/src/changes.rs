@@ -50,6 +50,7 @@ impl Key {
         padded[..start.len()].copy_from_slice(start);
         padded[HEAD_END] = start.len() as u8;
 
+        // Word 0 is the group id, which the map omits.
         let word = |index: usize| u64::from_be_bytes(padded.as_chunks().0[index]);
         let tail = if tail.is_empty() { None } else { Some(Box::new(Tail(tail.into()))) };
         Key { head: (word(1), word(2), word(3)), tail }
@@ -223,6 +224,7 @@ impl Changes {
             Entry::Occupied(existing) => existing,
         };
 
+        // The key has a change already. A key that only this batch has created needs no tombstone.
         self.bytes -= existing.get().value.len();
         let is_new_key = existing.get().is_new_key;
         match (&mut existing.get_mut().value, change.value) {

@@ -74,6 +74,7 @@ impl Deleter<'_> {
 
         let mut length = file.length()?;
         while length > 0 && !self.engine.is_stopping.load(Ordering::Relaxed) {
+            // A step frees the larger of the two amounts. The credit pays for its unpaced part.
             let paced = self.paced_bytes(unused_since);
             let unpaced = self.unpaced_bytes().min(length);
             let step = paced.max(unpaced).min(length);
@@ -81,6 +82,7 @@ impl Deleter<'_> {
             self.spent_credit_bytes += unpaced;
             file.set_len(length)?;
 
+            // Pause only for the part that the credit has not paid.
             if self.engine.reserve.is_ample() {
                 let paced_share = (step - unpaced) as f64 / paced as f64;
                 os().sleep(self.engine.idle_after.mul_f64(paced_share / STEPS_PER_IDLE_PERIOD));

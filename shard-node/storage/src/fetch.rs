@@ -205,6 +205,7 @@ impl Pool {
         queue.jobs.push_back(job);
         self.has_jobs.notify_one();
 
+        // Start another thread if the jobs outnumber the threads, up to the limit.
         let threads_needed = self.threads_max.min(queue.busy + queue.jobs.len());
         if queue.threads >= threads_needed {
             return;

@@ -107,6 +107,8 @@ impl Reserve {
 
     /// The size of this many shares of the working space, in bytes.
     fn shares(&self, state: &State, count: u64) -> u64 {
+        // The working space is sized for the largest file or for a few checkpoints, within three quarters of the
+        // reserve.
         let for_files = WORKING_FILES * state.largest_table_bytes.max(state.largest_journal_bytes);
         let least = self.checkpoint_bytes.saturating_mul(WORKING_CHECKPOINTS).min(scaled(SMALL_WORKING_BYTES));
         for_files.max(least).min(self.bytes / 4 * 3) / SHARES * count
@@ -222,6 +224,7 @@ impl Reserve {
         let wanted_bytes = self.shares(&self.state(), SHARES);
         let held_bytes = self.ballast.bytes();
 
+        // Grow the ballast into the free space. Shrink it only if it is far too large and the disk has ample room.
         if held_bytes < wanted_bytes {
             let free = space(&self.directory).map_or(0, |space| space.free);
             let added_bytes = (wanted_bytes - held_bytes).min(free.saturating_sub(scaled(SLACK_BYTES)));

@@ -44,16 +44,19 @@ pub fn salvage(path: &Path, owner: &DataDirectoryOwner) -> Result<(), StorageErr
         os().remove(&ballast).map_err(failed)?;
     }
 
+    // Create the folder of this salvage durably, before any file moves into it.
     let folder = set_aside_folder(path).join(format!("{:016x}", os().random_u64()));
     os().create_folder(&folder).map_err(failed)?;
     os().sync_folder(&set_aside_folder(path)).map_err(failed)?;
     directory.sync().map_err(failed)?;
 
+    // Without a manifest, nothing of the store is usable.
     let manifest = match Manifest::open(&directory) {
         Err(StorageError::CorruptStore { .. }) => return set_aside_store(&directory, &folder).map_err(failed),
         manifest => manifest?,
     };
 
+    // Otherwise the journal is damaged. Cut it at the damage, and record that writes are lost.
     set_aside_unlisted_tables(&directory, &manifest, &folder).map_err(failed)?;
     let mut record = Batch::default();
     note_lost_writes(&mut record);

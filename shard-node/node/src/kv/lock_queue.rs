@@ -233,6 +233,7 @@ impl LockQueue {
         self.insert(id, waiter);
     }
 
+    /// Gives a request precedence on its keys and ranges, over prepares that are younger than `oldest`.
     fn add_precedence(&mut self, id: RequestId, keys: &LockKeys, oldest: Rank) {
         for (keys, exclusive) in [(&keys.exclusive, true), (&keys.shared, false)] {
             for key in keys {

@@ -278,6 +278,7 @@ impl Reads {
         self.waiting.newest.is_none() && self.waiting.others.is_empty() && self.evaluated.is_empty()
     }
 
+    /// Removes a read without answering it.
     pub(super) fn forget(&mut self, id: RequestId) {
         if let Some(permit) = self.waiting.remove(id).and_then(|read| read.permit) {
             self.due.remove(&(permit.at, id));
@@ -285,6 +286,7 @@ impl Reads {
         self.evaluated.retain(|read| read.id != id);
     }
 
+    /// Removes all reads, and returns their ids.
     pub(super) fn take_all(&mut self) -> Vec<RequestId> {
         self.due.clear();
         let mut ids: Vec<RequestId> = self.waiting.take_all().map(|(id, _)| id).collect();

@@ -87,6 +87,7 @@ impl UnresolvedCommits {
         // The next resend comes after this call has timed out.
         let resend_at = now + ANSWER_WITHIN + ANSWER_WITHIN / 2;
 
+        // Collect the commits that are due, by the participants that must still resolve them.
         for _ in 0..RESENDS_PER_TICK {
             let Some(id) = self.reschedule_next_due(now, resend_at) else {
                 break;

@@ -108,6 +108,7 @@ impl Failover {
             return None;
         }
 
+        // A new epoch ends the first two phases. The third ends when the primary is ready.
         if self.takeover.epoch != status.epoch {
             self.begin_epoch(status.epoch, now);
         }

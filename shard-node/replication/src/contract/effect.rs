@@ -43,6 +43,8 @@ impl Divergence {
     #[must_use]
     pub fn acknowledged_lost(&self) -> u64 {
         let listed = self.entries.iter().filter(|entry| self.may_be_acknowledged(entry)).count() as u64;
+
+        // Compaction may have removed acknowledged entries between `common` and the first listed one.
         let last_unlisted = match self.entries.first() {
             Some(first) => self.acknowledged_through.min(first.position.index.prev()),
             None => self.acknowledged_through,

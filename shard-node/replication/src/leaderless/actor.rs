@@ -53,6 +53,7 @@ impl Actor {
         }
     }
 
+    /// Continues as a new actor of `era`, whose counter starts again.
     fn enter_era(&mut self, state: &mut DurableState, era: DataId) {
         let random = mix(self.incarnation, era.0) >> (u64::BITS - RANDOM_BITS);
         self.last_dot = Dot { actor: DataId(era.0 | random), counter: 0 };
@@ -105,11 +106,13 @@ pub(super) fn last_dot_in_era_of(actor: DataId) -> Dot {
     Dot { actor: DataId(actor.0 | (ACTORS_PER_ERA - 1)), counter: u64::MAX }
 }
 
+/// The era after the current one, and after the one whose retirement the replica awaits.
 fn next_era(state: &DurableState) -> DataId {
     let last = state.era.max(state.awaited);
     DataId(last.0.saturating_add(ACTORS_PER_ERA))
 }
 
+/// The era whose number is the wall clock in seconds.
 fn wall_era(wall_ms: u64) -> DataId {
     DataId((wall_ms / 1000).min(MAX_WALL_ERA) << RANDOM_BITS)
 }

@@ -72,6 +72,7 @@ impl Clock {
         counter == 0 || self.lists(Dot { counter, ..dot })
     }
 
+    /// Adds a range of an actor's counters.
     pub(super) fn insert(&mut self, actor: DataId, (first, last): Range) {
         let ranges = self.actors.entry(actor).or_default();
 
@@ -142,6 +143,7 @@ impl Clock {
 
 /// Decodes the ranges of a clock, and rejects those that break its invariant.
 fn sorted_ranges<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<DataId, Vec<Range>>, D::Error> {
+    // Counters begin at 1. The ranges must be sorted, with a gap between neighbours.
     let are_valid = |ranges: &Vec<Range>| {
         ranges.iter().all(|(first, last)| (1..=*last).contains(first))
             && ranges.is_sorted_by(|earlier, later| earlier.1.saturating_add(1) < later.0)
@@ -154,6 +156,7 @@ fn subtract((mut first, last): Range, others: &[Range]) -> Vec<Range> {
     let mut parts = Vec::new();
     let first_overlap = others.partition_point(|(_, end)| *end < first);
 
+    // Each overlapping range ends the part before it. `first` then moves behind that range.
     for &(start, end) in others[first_overlap..].iter().take_while(|(start, _)| *start <= last) {
         if start > first {
             parts.push((first, start - 1));

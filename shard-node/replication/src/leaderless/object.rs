@@ -36,7 +36,7 @@ pub(super) struct Value {
     /// [`Object::encode`] appends the bytes, so that decoding need not copy them.
     #[serde(skip)]
     pub bytes: Bytes,
-    /// 0 means never.
+    /// The wall clock time at which the value expires. 0 means never.
     pub expires_at_ms: u64,
     /// The group that the value was moved from, and its dot there. A context of any other group says nothing about this
     /// dot, although its retired actors may cover it.
@@ -205,6 +205,7 @@ impl Object {
             }
             Conflicts::LastWriterWins => self.winner().and_then(visible).into_iter().collect(),
             Conflicts::Counter => {
+                // The versions are sorted by dot, so all replicas choose the same put as the base of the counter.
                 let put = self.versions.iter().rev().find_map(visible);
                 counter::visible(self, put).into_iter().collect()
             }
@@ -310,10 +311,12 @@ impl Object {
         self.position(dot).ok().map(|index| &mut self.versions[index])
     }
 
+    /// The index of the version with this dot, or else the index at which to insert it.
     fn position(&self, dot: Dot) -> Result<usize, usize> {
         self.versions.binary_search_by_key(&dot, |version| version.dot)
     }
 
+    /// Adds a version, or replaces the one with the same dot. The context then covers it.
     pub(super) fn add(&mut self, version: Version) {
         self.context.observe(version.dot);
         match self.position(version.dot) {
@@ -393,10 +396,13 @@ impl Object {
         if !is_sorted || versions.iter().any(|version| version.dot.counter == 0) {
             return None;
         }
+
+        // The encoded context omits the dots of the versions.
         for version in &versions {
             context.observe(version.dot);
         }
 
+        // The bytes of the values follow, in the order of their versions.
         let mut object = Self { versions, context };
         for value in object.stored_values_mut() {
             value.bytes = codec::take_bytes(&mut rest).ok()?;

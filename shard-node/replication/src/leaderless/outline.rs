@@ -53,6 +53,7 @@ impl Message {
 
 fn outline(body: Body) -> Outline {
     match body {
+        // A `Store` without an id expects no response, so it is a repair.
         Body::Store { id: None, objects } | Body::Pulled { objects, .. } => {
             Outline { purpose: Purpose::Repair, id: None, keys: values(objects) }
         }
@@ -73,6 +74,7 @@ fn outline(body: Body) -> Outline {
     }
 }
 
+/// Decodes the values of each key, including expired ones. A malformed object has none.
 fn values(objects: Objects) -> Vec<(Bytes, Vec<PortableValue>)> {
     let entries = objects.entries.into_iter().filter(|entry| !entry.key.is_empty());
     let decode =

@@ -188,6 +188,7 @@ impl Peer {
             return false;
         };
 
+        // A peer whose clock has changed is catching up, so its time of blocking starts again.
         let has_progressed =
             self.reports.covered.as_ref().is_some_and(|old| old.clock != self.reports.uncovered[newest].clock);
         if has_progressed {

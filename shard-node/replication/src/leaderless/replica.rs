@@ -66,6 +66,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
+    /// Reads the durable state, and starts a new actor.
     pub fn open(options: Options, start: &Start, now: Now, store: &mut dyn Store) -> Result<Self, Fault> {
         let incarnation = mix(mix(start.entropy, options.node.0), start.data.0);
         let mut state = DurableState::open(&options, start, now.wall_ms, store)?;

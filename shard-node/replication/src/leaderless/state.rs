@@ -205,6 +205,7 @@ impl DurableState {
         step.effects.push(Effect::Persist(self.last_flushed));
     }
 
+    /// Records that the writes up to `id` are durable, and advances the durable base of the clock.
     pub fn on_persisted(&mut self, id: WriteId) {
         self.persisted = self.persisted.max(id);
         while let Some((_, base)) = self.pending_bases.pop_front_if(|(write, _)| *write <= id) {

@@ -137,6 +137,7 @@ impl Log {
             return None;
         }
 
+        // The entry belongs to the last epoch that began at or before it.
         let begun = self.starts.partition_point(|(_, first)| *first <= index);
         self.starts[..begun].last().map(|(epoch, _)| *epoch)
     }
@@ -191,6 +192,7 @@ impl Log {
         &entries[known..]
     }
 
+    /// Appends an entry. The first entry of an epoch also enters the table of epoch starts.
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(entry.position.index, last.index.next(), "a new entry must follow the last one without a gap");
@@ -224,6 +226,7 @@ impl Log {
         batch
     }
 
+    /// Removes the entries from `from` on, and the epochs that began among them.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(from > self.compacted.index, "compacted entries cannot be truncated");
         while let Some(entry) = self.entries.pop_back_if(|entry| entry.position.index >= from) {
@@ -278,6 +281,7 @@ impl Log {
         self.stored_bytes() <= limit || has_older_entries
     }
 
+    /// The last index of the oldest evicted range. Without such a range, the index of `compacted`.
     fn end_of_first_range(&self) -> Index {
         self.evicted.get(1).map_or(self.compacted.index, |range| range.after)
     }

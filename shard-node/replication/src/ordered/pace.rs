@@ -65,6 +65,7 @@ impl Pace {
         let Some(sample) = self.sample.take_if(|sample| sample.index <= through) else { return };
         let measured = now.since(sample.sent).min(reported.unwrap_or(Duration::MAX));
 
+        // The newest measurement has half of the weight.
         let time = match self.average {
             Some(average) if now.since(average.updated) <= AVERAGED_WITHIN => (average.time + measured) / 2,
             _ => measured,
@@ -106,6 +107,7 @@ impl Pace {
             return;
         }
 
+        // A replica that has become slow is excluded. It has relapsed if its last exclusion ended recently.
         if self.is_slow(now, limits) {
             let is_relapse = self.excluded_until.is_some_and(|until| now.since(until) < self.exclusion(limits) * 2);
             if is_relapse {

@@ -64,6 +64,7 @@ impl Burst {
     /// Takes the next step. A page that it returns in [`BurstStep::Send`] counts as sent. Returns `None` before the
     /// first page.
     pub(crate) fn next_step(&mut self, settings: &Settings) -> Option<BurstStep> {
+        // The burst grows while it has room and the initial copy has another page.
         let last = self.pages.last()?;
         let bytes: usize = self.pages.iter().map(|pulled| pulled.page.records.len()).sum();
         let has_room = self.pages.len() < settings.burst_pages as usize && bytes < settings.burst_bytes as usize;
@@ -77,6 +78,7 @@ impl Burst {
             };
         }
 
+        // Send the next confirmed page. The driver awaits only the last one.
         let page = self.pages[self.sent].clone();
         if next_start.is_none() && self.sent + 1 == self.pages.len() {
             return Some(BurstStep::Finish(page));

@@ -31,6 +31,7 @@ impl Maintenance {
         self.delete_obsolete();
         self.catch_up_on_merges()?;
 
+        // One edit holds the clears, the new tables and the number of the last batch.
         let mut changed_trees = Vec::new();
         self.edit(Claim::Checkpoint, |this, edit| {
             edit.manifest.through = through;

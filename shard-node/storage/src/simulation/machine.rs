@@ -16,7 +16,9 @@ use std::time::Duration;
 
 /// The message of every injected I/O error.
 pub(super) const INJECTED: &str = "injected fault";
+/// A simulation divides the sizes that the engine marks with [`scaled`] by this number.
 const SIZE_DIVISOR: u64 = 128;
+/// The size of the disk, unless a scenario limits it.
 const DISK_BYTES: u64 = 1 << 30;
 /// A sync takes this many times as long as another operation.
 const SYNC_COST: u64 = 30;
@@ -35,6 +37,7 @@ pub(crate) fn scaled(bytes: u64) -> u64 {
     if CURRENT.with_borrow(Option::is_some) { bytes / SIZE_DIVISOR } else { bytes }
 }
 
+/// One simulated computer: its threads, its clock and its disk.
 pub(super) struct Machine {
     pub(super) scheduler: Scheduler,
     disk: Mutex<Disk>,
@@ -123,6 +126,7 @@ impl Disk {
         self.full_until > Mono(0)
     }
 
+    /// Cancels the injected error and crash, and frees a disk that was full for a time. A [limit](Self::limit) stays.
     pub(super) fn end_faults(&mut self) {
         self.error_at = None;
         self.crash_at = None;

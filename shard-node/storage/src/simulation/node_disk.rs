@@ -44,6 +44,7 @@ impl SimulatedDisk {
         let machine = Machine::new(random.u64(..));
         let mut disk = Self { machine, random, options, recovered: None, completions: channel().1 };
 
+        // Copy `content` to the engine as one synced batch.
         let mut batch = Batch::default();
         for space in Space::ALL {
             content.dump(space).into_iter().for_each(|(key, value)| batch.set(space, key, Some(value)));
@@ -53,6 +54,7 @@ impl SimulatedDisk {
         Ok(disk)
     }
 
+    /// Starts the engine on the machine. It recovers whatever the data directory holds.
     fn start(&mut self) -> Result<&mut Process, StorageError> {
         self.machine.enter();
         let (sender, completions) = channel();
@@ -92,6 +94,7 @@ impl SimulatedDisk {
             with_disk(|disk| disk.files.lose_power(&mut self.random));
         }
 
+        // Read everything that the engine has recovered.
         let backend = self.start()?.enter();
         let mut batch = Batch::default();
         for space in Space::ALL {
@@ -114,6 +117,7 @@ struct Process {
     machine: Arc<Machine>,
     /// `None` after a clean close.
     backend: Option<DiskBackend>,
+    /// How many operations of the disk still complete after the kill.
     last_operations: u64,
 }
 
@@ -136,6 +140,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.machine.enter();
+
+        // The storage threads end during the last operations. After that, every operation fails.
         with_disk(|disk| disk.crash_after(self.last_operations));
         self.backend = None;
         with_disk(|disk| disk.crash_after(0));
@@ -145,6 +151,7 @@ impl Drop for Process {
     }
 }
 
+/// A backend that reads from the engine, and writes to both the engine and the mirror.
 struct MirroredBackend {
     process: Process,
     mirror: MemoryBackend,
@@ -228,6 +235,7 @@ impl Reader for MirroredBackend {
     }
 }
 
+/// A snapshot that enters its machine before each read.
 struct MachineSnapshot {
     machine: Arc<Machine>,
     snapshot: Box<dyn Reader + Send>,

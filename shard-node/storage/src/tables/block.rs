@@ -121,6 +121,7 @@ impl Block {
             _ => return None,
         };
 
+        // The block ends with the offsets of its records and their number.
         let count = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
         let offsets = bytes.len().checked_sub(OFFSET_BYTES * (count + 1))?;
         let block = Self { bytes: bytes.into(), offsets };

@@ -160,6 +160,7 @@ fn with_reserve<T>(
 
 /// Restores a block of which one page is wrong or unreadable. It tries each page, until the checksum matches.
 pub(super) fn repair(file: &File, handle: Handle) -> Option<Vec<u8>> {
+    // Each stripe adds one parity page, so the length of the file tells where the parity begins.
     let pages = file.length().ok()? / PAGE_BYTES as u64;
     let first_parity = pages - pages.div_ceil(STRIPE_PAGES + 1);
 

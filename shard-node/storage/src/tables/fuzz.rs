@@ -16,6 +16,8 @@ use std::sync::Arc;
 /// Reads `input` as a stored block of data or of an index. Returns whether it is valid.
 pub fn read_block(input: &[u8]) -> bool {
     let Some(block) = Block::decode(input.to_vec()) else { return false };
+
+    // Use every record as a read would. A missing check in `decode` then shows as a panic.
     for position in 0..block.len() {
         let key = block.share(block.key(position));
         assert!(block.seek(&key) <= block.len());
@@ -55,6 +57,8 @@ pub fn read_manifest(input: &[u8]) -> bool {
 /// Returns a valid input of [`read_manifest`].
 pub fn manifest_sample() -> Vec<u8> {
     let key = Bytes::from_static(b"\0\0\0\0\0\0\0\x01\0\0\0\0key");
+
+    // Write a real table with one record, because only a writer can create a `Table`.
     let (table, summary) = on_new_machine(|| -> std::io::Result<_> {
         let owner = DataDirectoryOwner { cluster: "fuzz".into(), node: NodeId(1) };
         let (directory, _) = Directory::open("/data".as_ref(), &owner).map_err(std::io::Error::other)?;
@@ -66,6 +70,7 @@ pub fn manifest_sample() -> Vec<u8> {
     })
     .expect("the simulated disk has no faults");
 
+    // The manifest has one tree, with two copies of that table and a running merge.
     let mut tree = Tree::default();
     table.iter().chain(&table).for_each(|table| tree.add(table.clone()));
     tree.begin_merge(0, 2);

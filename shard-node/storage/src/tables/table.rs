@@ -138,6 +138,8 @@ impl Table {
     /// Returns a record of the block that lies `offset` bytes into the table.
     pub(crate) fn sample(&self, files: &TableFiles, offset: u64) -> Result<Record, StorageError> {
         let mut block = files.block(self, self.root, Access::Maintenance)?;
+
+        // Descend into the first child that ends beyond the offset.
         for _ in 0..self.depth {
             let ends_before = |position| {
                 self.child(files, &block, position).is_ok_and(|(child, _)| child.end() <= self.start + offset)
@@ -187,6 +189,7 @@ impl Cursor<'_> {
                 self.enter(handle)?;
             }
 
+            // Take the next position of the lowest block. If it has none left, return to its parent.
             let is_data = self.path.len() > self.table.depth;
             let Some((block, positions)) = self.path.last_mut() else {
                 return Ok(None);
@@ -196,6 +199,7 @@ impl Cursor<'_> {
                 continue;
             };
 
+            // In a data block, the position is a record. In an index block, it is the child to enter next.
             if is_data {
                 return Ok(Some(record(block, position)));
             }

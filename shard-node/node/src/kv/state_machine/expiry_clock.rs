@@ -55,6 +55,7 @@ pub(super) struct Leases {
     gaps: Vec<SkippedGap>,
 }
 
+/// A gap between two entries that the expiry clock has not counted.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct SkippedGap {
     length_ms: u64,
@@ -77,6 +78,7 @@ impl Leases {
             gap.until_ms = gap.until_ms.saturating_add(length_ms);
         }
 
+        // At the limit, the new gap absorbs the newest stored one.
         if self.gaps.len() == GAPS_MAX {
             length_ms += self.gaps.remove(GAPS_MAX - 1).length_ms;
         }
@@ -180,6 +182,7 @@ impl ExpiryClock {
         epoch != self.leases.epoch || time.0 - self.time.0 >= millis(TIME_JUMP_MIN)
     }
 
+    /// What the clock shows at the replicated time `time`, given the gaps that it has skipped so far.
     fn read_without_gap(&self, time: ReplicatedTime) -> ExpiryReading {
         ExpiryReading {
             time: ReplicatedTime(time.0.saturating_sub(self.leases.lag_ms(time))),

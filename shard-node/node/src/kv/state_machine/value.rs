@@ -74,6 +74,7 @@ impl ValueRecord {
         let (Content::Value { expires_at_ms: due_ms, .. } | Content::Tombstone { until_ms: due_ms }) =
             &mut self.content;
         if *due_ms != NO_EXPIRY {
+            // The result must not become 0, which would mean that the value never expires.
             *due_ms = due_ms.saturating_add_signed(shift_ms).max(1);
         }
     }

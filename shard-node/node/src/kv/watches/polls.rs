@@ -160,6 +160,7 @@ impl Watches {
     /// Advances the indexed polls over a part of the log, except those that select one of its changes.
     fn advance_index(&mut self, found: &FoundChanges) {
         for Change { key, .. } in &found.changes {
+            // The index holds only hashes of the selections, so each candidate needs a check.
             let candidates = self.indexed.hashes_of(key).flat_map(|hash| self.indexed.ids_of(hash)).map(RequestId);
             let matching: Vec<_> = candidates.filter(|id| is_watched(&self.polls[id].query.selection, key)).collect();
             for id in matching {

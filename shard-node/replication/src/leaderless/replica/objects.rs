@@ -88,6 +88,7 @@ impl Replica {
             }
         }
 
+        // Schedule the removal of the garbage: at once, or when the floor covers a write.
         match Garbage::of(object, self.options.conflicts, &self.state.floor) {
             Garbage::None => {}
             Garbage::Now => self.schedule.add(&mut self.state, step, DUE_AT_ONCE, key),

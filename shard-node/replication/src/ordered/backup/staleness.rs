@@ -42,6 +42,8 @@ impl Staleness {
             self.fresh_as_of = self.fresh_as_of.max(Some(fresh_as_of));
             return;
         }
+
+        // The proof must wait for its entries. It adds nothing if a waiting one is at least as fresh.
         if self.pending.back().is_some_and(|newest| newest.fresh_as_of >= fresh_as_of) {
             return;
         }
@@ -52,6 +54,7 @@ impl Staleness {
         self.pending.push_back(Proof { fresh_as_of, commit });
     }
 
+    /// Lets the proofs take effect whose entries are now applied.
     pub(crate) fn note_applied(&mut self, through: Index) {
         while let Some(proof) = self.pending.pop_front_if(|proof| proof.commit <= through) {
             self.fresh_as_of = self.fresh_as_of.max(Some(proof.fresh_as_of));
@@ -88,6 +91,7 @@ impl Staleness {
     }
 }
 
+/// Creates the permit to read at `read_index`. Without `fresh_as_of`, it proves no staleness bound.
 fn permit(options: &Options, fresh_as_of: Option<Mono>, read_index: Index) -> ReadAnswer {
     let basis = if fresh_as_of.is_some() { StalenessBasis::HeartbeatAck } else { StalenessBasis::None };
     ReadAnswer::Permit(ReadPermit {

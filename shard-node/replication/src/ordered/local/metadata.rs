@@ -124,6 +124,7 @@ impl LocalState {
             self.read_configuration(now, effects);
         }
 
+        // Without votes, an epoch begins with a new configuration. A higher epoch thus reveals a missed one.
         let has_missed_change = !self.is_voting() && self.hard.epoch > self.hard.configuration.epoch;
         if self.changes().has_unsettled() || has_missed_change {
             self.read_configuration(now, effects);

@@ -49,6 +49,8 @@ impl Transactions {
         write: &KeyWrite,
     ) -> Result<(), StorageError> {
         let moment = writer.moment;
+
+        // Only an increment depends on the current value.
         let found = match write.mutation {
             Mutation::Increment { .. } => writer.read_summary(&write.key)?,
             _ => Summary::default(),
@@ -81,6 +83,7 @@ impl Transactions {
             };
             writer.store.delete(Space::State, intent_key);
 
+            // A commit stores the record of the intent. An abort leaves the old value.
             if ending == Ending::Commit {
                 writer.commit_intent(key, record)?;
             } else if writer.read_summary(key)?.expired_version(now).is_some() {

@@ -75,6 +75,7 @@ impl Locks {
 
     /// Returns the keys of a range that have an exclusive lock, in order.
     pub(super) fn exclusive_in(&self, range: &KeyRange) -> btree_set::Range<'_, Bytes> {
+        // The end must not lie below the start, or `range` would panic.
         let KeyRange { start, end } = range;
         let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
         self.exclusive.range::<Bytes, _>((Bound::Included(start), end))

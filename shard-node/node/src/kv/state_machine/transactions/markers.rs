@@ -125,6 +125,8 @@ impl Transactions {
         }
 
         let known = self.imported_record(writer.store, writer.moves, id)?;
+
+        // The marker replaces a known one only if it has a higher rank.
         if known.is_none_or(|known| rank(&known) < rank(&record)) {
             self.schedule_marker(writer.store, expiry_ms, id);
             writer.store.put(Space::State, self.imported_key(id), record.encode());

@@ -98,6 +98,7 @@ impl StateMachine {
     }
 }
 
+/// Converts a record to what a transaction reads. A deleted or expired key keeps its version.
 fn observed(record: Option<ValueRecord>, now: ReplicatedTime) -> Observed {
     let version = record.as_ref().map(|record| record.version).unwrap_or_default();
     let value: Option<VersionedValue> = record.and_then(|record| record.visible(now));

@@ -26,6 +26,7 @@ impl OpenTransactions {
         let locks = Locks::new(partitioning);
         let mut open = Self { place, prepared: BTreeMap::new(), unresolved: BTreeMap::new(), locks };
 
+        // The index lists the ids. The record of each tells whether it is prepared or an unresolved commit.
         let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
             let (key, _) = record?;
@@ -59,6 +60,7 @@ impl OpenTransactions {
         self.lock(id, prepared);
     }
 
+    /// Takes the locks of a prepared transaction and remembers it, without changing the store.
     fn lock(&mut self, id: TransactionId, prepared: PreparedTransaction) {
         for key in &prepared.exclusive {
             self.locks.take(key, LockMode::Exclusive, id);
