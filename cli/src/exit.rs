@@ -222,6 +222,7 @@ impl<T> OrFailChange<T> for Result<T, Error> {
     }
 }
 
+/// Returns the exit code for the error of a request.
 fn exit_of(error: &Error) -> Exit {
     match error {
         Error::Unreachable { .. } => Exit::Unreachable,
@@ -237,6 +238,7 @@ fn exit_of(error: &Error) -> Exit {
 /// Returns what to do about an error. For an unknown outcome, that is the command that looks it up.
 fn remedy_of(error: &Error) -> Option<String> {
     match error {
+        // A write that cannot be looked up leaves only a read of its key.
         Error::Unknown { write, .. } if !write.can_be_looked_up() => {
             Some(format!("fulcrum get {} {}", write.keyspace(), shell_word(write.key())))
         }
@@ -265,6 +267,7 @@ fn remedy_of(error: &Error) -> Option<String> {
     }
 }
 
+/// Returns advice in terms of this program's commands and flags, which the error's own message does not know.
 fn remedy_of_request(error: &RequestError) -> Option<String> {
     let remedy = match error {
         RequestError::DeadlineExceeded => "use a longer --deadline, or check `fulcrum status`",
@@ -300,12 +303,15 @@ fn remedy_of_abort(last: &RequestError) -> Option<String> {
 
 /// Quotes a key for a shell. Keys that are not printable text are given in hexadecimal.
 pub(crate) fn shell_word(key: &[u8]) -> String {
+    // First find the text that `fulcrum` would parse as this key. Text that looks like a tuple needs a backslash.
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._:+-{}@".contains(byte);
     let written = match (TupleKey::decode(key), str::from_utf8(key)) {
         (Some(tuple), _) => Ok(tuple.to_string()),
         (None, Ok(text)) if resembles_tuple(text) => Ok(format!("\\{text}")),
         (None, text) => text.map(str::to_owned),
     };
+
+    // Then protect it from the shell. Quotes do not help with a leading dash, which would start a flag.
     match written {
         Ok(text) if !key.is_empty() && key.iter().all(plain) && !text.starts_with('-') => text,
         Ok(text) if !text.chars().any(char::is_control) && !text.starts_with('-') => {

@@ -69,6 +69,7 @@ pub fn main() -> ExitCode {
     ExitCode::from(exit.code())
 }
 
+/// Prints a failure to standard error, in the format of `--output`.
 fn report(global: &Global, failure: &CliError) {
     match global.output {
         Output::Json => note(failure.to_json()),
@@ -86,6 +87,7 @@ fn run(cli: Cli) -> CommandResult {
     result
 }
 
+/// Runs the command with logs, and with a trace if `--trace` is set.
 async fn run_with_telemetry(cli: Cli) -> CommandResult {
     let telemetry = telemetry::init("fulcrum", &telemetry_config(&cli))
         .map_err(|error| CliError::start("cannot set up logging", &error))?;
@@ -100,14 +102,17 @@ async fn run_with_telemetry(cli: Cli) -> CommandResult {
     result
 }
 
+/// Calls the module of the command.
 async fn dispatch(cli: Cli) -> CommandResult {
     let context = Context::new(cli.global);
     match cli.command {
+        // Commands that run their own cluster.
         Command::Demo(args) => commands::demo::run(&context, &args).await,
         Command::Dev(args) => commands::dev::run(&context, &args).await,
         Command::Lab(args) => commands::lab::run(&context, &args).await,
         Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,
 
+        // Keys.
         Command::Get(args) => commands::get::run(&context, &args).await,
         Command::Put(args) => commands::write::put(&context, &args).await,
         Command::Delete(args) => commands::write::delete(&context, &args).await,
@@ -120,10 +125,12 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::Lock(args) => commands::lock::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,
 
+        // Files.
         Command::Import(args) => commands::import::run(&context, &args).await,
         Command::Export(args) => commands::export::run(&context, &args).await,
         Command::Backup(command) => commands::backup::run(&context, &command).await,
 
+        // Operating a cluster.
         Command::Keyspace(command) => commands::keyspace::run(&context, &command).await,
         Command::Apply(args) => commands::apply::run(&context, &args).await,
         Command::Move(command) => commands::scale::moves(&context, &command).await,
@@ -135,6 +142,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::Token(command) => commands::token::run(&context, &command).await,
         Command::Failover(command) => commands::failover::run(&context, &command).await,
 
+        // Tools.
         Command::Bench(args) => commands::bench::run(&context, &args).await,
         Command::Outcome(args) => commands::outcome::run(&context, &args).await,
         Command::Setup(command) => commands::setup::run(&context, &command),
@@ -143,6 +151,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
     }
 }
 
+/// Chooses the log filter by the number of `-v` flags. The first one only shows receipts.
 fn telemetry_config(cli: &Cli) -> TelemetryConfig {
     let filter = match (cli.global.verbose, &cli.command) {
         (0 | 1, Command::Dev(_)) => "warn",

@@ -166,6 +166,7 @@ impl PendingBatch {
     }
 }
 
+/// The result of a batch, with the hashes of its keys and the line of its last record.
 struct FinishedBatch {
     keys: Vec<u64>,
     last_line: u64,
@@ -198,6 +199,8 @@ async fn run_batches<F: Future<Output = LoadResult>>(
             continue;
         }
 
+        // Wait for the next batch from the source, or for the oldest batch in flight. The loop ends if neither can
+        // come.
         tokio::select! {
             Some(records) = source.recv(), if may_start && next.is_none() => next = Some(PendingBatch::new(records)),
             Some(FinishedBatch { keys, last_line, result }) = in_flight.next() => {

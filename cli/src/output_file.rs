@@ -41,6 +41,8 @@ impl OutputFile {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
+
+        // Write directly to anything that a rename must not replace.
         if is_open_file(&path) || existing.as_ref().is_some_and(|existing| !existing.is_file()) {
             let file = File::options().append(true).open(&path)?;
             return Ok(Self { file, unfinished: None });

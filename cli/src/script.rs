@@ -131,6 +131,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
     Ok(commands)
 }
 
+/// Decodes a line. The error names the column of the first invalid byte.
 fn decode_utf8(line: &[u8]) -> Result<&str, SyntaxError> {
     std::str::from_utf8(line).map_err(|error| {
         let valid = line.get(..error.valid_up_to()).unwrap_or_default();
@@ -146,11 +147,14 @@ fn decode_utf8(line: &[u8]) -> Result<&str, SyntaxError> {
 fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCommand>, SyntaxError> {
     let mut words = words(decode_utf8(line)?)?;
     let Some(verb) = words.next() else { return Ok(None) };
+
+    // Check the verb first, so that a misspelt one is not reported as a missing argument.
     const VERBS: &str = "use get, scan, put, delete, increment or if";
     if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "increment" | "if") {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
+    // All verbs have a keyspace and a key.
     let keyspace = words.require("the keyspace")?.text;
     let key = parse_key(&words.require("the key")?, encodings)?;
     let verb = match verb.text.as_str() {
@@ -233,8 +237,10 @@ fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
     })
 }
 
+/// The forms of a condition, for error messages.
 const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
 
+/// Parses one of the [`CONDITIONS`].
 fn parse_condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
     let word = words.require(CONDITIONS)?;
     match word.text.as_str() {
@@ -307,11 +313,13 @@ impl LineWords {
         self.words.next()
     }
 
+    /// Takes the next word. `what` describes it in the error if the line has ended.
     fn require(&mut self, what: &str) -> Result<Word, SyntaxError> {
         let end = self.end;
         self.words.next().ok_or_else(|| SyntaxError::at(end, format!("unexpected end of line: expected {what}")))
     }
 
+    /// Fails if a word is left.
     fn require_end(&mut self) -> Result<(), SyntaxError> {
         match self.words.next() {
             None => Ok(()),

@@ -188,6 +188,7 @@ impl Controls {
 
     /// Measures the matrix on a second cluster. The workload of the page pauses, so that it does not add latency.
     async fn measure(&self, exclusive: OwnedRwLockWriteGuard<()>) {
+        // Publish the progress for the page.
         *lock(&self.tradeoff) =
             Some(TradeoffRun { running: true, steps: tradeoff::STEPS, steps_done: 0, error: None, table: None });
         let progress = |steps_done| {
@@ -196,6 +197,7 @@ impl Controls {
             }
         };
 
+        // The workload resumes even if the measurement fails.
         let clients = self.lab.load();
         self.lab.set_load(0);
         let measured = async {
@@ -207,6 +209,7 @@ impl Controls {
         let table = measured.await.map(|matrix| matrix.table_json());
         self.lab.set_load(clients);
 
+        // As in `play`, free the controls and publish the result under one lock.
         if let Some(run) = &mut *lock(&self.tradeoff) {
             drop(exclusive);
             run.running = false;

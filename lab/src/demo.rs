@@ -75,12 +75,14 @@ async fn connect(config: Config, deadline: Duration) -> Result<Client> {
 /// # Errors
 /// A request outside the load failed, or the cluster does not recover from a crash.
 pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoResults> {
+    // Compare the modes.
     let progress = ProgressDisplay::of_parts("comparing the modes", tradeoff::STEPS);
     let matrix = tradeoff::measure(lab, tradeoff::DEFAULT_DURATION, |steps| progress.read_so_far(steps)).await;
     progress.finish();
     let matrix = matrix?;
     story.say(&matrix.render(story.paint));
 
+    // Import the data set and open the bank. Then run the load with its crashes.
     let client = connect(Config::new(lab.router_address().to_string()), TIMEOUT).await?;
     let demo = Demo { lab, client, context: Arc::new(LoadContext::new(options.seed)), options, story };
     let data = setup::data_set()?;

@@ -57,6 +57,7 @@ impl Lab {
         let was_stopped = state.metadata_stopped;
         change(&mut state);
 
+        // Apply the whole state, not only the difference. Setting a fault twice has no further effect.
         for (from, to) in self.all_links() {
             match state.links.get(&(from, to)) {
                 None | Some(Link::Open) => faults.network.heal_one_way(from, to),
@@ -67,18 +68,22 @@ impl Lab {
 
         faults.zone_network.set_faults(state.zones.clone());
         faults.network.delay_votes(state.late_votes);
+
+        // Faults of single nodes. The state has the offsets of clocks in seconds, and the node takes milliseconds.
         for (node, node_faults) in &faults.nodes {
             faults.network.set_paused(*node, state.paused.contains(node));
             node_faults.partition_metadata(state.lacks_metadata(*node));
             node_faults.shift_wall_clock(state.clocks.get(node).map_or(0, |seconds| seconds.saturating_mul(1000)));
         }
 
+        // The store is stopped or resumed only if that part of the state has changed.
         match (was_stopped, state.metadata_stopped) {
             (false, true) => faults.metadata.stop(),
             (true, false) => faults.metadata.resume(),
             _ => {}
         }
 
+        // The diagram and the console's time line show the new state.
         self.recorder().set_faults(state.for_recording(&self.nodes()));
         lock(&faults.history).update(state.labels(&self.nodes()), SystemClock.now().wall_ms);
     }
@@ -226,6 +231,7 @@ impl Lab {
     /// The faults in effect and their history, for the page.
     pub(crate) fn faults_json(&self) -> Value {
         let state = lock(&self.inner.faults.state);
+        // The page draws the nodes, and the links that are not open.
         let nodes = self.nodes().into_iter().map(|node| node_json(&state, node));
         let links = state.links.iter().map(|((from, to), link)| {
             let delay_ms = match link {
@@ -235,6 +241,7 @@ impl Lab {
             json!({ "from": from.0, "to": to.0, "cut": *link == Link::Cut, "delay_ms": delay_ms })
         });
 
+        // It also offers a control for each zone, and a choice of topologies.
         let zones =
             Zone::ALL.map(|zone| json!({ "id": zone, "lost": state.zones.get(&zone) == Some(&ZoneFault::Lost) }));
         let topologies =
@@ -252,6 +259,7 @@ impl Lab {
     }
 }
 
+/// The faults of one node, for the page.
 fn node_json(state: &FaultState, node: NodeId) -> Value {
     let running = if state.killed.contains(&node) {
         "down"
@@ -269,6 +277,7 @@ fn node_json(state: &FaultState, node: NodeId) -> Value {
     })
 }
 
+/// Adds `node` to the set, or removes it.
 fn set_membership(nodes: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
     if is_member {
         nodes.insert(node);

@@ -1,4 +1,7 @@
 //! Starts and stops the lab's cluster, and waits until its groups are healthy.
+//!
+//! A [`Lab`] is a [`LocalCluster`] with one keyspace per mode, a recorder of its messages, faults and a workload. The
+//! modules for faults and for the workload add their own methods to it.
 
 use crate::faults::Faults;
 use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
@@ -26,6 +29,7 @@ pub const KEYSPACES: [(&str, Mode); 5] = [
     ("carts", Mode::Leaderless),
 ];
 
+/// Time limit for the groups to become healthy.
 const SETTLE_WITHIN: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
@@ -71,6 +75,7 @@ pub struct Lab {
     pub(crate) inner: Arc<LabInner>,
 }
 
+/// The state that all clones of a [`Lab`] share.
 pub(crate) struct LabInner {
     /// `None` after [`Lab::stop`].
     cluster: Mutex<Option<LocalCluster>>,
@@ -95,6 +100,7 @@ impl Lab {
         let recorded = LocalClusterOptions { recorder: Some(recorder.clone()), ..cluster_options(options) };
         let cluster = LocalCluster::start(recorded).await?;
 
+        // The setup has its own client, with a deadline that suits a slow machine.
         let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
         let admin = Client::connect(setup).await?.admin();
         // A primary that moves for load balancing would look like an effect of a fault.
@@ -135,6 +141,7 @@ impl Lab {
         cluster.stop().await;
     }
 
+    /// Locks the cluster. Fails after [`Self::stop`].
     pub(crate) async fn cluster(&self) -> Result<MappedMutexGuard<'_, LocalCluster>, LabError> {
         MutexGuard::try_map(self.inner.cluster.lock().await, Option::as_mut)
             .map_err(|_| LabError("the lab has stopped; nothing was changed".to_owned()))
@@ -295,6 +302,7 @@ fn cluster_options(options: LabOptions) -> LocalClusterOptions {
     cluster
 }
 
+/// Whether the group serves requests, and all its replicas are current.
 fn is_healthy(group: &GroupStatus) -> bool {
     // The in-sync set of a `raft` or `paxos` group also lists voters that are behind. A replica that can prove a
     // staleness bound follows the current primary. In a leaderless group, it has repaired itself from all its peers.

@@ -164,12 +164,14 @@ impl Measurement<'_> {
         let conflict_key = format!("item/conflict/{}", fault as u8);
         tokio::join!(probes::write_in_all_modes(&self.near, &conflict_key, "near"), self.until_failed_over(fault));
 
+        // Observe the clients while the fault is still in effect.
         let failed_over = Instant::now();
         tokio::join!(probes::write_in_all_modes(&self.far, &conflict_key, "far"), async {
             sleep(OBSERVE_FOR).await;
             join_all(self.loads.each_ref().map(Workload::finish)).await
         });
 
+        // Heal the cluster, and read back what has survived.
         self.lab.heal().await?;
         self.lab.settle().await?;
         let run = FaultRun { began, failed_over, conflict_key };

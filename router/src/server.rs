@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
+/// The names of the gRPC services that a router offers.
 const SERVICES: &[&str] = &[
     KvServer::<KvService>::NAME,
     TransactionsServer::<TransactionsService>::NAME,
@@ -63,6 +64,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     let admin = start_admin(config, &context, &dispatch);
     let kv = KvService::new(dispatch, context.cluster_clock, config.default_deadline, context.lifecycle);
 
+    // Every service requires a client's token.
     let guard = context.guard;
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -75,6 +77,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     (routes, inspector)
 }
 
+/// Creates the sender of requests to groups, and keeps its metrics current.
 fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatch> {
     let table = context.table.clone();
     table.set_zone(config.zone.clone());
@@ -88,6 +91,7 @@ fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatc
     dispatch
 }
 
+/// Creates the `Backup` service, and follows the time of the last verified backup.
 fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
     tokio::spawn(backup::follow_verified(context.store.clone(), dispatch.metrics.clone()));
     BackupService {
@@ -100,6 +104,7 @@ fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
     }
 }
 
+/// Creates the `Admin` service, and starts its background tasks.
 fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Dispatch>) -> AdminService {
     let ServerContext { store, table, groups, .. } = context;
     let admin = AdminService {

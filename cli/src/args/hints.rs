@@ -103,6 +103,7 @@ const CAS: &str = "`fulcrum cas KEYSPACE KEY VALUE --expect-absent` writes only 
 
 /// Returns the error of the command line `words` with a hint, or the help if the command is missing.
 pub(super) fn explain(mut error: Error, words: &[OsString]) -> Error {
+    // Find the wrong word, and the command in which it occurs.
     let wrong = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg));
     let wrong = wrong.map(ToString::to_string).unwrap_or_default();
     let mut root = Cli::command();
@@ -152,10 +153,12 @@ fn reached_command<'a>(root: &'a Command, words: &[OsString], wrong: &str) -> &'
     command
 }
 
+/// Whether a list that is separated by spaces contains `word`, in any case.
 fn has_word(list: &str, word: &str) -> bool {
     list.split(' ').any(|listed| listed.eq_ignore_ascii_case(word))
 }
 
+/// Returns the hint of the first entry of [`MISTAKES`] that applies.
 fn known_mistake(command: &Command, wrong: &str) -> Option<String> {
     for mistake in MISTAKES {
         let applies = mistake.commands == "*" || has_word(mistake.commands, command.get_name());

@@ -93,6 +93,7 @@ impl Backup {
             _ => Problem::unreadable(MANIFEST, error),
         })?;
 
+        // A writer adds the checksum last, and then gives the directory its final name.
         if !listing.contains_key(MANIFEST_SUM) || directory.to_string().ends_with(PARTIAL) {
             let reason = "the directory is no backup, or the backup was never finished";
             return Err(Problem {
@@ -161,6 +162,7 @@ fn storage_has_failed(problems: &[Problem]) -> bool {
     problems.last().is_some_and(|last| last.kind == ProblemKind::Unreadable)
 }
 
+/// Whether the files have the names that a writer gives them, numbered from 1.
 fn has_valid_file_names(group: &GroupEntry) -> bool {
     (1..).zip(&group.files).all(|(number, entry)| entry.name == file::name(group.id, number))
 }
@@ -175,6 +177,7 @@ fn read_manifest_file(directory: &Directory, listing: &Listing, name: &str) -> R
     Ok(content)
 }
 
+/// Checks the manifest `text` against `sum`, the content of its checksum file, and decodes it.
 fn decode_manifest(text: &[u8], sum: &[u8]) -> Result<Manifest, Problem> {
     if sum != format!("{}\n", checksum(text)).as_bytes() {
         let reason =
@@ -247,6 +250,7 @@ fn check_group(
         }
     }
 
+    // The total is meaningful only if every file could be read to its end.
     let bytes = state.bytes;
     if problems.is_empty() && bytes != group.bytes {
         let reason =

@@ -126,6 +126,7 @@ pub fn put_record(content: &mut BytesMut, record: &KeyValueRecord) {
     content.put_slice(&record.value);
 }
 
+/// Puts a block header before `content`. `records_bytes` is the size of the records before compression.
 fn encode_block(kind: u8, content: &[u8], records_bytes: usize, count: u32) -> Bytes {
     let mut block = BytesMut::with_capacity(BLOCK_HEADER_BYTES + content.len());
     block.put_u8(kind);
@@ -213,6 +214,7 @@ impl From<io::Error> for Damage {
 
 /// Decompresses and decodes the content of a block. Returns `None` if it contradicts the block's header.
 fn decode_records(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyValueRecord>> {
+    // Decompress at most one byte more than the header states, which is enough to detect a wrong length.
     let mut plain = Vec::with_capacity(records_bytes);
     let mut decoder = DeflateDecoder::new(content).take(records_bytes as u64 + 1);
     decoder.read_to_end(&mut plain).ok()?;
@@ -220,6 +222,7 @@ fn decode_records(content: &[u8], records_bytes: usize, count: u32) -> Option<Ve
         return None;
     }
 
+    // Check each length before using it, because the accessors of `Bytes` panic at the end of the data.
     let mut plain = Bytes::from(plain);
     let mut records = Vec::new();
     while plain.has_remaining() {

@@ -53,6 +53,7 @@ impl LocalDirectory {
         partial.into()
     }
 
+    /// The error for a missing backup. It mentions an unfinished one of the same name.
     fn missing_error(&self) -> io::Error {
         let partial = self.partial_path();
         let mut reason = "no such directory".to_owned();
@@ -88,6 +89,7 @@ impl Storage for LocalDirectory {
                 Ok(metadata) if metadata.is_dir() => Entry::Directory,
                 Ok(metadata) if metadata.is_symlink() => Entry::Link,
                 Ok(_) => Entry::Special,
+                // The entry was removed during the listing.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(with_path(&entry.path())(error)),
             };

@@ -26,6 +26,7 @@ pub struct FileReader {
     chunk: Bytes,
     /// Offset of the next chunk in the file.
     next_offset: u64,
+    /// The checksum of all chunks so far.
     hasher: Xxh3,
 }
 
@@ -65,6 +66,7 @@ pub struct DataFile {
     input: FileReader,
     /// Number of the last block that was read, starting at 1.
     block_number: u64,
+    /// Number of keys in the blocks so far. The end block must state the same number.
     keys: u64,
     ended: bool,
 }
@@ -151,6 +153,7 @@ impl GroupRecords {
 
     /// Skips the first records of the group. It reads only the file in which they end.
     pub(super) fn skip_first(&mut self, mut records: u64) -> Result<(), String> {
+        // Skip whole files by their key counts in the manifest.
         while let Some((_, file)) = self.files.as_slice().first()
             && file.keys <= records
         {
@@ -168,6 +171,7 @@ impl GroupRecords {
     pub fn next_record(&mut self) -> Result<Option<KeyValueRecord>, String> {
         let damaged = |name: &str, damage: Damage| format!("{}/{name}: {damage}", self.directory);
         loop {
+            // Try the current block, then the next block of the open file, and then the next file.
             if let Some(record) = self.block.next() {
                 return Ok(Some(record));
             }

@@ -62,6 +62,7 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
     // The HTTP client uses the default provider of the process. The call fails only if one is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
 
+    // Only the time limits the retries, not their number.
     let backoff = BackoffConfig { init_backoff: PAUSES.start, max_backoff: PAUSES.end, base: 2.0 };
     let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_FOR };
     let builder = AmazonS3Builder::from_env()
@@ -70,6 +71,8 @@ fn build_client(bucket: &str) -> Result<AmazonS3, String> {
         // A bucket with Object Lock rejects uploads without a checksum.
         .with_checksum_algorithm(Checksum::SHA256)
         .with_http_connector(ReclassifyingConnector);
+
+    // The endpoint's scheme decides whether the client needs certificate authorities.
     let is_plain_http = match builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
         None => false,
         Some(endpoint) if endpoint.starts_with("https://") => false,
@@ -120,6 +123,7 @@ fn explain_wrong_setting(bucket: &str, error: &object_store::Error) -> Option<St
 
 /// Checks that the variables, the pod or the machine provide credentials.
 async fn check_credentials(store: &AmazonS3) -> Result<(), String> {
+    // Unsigned requests need no credentials.
     let skip_signature = AmazonS3Builder::from_env().get_config_value(&AmazonS3ConfigKey::SkipSignature);
     if skip_signature.as_deref() == Some("true") {
         return Ok(());

@@ -24,6 +24,7 @@ pub fn name_at(wall_ms: u64) -> String {
     format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}.{millis:03}Z", u8::from(month))
 }
 
+/// Whether a name has the form of [`PATTERN`]. The name of an unfinished backup also counts.
 fn is_named_after_time(name: &str) -> bool {
     let name = name.strip_suffix(PARTIAL).unwrap_or(name);
     name.replace(|letter: char| letter.is_ascii_digit(), "0") == PATTERN
@@ -75,6 +76,7 @@ pub struct PruneReport {
 /// # Errors
 /// The storage fails. Some old backups may be removed.
 pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn(&str)) -> io::Result<PruneReport> {
+    // Names sort by time, so a comparison of names compares the starts of backups.
     let newest_name = name_at(newest.begun_at_ms);
     let abandoned_before = name_at(newest.begun_at_ms.saturating_sub(ABANDONED_AFTER_MS));
     let mut older = names(series)?;
@@ -94,6 +96,7 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn
             Err(problem) => match problem.kind {
                 ProblemKind::Absent => {}
                 ProblemKind::Unfinished => {
+                    // A recent backup may still be running, and a directory with other files is not only a backup.
                     if name < abandoned_before && has_only_backup_files(&directory)? {
                         report.removed.push(name);
                     }
@@ -113,6 +116,7 @@ pub fn prune(series: &Directory, newest: &Manifest, keep: u64, announce: impl Fn
     Ok(report)
 }
 
+/// Whether a directory contains nothing but the files that a backup writes.
 fn has_only_backup_files(directory: &Directory) -> io::Result<bool> {
     let is_known =
         |name: &str| file::is_name(name) || name.starts_with(CLAIM) || name == MANIFEST || name == MANIFEST_SUM;

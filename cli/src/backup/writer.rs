@@ -59,11 +59,13 @@ impl BackupWriter {
     /// Removes all data files, to restart the backup.
     pub fn clear(&self) -> io::Result<()> {
         let names = self.partial.list()?.into_keys();
+        // A claim reserves the directory in object storage, so it must stay.
         self.partial.remove(names.filter(|name| !name.starts_with(CLAIM)).collect())
     }
 
     /// Writes the manifest, which completes the backup. If that fails, the caller abandons the backup.
     pub fn complete(&self, manifest: &Manifest) -> io::Result<()> {
+        // The manifest must not list a file that is missing or has another size.
         let listing = self.partial.list()?;
         for file in manifest.files() {
             if listing.get(&file.name) != Some(&Entry::File(file.size)) {
@@ -146,6 +148,7 @@ impl GroupWriter {
 
     /// Appends a record. Records must arrive in key order.
     pub fn add(&mut self, record: &KeyValueRecord) -> io::Result<()> {
+        // The first record of a file opens it.
         if self.file.is_empty() {
             self.file.extend_from_slice(&file::encode_header(self.group, self.file_number()?));
         }
@@ -173,10 +176,12 @@ impl GroupWriter {
         Ok(self.closed_files)
     }
 
+    /// The number of the open file. The first file has the number 1.
     fn file_number(&self) -> io::Result<u32> {
         u32::try_from(self.closed_files.len() + 1).map_err(io::Error::other)
     }
 
+    /// Encodes the open block and appends it to the open file.
     fn close_block(&mut self) -> io::Result<()> {
         if self.block_keys > 0 {
             self.file.extend_from_slice(&file::encode_records(&self.block, self.block_keys)?);
@@ -186,6 +191,7 @@ impl GroupWriter {
         Ok(())
     }
 
+    /// Appends the end block, writes the file to the storage, and records its manifest entry.
     fn close_file(&mut self) -> io::Result<()> {
         self.close_block()?;
         let mut content = std::mem::take(&mut self.file);

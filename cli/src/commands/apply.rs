@@ -25,10 +25,12 @@ use plan::{Action, Plan, Step};
 use serde_json::json;
 use std::io::{self, IsTerminal};
 
+/// The remedy for a run that has ended early.
 const REPEAT: &str = "repeat the command; it applies only what is missing";
 
 /// Shows the difference between the file and the cluster, and applies it after a confirmation.
 pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
+    // Plan all keyspaces before changing any, so that a refused file changes nothing.
     let declarations = file::read(&args.file)?;
     let admin = context.admin().await?;
     let answers = tokio::try_join!(admin.list_keyspaces(), admin.status(None));
@@ -37,6 +39,7 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
         CliError::new(Exit::Failed, "REFUSED", "nothing was applied", format!("\n  {}", reasons.join("\n  ")))
     })?;
 
+    // Show the plan. Waiting for changes in progress needs no confirmation.
     if !context.json() {
         print(plan.to_string())?;
     }
@@ -52,6 +55,7 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
         ask_for_confirmation(context, &plan)?;
     }
 
+    // A timeout or a signal ends only this command, not the changes in the cluster.
     let mut signals = StopSignals::listen()?;
     tokio::select! {
         applied = apply(context, &admin, &plan, args.no_wait) => applied?,
@@ -69,6 +73,7 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
     context.show(result, "the keyspaces match the file\n")
 }
 
+/// Asks the user on a terminal. Without a terminal, only `--yes` confirms.
 fn ask_for_confirmation(context: &Context, plan: &Plan) -> Result<(), CliError> {
     let unconfirmed = || CliError::usage("nothing was applied", "the changes were not confirmed");
     if !io::stdin().is_terminal() {
@@ -117,6 +122,7 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
         keyspace = admin.alter_keyspace(name, declaration.alteration()).await?;
     }
 
+    // The scale follows when the alter has ended.
     if let Some(groups) = declaration.spec.groups
         && plan::target_groups(&keyspace) != Some(groups)
     {

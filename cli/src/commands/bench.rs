@@ -131,6 +131,7 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
         }
     }
 
+    // Each caller ends by itself when the time is up.
     let mut measurements = Measurements::default();
     while let Some(ended) = callers.join_next().await {
         let (latencies, store) = ended.or_fail("a benchmark client failed")?;

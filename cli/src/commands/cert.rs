@@ -28,11 +28,13 @@ pub fn run(context: &Context, command: &CertCommand) -> CommandResult {
         check_server_name("--host", Some(host)).map_err(|error| CliError::usage("--host", error).remedy(remedy))?;
     }
 
+    // All processes share one certificate. It has their role, the local names, and the names of `--host`.
     let mut names = vec![TlsConfig::default().service_name];
     names.extend(LOCAL_NAMES.map(str::to_owned));
     names.extend(args.host.iter().cloned());
     write(args, sign_all(&names, args.days)?)?;
 
+    // Tell the user which flags and variables need these files.
     let ca = path_text(&args.dir, "ca.pem");
     let service = path_text(&args.dir, "service.pem");
     let key = path_text(&args.dir, "service.key");
@@ -89,6 +91,7 @@ fn pem_files(name: &str, identity: Identity) -> [PemFile; 2] {
 
 /// Writes the files. Without `--force`, writes none if any of them exists.
 fn write(args: &CertDevArgs, files: Vec<PemFile>) -> Result<(), CliError> {
+    // Check all files first, because a mix of old and new ones would not work together.
     let existing: Vec<_> = files.iter().map(|file| args.dir.join(&file.name)).filter(|path| path.exists()).collect();
     if !args.force
         && let Some(path) = existing.first()
@@ -101,6 +104,7 @@ fn write(args: &CertDevArgs, files: Vec<PemFile>) -> Result<(), CliError> {
         show_plan(format!("replace {}", path.display()));
     }
 
+    // The directory holds private keys, so only its owner may enter a new one.
     DirBuilder::new()
         .recursive(true)
         .mode(FOLDER_OF_OWNER)

@@ -29,6 +29,7 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
     }
 
+    // Delete until the router has finished or a signal arrives. `ended` is `None` after a signal.
     let delete = if args.all { keyspace.delete_all() } else { keyspace.delete_range(range.clone()) };
     let display = ProgressDisplay::start("deleting", count_for_bar(&keyspace, range).await);
     let mut progress = DeleteProgress { resume: resume.clone(), ..DeleteProgress::default() };
@@ -40,6 +41,7 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     display.finish();
     session.save()?;
 
+    // A failure says how much was deleted before it.
     let what = match progress.deleted {
         0 => format!("cannot delete the range of '{}'", args.keyspace),
         keys => format!("deleted {} of '{}', but not the rest of the range", number_of(keys, "key"), args.keyspace),
@@ -101,6 +103,7 @@ async fn run_delete(
     Ok(())
 }
 
+/// Prints the result of a complete delete.
 fn show(context: &Context, progress: &DeleteProgress) -> CommandResult {
     if context.global.verbose > 0 {
         for receipt in progress.receipts.values() {

@@ -21,12 +21,14 @@ pub async fn run(context: &Context, args: &DemoArgs) -> CommandResult {
     result
 }
 
+/// Runs the demo on `lab`. The caller stops the lab, however this function ends.
 async fn play(context: &Context, args: &DemoArgs, lab: &Lab, signals: &mut StopSignals) -> CommandResult {
     let json = args.json || context.json();
     let story = Story::new(json, context.global.verbose > 0);
     let seed = args.seed.unwrap_or_else(|| fastrand::u64(..RANDOM_SEEDS));
     let options = DemoOptions { duration: args.duration, clients: args.clients, seed };
 
+    // An error of a request keeps its own exit code and remedy.
     let results = tokio::select! {
         results = demo::run(lab, options, story) => results,
         () = signals.received() => {
@@ -39,6 +41,7 @@ async fn play(context: &Context, args: &DemoArgs, lab: &Lab, signals: &mut StopS
         None => CliError::new(Exit::Failed, "DEMO", "cannot complete the demo", format!("{error:#}")),
     })?;
 
+    // With JSON on standard output, the readable report goes to standard error.
     let report = results.report(story);
     if json {
         note(format!("\n{report}"));
@@ -47,6 +50,7 @@ async fn play(context: &Context, args: &DemoArgs, lab: &Lab, signals: &mut StopS
         print(format!("\n{report}\n"))?;
     }
 
+    // `--keep` lets the user explore the cluster until a signal arrives.
     if args.keep {
         story.say(&format!(
             "\nThe cluster keeps running. In another terminal:\n  export FULCRUM_ROUTER={}\n  \

@@ -24,6 +24,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         check_addresses(args)?;
     }
 
+    // Listen for signals before the start, so that Ctrl-C always leads to an orderly stop.
     let mut signals = StopSignals::listen()?;
     let options = LocalClusterOptions {
         nodes: args.nodes,
@@ -41,6 +42,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
         .await
         .map_err(|error| CliError::start("cannot start the web console", &error))?;
 
+    // Announce the addresses only when everything serves.
     if context.json() {
         print(format!("{}\n", as_json(&cluster, &console)))?
     } else {
@@ -48,6 +50,7 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     }
     let result = serve(&mut cluster, &mut signals, args.interactive).await;
 
+    // Stop the cluster even if `serve` has failed.
     note("stopping the cluster");
     drop(console);
     for (node, why) in cluster.stop().await {
@@ -106,6 +109,7 @@ async fn serve(cluster: &mut LocalCluster, signals: &mut StopSignals, is_interac
             ended = cluster.node_ended() => ended,
         };
 
+        // A node has ended by itself. The others continue without it.
         cluster.forget_node(node);
         note(format!("{node} has stopped unexpectedly: {why}"));
         let running = cluster.nodes().filter(|node| cluster.node_address(*node).is_some()).count();

@@ -24,6 +24,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
 
+    // Copy the rows. After an error or a signal, dropping the writer removes its temporary file.
     let interrupted = interrupted(&writer)?;
     let progress = ProgressDisplay::start(&format!("export '{}'", args.keyspace), None);
     let written = tokio::select! {
@@ -38,6 +39,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     writer.finish()?;
     session.save()?;
 
+    // If the records went to standard output, JSON there would corrupt them.
     let to_file = args.file != Path::new("-");
     if context.json() && to_file {
         context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64()}))?;
@@ -111,6 +113,7 @@ struct ExportWriter {
 }
 
 impl ExportWriter {
+    /// Opens the output. The path `-` means standard output, and the extension `.gz` turns compression on.
     fn open(path: &Path, format: Format) -> Result<Self, CliError> {
         let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         if path == Path::new("-") {
@@ -136,6 +139,7 @@ impl ExportWriter {
         self.writer.write(&record).map_err(|error| CliError::file(format!("cannot write {}", self.name), error))
     }
 
+    /// Flushes the records, and gives a temporary file its final name.
     fn finish(self) -> Result<(), CliError> {
         let what = format!("cannot complete {}", self.name);
         self.writer.finish().or_fail(&what)?;

@@ -27,6 +27,7 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
     }
 }
 
+/// Prints the loss certificates of one group or of all groups. With `entries`, it also prints the lost writes.
 async fn report(context: &Context, group: Option<&str>, entries: bool) -> CommandResult {
     let group = group.map(group_id).transpose()?;
     let admin = context.admin().await?;
@@ -39,6 +40,7 @@ async fn report(context: &Context, group: Option<&str>, entries: bool) -> Comman
     Ok(Exit::Ok)
 }
 
+/// Formats one row per loss certificate.
 fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
     if report.certificates.is_empty() {
         return "no loss certificates: no failover has put an acknowledged write at risk\n".to_owned();
@@ -60,6 +62,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
         ]);
     }
 
+    // With `entries`, the lost writes follow the table.
     let mut text = table.render(context.paint);
     if !entries {
         return text;
@@ -72,6 +75,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
     text
 }
 
+/// The cell `loss`. A certificate without acknowledged writes has no loss to close.
 fn loss_state(certificate: &Certificate) -> &'static str {
     match (certificate.acknowledged_lost, certificate.closed) {
         (0, _) => "-",
@@ -80,6 +84,7 @@ fn loss_state(certificate: &Certificate) -> &'static str {
     }
 }
 
+/// The cell `extent`: whether the certificate is known to list all lost entries.
 fn extent(certificate: &Certificate) -> String {
     match (certificate.extent_known, certificate.seen_on) {
         (true, Some(node)) => format!("known, from the log of {node}"),
@@ -88,6 +93,7 @@ fn extent(certificate: &Certificate) -> String {
     }
 }
 
+/// Formats a lost log entry, with one line for each of its writes.
 fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
     let kind = if entry.acknowledged { "may have been acknowledged" } else { "never acknowledged" };
     let mut text = format!("\n{} {} ({kind})\n", certificate.group, entry.position);
@@ -109,6 +115,7 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
     text
 }
 
+/// The JSON of the report, in which the lost entries have readable keys and values.
 fn as_json(report: &FailoverReport) -> Value {
     let mut document = json!(report);
     for (position, certificate) in report.certificates.iter().enumerate() {
@@ -147,6 +154,7 @@ fn write_json(write: &WriteOp) -> Value {
     object
 }
 
+/// Transfers the primary role to `node`, or else to a replica that the router chooses.
 async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandResult {
     let group = group_id(group)?;
     let node = node.map(node_id).transpose()?;
@@ -163,9 +171,12 @@ async fn promote(context: &Context, group: &str, node: Option<&str>) -> CommandR
     )
 }
 
+/// Starts a group from the replica on `node`.
 async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) -> CommandResult {
     let group = group_id(group)?;
     let node = node_id(node)?;
+
+    // The operator must confirm the loss, after the plan has described it.
     show_plan(format!("start {group} with the data of {node}, and discard the writes that only other replicas have"));
     if !accept_loss {
         let why = format!("acknowledged writes that {node} does not have would be lost");

@@ -12,12 +12,19 @@ use std::net::IpAddr;
 /// A reason why a group may stop serving when it loses a node. The numbers are ids of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Risk {
+    /// The metadata store does not respond.
     StoreSilent,
+    /// The store has reached its quota, and rejects writes.
     StoreFull,
+    /// The store was restored from an older state, and is not repaired yet.
     StoreRolledBack,
+    /// Too many members of etcd run on the machine that stops.
     StoreLosesMajority,
+    /// This remaining member could not write to the store.
     NoRouteToStore(u64),
+    /// This remaining member could not write to its disk.
     FailingDisk(u64),
+    /// The group is in the middle of a failover.
     NoPrimary,
 }
 
@@ -36,6 +43,7 @@ impl fmt::Display for Risk {
 }
 
 impl Risk {
+    /// What the operator can do about the risk.
     pub(super) fn remedy(self) -> &'static str {
         match self {
             Self::StoreSilent => "start etcd, or repair its network",
@@ -55,6 +63,7 @@ pub(super) fn without_nodes(status: &ClusterStatus, group: &GroupStatus, stoppin
         return None;
     }
 
+    // The members that remain must be able to take over.
     let survivors = status.nodes.iter().filter(|node| node.reachable && !stopping.contains(&node.id));
     let mut members = survivors.clone().filter(|node| group.in_sync.contains(&node.id));
     if needs_store(group) {
@@ -92,10 +101,12 @@ fn must_fail_over(status: &ClusterStatus, group: &GroupStatus, stopping: &[u64])
     loses_member && group.in_sync.iter().any(|id| !stopping.contains(id))
 }
 
+/// Whether a failover of the group needs a compare-and-swap in the metadata store.
 fn needs_store(group: &GroupStatus) -> bool {
     matches!(group.mode(), Mode::Sync | Mode::Async)
 }
 
+/// Returns why the metadata store accepts no such write at the moment, if anything.
 fn of_store(status: &ClusterStatus) -> Option<Risk> {
     if status.metadata_rollback.is_some() {
         Some(Risk::StoreRolledBack)
@@ -108,6 +119,7 @@ fn of_store(status: &ClusterStatus) -> Option<Risk> {
     }
 }
 
+/// Whether etcd has no majority without its members on the machines of these nodes.
 fn loses_store_majority(status: &ClusterStatus, stopping: &[u64]) -> bool {
     let members = &status.metadata_members;
     let stopping_nodes = status.nodes.iter().filter(|node| stopping.contains(&node.id));

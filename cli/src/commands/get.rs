@@ -17,6 +17,7 @@ use std::io::IsTerminal;
 
 /// Reads a key.
 pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
+    // A read of the siblings works in every mode. An ordered keyspace returns at most one value.
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
     let result = at_levels(keyspace.get(&key), &args.read)
@@ -25,6 +26,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
         .or_fail(format!("cannot get {}", args.key.describe()))?;
     session.save()?;
 
+    // The number of values determines the exit code.
     let encoding = args.encoding.encoding();
     let exit = match result.values.len() {
         0 => Exit::NotFound,
@@ -36,6 +38,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
         return Ok(exit);
     }
 
+    // Standard output gets only the values, one per line.
     for found in &result.values {
         match encoding {
             Encoding::Text if std::io::stdout().is_terminal() => print(format!("{}\n", visible_lines(&found.value)))?,
@@ -44,6 +47,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
         }
     }
 
+    // Everything else goes to standard error.
     let causal_context = Encoding::Hex.encode(&result.context);
     match exit {
         Exit::NotFound => note(format!("not found: {}", args.key.describe())),
@@ -62,6 +66,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     Ok(exit)
 }
 
+/// Converts the result. A single value appears in the object itself. A leaderless key also lists all its siblings.
 fn as_json(key: &[u8], result: &SiblingsResult, encoding: Encoding) -> Value {
     let mut object = json!({"found": !result.values.is_empty(), "receipt": receipt_json(&result.receipt)});
     key_fields(&mut object, key);
@@ -84,6 +89,7 @@ fn as_json(key: &[u8], result: &SiblingsResult, encoding: Encoding) -> Value {
     object
 }
 
+/// Adds a value and its times. A time of 0 is not set, and is omitted.
 fn add_value_fields(object: &mut Value, sibling: &Sibling, encoding: Encoding) {
     bytes_field(object, "value", &sibling.value, encoding);
     if sibling.written_at_ms > 0 {

@@ -32,6 +32,7 @@ const BATCHES_PER_DEADLINE: u64 = 8;
 struct InputErrors {
     /// The first malformed lines, at most `LISTED_MAX`.
     malformed: Vec<LineError>,
+    /// Number of all malformed lines.
     malformed_total: u64,
     /// The error that has ended the input early.
     failed: Option<ReadError>,
@@ -42,6 +43,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let ImportInput { bytes, name, size } = open(&args.file)?;
     let format = args.format.or_else(|| Format::of_name(&args.file));
 
+    // The options of the keyspace determine how records are written.
     let (client, session) = context.client_in_session().await?;
     let target = client.admin().show_keyspace(&args.keyspace).await;
     let values = loaded_values(&target, args)?;
@@ -72,11 +74,13 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let took = progress.finish();
     session.save()?;
 
+    // The summary also precedes an error, because it says how much was written.
     print_summary(context, &name, &errors, &loaded, took)?;
     let bad_total = errors.malformed_total + loaded.refused.len() as u64;
     exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
 }
 
+/// Returns `--batch`, or else the size that suits the keyspace.
 fn records_per_batch(args: &ImportArgs, target: &Result<KeyspaceInfo, Error>) -> usize {
     match (args.batch, target) {
         (Some(records), _) => usize::from(records),
@@ -93,6 +97,7 @@ fn print_summary(
     loaded: &LoadResult,
     took: Duration,
 ) -> Result<(), CliError> {
+    // The reader has found the malformed lines, and the loader the rejected ones. Merge them by line number.
     let mut listed = errors.malformed.clone();
     listed.extend(loaded.refused.iter().map(|bad| LineError { line: bad.line, reason: bad.error.to_string() }));
     listed.sort_by_key(|bad| bad.line);
@@ -110,6 +115,7 @@ fn print_summary(
         }));
     }
 
+    // The text lists the bad lines, and ends with the totals.
     for LineError { line, reason } in &listed {
         note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
     }
@@ -156,6 +162,8 @@ fn exit_of_import(
     if let Some(error) = failed {
         return Err(CliError::file(what, error));
     }
+
+    // With `--keep-going`, bad records only change the exit code. Without it, the first one is the error.
     if keep_going {
         return Ok(if bad == 0 { Exit::Ok } else { Exit::Partial });
     }
@@ -170,13 +178,16 @@ fn exit_of_import(
     }
 }
 
+/// The opened file, or standard input.
 struct ImportInput {
     bytes: Box<dyn Read + Send>,
+    /// The name of the input in messages.
     name: String,
     /// File size in bytes, if the input is a regular file.
     size: Option<u64>,
 }
 
+/// Opens the input. The path `-` means standard input.
 fn open(path: &Path) -> Result<ImportInput, CliError> {
     if path == Path::new("-") {
         return Ok(ImportInput { bytes: Box::new(std::io::stdin()), name: "standard input".to_owned(), size: None });
@@ -206,6 +217,7 @@ fn read_records(
         }
     };
 
+    // The outer error of an item ends the input. The inner error concerns only one line.
     let consumed = reader.consumed();
     for (line, item) in (1..).zip(reader) {
         report_bytes(consumed.load(Ordering::Relaxed));

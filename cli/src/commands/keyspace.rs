@@ -70,6 +70,7 @@ pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
     }
 }
 
+/// Starts a change of options, and waits for its end.
 async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let name = &args.name;
     let spec = KeyspaceSpec {
@@ -82,6 +83,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         ..KeyspaceSpec::default()
     };
 
+    // Start the change. The old options show whether it gives up a guarantee.
     let admin = context.admin().await?;
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
@@ -90,6 +92,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         note(format!("warning: {weakening}"));
     }
 
+    // The cluster completes the change even if this wait times out.
     if let Some(target) = keyspace.becoming.take() {
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
         let changed = changed.map_err(|_| timeout_error(name, args.wait))?;
@@ -141,6 +144,7 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
     }
 }
 
+/// The error of an alter that is still in progress after `waited`.
 fn timeout_error(name: &str, waited: Duration) -> CliError {
     let what = format!("the change of keyspace '{name}' is not complete after {}", duration::format(waited));
     let reason = format!(
@@ -177,6 +181,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     let admin = context.admin().await?;
     let keyspace = admin.show_keyspace(name).await.or_fail(format!("cannot show keyspace '{name}'"))?;
 
+    // List the options. The row `groups` names the groups instead of counting them.
     let mut table = Table::new(&["option", "value"]);
     table.row(["name".to_owned(), keyspace.name.clone()]);
     table.row(["id".to_owned(), keyspace.id.to_string()]);
@@ -184,6 +189,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
         table.row([option.to_owned(), if option == "groups" { words(&keyspace.groups) } else { value }]);
     }
 
+    // Further rows appear only during a change or a scale.
     if let Some(target) = &keyspace.becoming {
         table.row(["changing to".to_owned(), changeable_options(target)]);
     }
@@ -196,6 +202,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     context.show(keyspace_json(&keyspace), table.render(context.paint))
 }
 
+/// Drops a keyspace. Without `yes`, it only shows what the drop would do, and fails.
 async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) -> CommandResult {
     show_plan(format!("delete keyspace '{name}' with all its keys"));
     if force {
@@ -245,10 +252,12 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
     )
 }
 
+/// The end of a summary that names the primary zone. Empty if there is none.
 fn primary_zone_suffix(options: &KeyspaceOptions) -> String {
     options.primary_zone.as_ref().map(|zone| format!(", primaries in zone {zone}")).unwrap_or_default()
 }
 
+/// Formats the options that only a leaderless keyspace has.
 fn leaderless_rules(options: &KeyspaceOptions) -> String {
     format!(
         "write_quorum {}, read_quorum {}, conflicts {}",
@@ -272,6 +281,7 @@ pub(super) fn summary(options: &KeyspaceOptions) -> String {
 
 /// Returns the name and the value of each option that has an effect in the mode.
 pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String)> {
+    // The options of all modes.
     let mut rows = vec![
         ("mode", options.mode.to_string()),
         ("replication_factor", options.replication_factor.to_string()),
@@ -281,6 +291,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),
     ];
 
+    // A leaderless keyspace has quorums. The other modes have a primary, with its timers.
     if !options.mode.is_ordered() {
         rows.extend([
             ("conflicts", options.conflicts.to_string()),

@@ -36,6 +36,7 @@ pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
     result
 }
 
+/// Serves the page and runs the workload until a signal arrives.
 async fn serve(context: &Context, lab: &Lab, args: &LabArgs, signals: &mut StopSignals) -> CommandResult {
     let listen = args.console_listen.unwrap_or_else(|| preferred_address(PAGE_PORT));
     let page = LabPage::start(lab, listen).await.map_err(cannot_start)?;
@@ -64,12 +65,14 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
+/// The text that the lab prints when it is ready.
 fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
     let paint = context.paint;
     let router = lab.router_address();
     let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})"));
     let lines: Vec<String> = keyspaces.chunks(KEYSPACES_PER_LINE).map(|line| line.join(", ")).collect();
     let keyspaces = lines.join(",\n             ");
+    // Other commands need the router's address only if it is not the default.
     let export =
         if router == loopback(ROUTER_PORT) { String::new() } else { format!("  export FULCRUM_ROUTER={router}\n") };
 

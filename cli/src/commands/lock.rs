@@ -37,6 +37,7 @@ pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
         () = signals.received() => return Err(CliError::interrupted("stopped waiting", "the command was not run")),
     };
 
+    // The command's exit code counts only if the lock was held until the release.
     let result = supervise(args, &lock, &mut signals).await;
     if lock.is_lost() {
         return Err(lost_error(args));
@@ -50,6 +51,7 @@ pub async fn run(context: &Context, args: &LockArgs) -> CommandResult {
     result
 }
 
+/// Waits for the lock, for at most `--wait`.
 async fn acquire(keyspace: &Keyspace, args: &LockArgs) -> Result<Lock, CliError> {
     let request = keyspace.campaign(args.key.bytes()?, args.value.as_deref().unwrap_or_default()).ttl(args.ttl);
     let acquired = match args.wait {

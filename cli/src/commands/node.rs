@@ -14,6 +14,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The command that shows whether a change was applied.
 const STATUS: &str = "fulcrum status";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -28,6 +29,7 @@ pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
     }
 }
 
+/// Drains nodes and waits up to `within` for all of them. With `abort`, cancels their drains instead.
 async fn drain(context: &Context, names: &[String], abort: bool, within: Duration) -> CommandResult {
     let nodes = names.iter().map(|name| node_id(name)).collect::<Result<Vec<_>, _>>()?;
     let admin = context.admin().await?;
@@ -64,6 +66,7 @@ async fn cancel_drain(context: &Context, admin: &Admin, node: NodeId) -> Command
     )
 }
 
+/// Waits until `node` is empty, at most until `within` after `began`.
 async fn await_drain(
     context: &Context,
     admin: &Admin,
@@ -71,6 +74,7 @@ async fn await_drain(
     began: Instant,
     within: Duration,
 ) -> CommandResult {
+    // All nodes of the command share the time limit. The drain continues after it.
     let time_left = within.saturating_sub(began.elapsed());
     let emptied = tokio::time::timeout(time_left, wait_until_empty(context, admin, node)).await;
     if emptied.is_err() {
@@ -82,6 +86,7 @@ async fn await_drain(
         )));
     }
 
+    // An empty node stays marked as draining until the operator decides.
     context.show(
         json!({"node": node.0, "draining": true, "replicas": 0}),
         format!(
@@ -99,6 +104,7 @@ async fn wait_until_empty(context: &Context, admin: &Admin, node: NodeId) {
             if drain.replicas == 0 {
                 return;
             }
+            // Print a line only when the numbers have changed.
             if printed != Some(drain) && !context.json() {
                 note(progress(&drain));
             }

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 /// Looks up the outcome of a write.
 pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
+    // Rebuild the idempotency key from the options. Any low-water mark up to its sequence number is valid.
     let key = args.key.bytes()?;
     let sequence = Sequence(args.sequence);
     let idempotency =
@@ -23,6 +24,7 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
         .await
         .or_fail(format!("cannot look up the write to {}", args.key.describe()))?;
 
+    // Each state has a name for scripts and a sentence for users.
     let (state, text) = match &outcome {
         Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
         Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => {
@@ -36,6 +38,7 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     };
     context.show(json!({"state": state, "outcomes": outcomes_json(&outcome)}), format!("{text}\n"))?;
 
+    // A known outcome is a success of this command, even if the write has changed nothing.
     Ok(match outcome {
         Outcome::Known(_) => Exit::Ok,
         Outcome::NotSeen => Exit::NotFound,

@@ -32,14 +32,20 @@ const LISTED_MAX: usize = 20;
 /// Outcomes of a replay, accumulated over all keys.
 #[derive(Default)]
 struct ReplayCounts {
+    /// Number of keys that get a value.
     put: u64,
+    /// Number of keys that are deleted.
     deleted: u64,
+    /// Number of keys that need no change.
     same: u64,
+    /// The keys with the outcome [`KeyOutcome::WrittenSince`].
     written_since: Vec<LostKey>,
+    /// The keys with the outcome [`KeyOutcome::Absent`].
     absent: Vec<LostKey>,
     /// Number of lost writes whose outcome records have expired. The replay cannot tell whether another attempt of such
     /// a write survived the failover.
     expired_outcomes: u64,
+    /// The keys whose read or write failed.
     failed: Vec<(LostKey, Error)>,
 }
 
@@ -88,6 +94,8 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     }
 
     show(context, args, &counts)?;
+
+    // A failed key does not stop the others. It fails the command after the summary.
     let Some((lost, error)) = counts.failed.first() else { return Ok(Exit::Ok) };
     let keys = number_of(counts.failed.len() as u64, "key");
     let what = format!("{keys} could not be restored; the first one is '{}'", show_key(&lost.key));
@@ -109,6 +117,7 @@ async fn replay_certificate(
         tombstone_retention: tombstone_retention(client, &certificate.keyspace).await?,
     };
 
+    // Group the lost writes by key, and announce the work.
     let lost = lost_keys(certificate, args.never_acknowledged);
     let label = format!("{} {} -> {}", certificate.group, certificate.old_epoch, certificate.new_epoch);
     let keys = number_of(lost.len() as u64, "key");
@@ -117,6 +126,7 @@ async fn replay_certificate(
         certificate.keyspace
     ));
 
+    // Keys are independent of each other, so their order does not matter.
     let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
     let mut replays = stream::iter(lost).map(|lost| job.replay_key(lost)).buffer_unordered(CONCURRENT_KEYS);
     while let Some(replay) = replays.next().await {
@@ -142,10 +152,12 @@ pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -
     context.show(json!({"dismissed": dismissed}), format!("dismissed {}\n", number_of(dismissed, "lost write")))
 }
 
+/// Whether the certificate lists acknowledged writes that no operator has replayed or dismissed.
 fn is_open(certificate: &Certificate) -> bool {
     certificate.acknowledged_lost > 0 && !certificate.closed
 }
 
+/// Records in the cluster that an operator has handled the loss, which ends its alert.
 async fn close_loss(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
     let admin = context.admin().await?;
     let group = certificate.group;
@@ -174,11 +186,13 @@ async fn certificates_of(
         ));
     }
 
+    // Select the requested failover, or all of them.
     let mut certificates = report.certificates;
     certificates.retain(|certificate| epoch.is_none_or(|epoch| certificate.new_epoch.0 == epoch));
     certificates.sort_by_key(|certificate| std::cmp::Reverse(certificate.new_epoch));
     warn_of_unknown_extents(&certificates);
 
+    // A group whose losses are all closed is not an error, so this check precedes the removal of closed certificates.
     if certificates.is_empty() {
         let what = format!("nothing to restore in {group}");
         let error = CliError::new(Exit::NotFound, "NOT_FOUND", what, "no loss certificate matches");
@@ -203,6 +217,7 @@ fn warn_of_unknown_extents(certificates: &[Certificate]) {
     }
 }
 
+/// Returns how long the keyspace remembers a deleted key. Within this time, a condition detects the deletion.
 async fn tombstone_retention(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
     let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
     let found = keyspaces.into_iter().find(|found| found.name == keyspace);
@@ -269,6 +284,7 @@ impl ReplayJob<'_> {
             action => action,
         };
 
+        // Build the write, unless the key must stay as it is.
         let (write, outcome) = match action {
             ReplayAction::Same | ReplayAction::Absent(_) => return Ok(KeyOutcome::Same),
             ReplayAction::WrittenSince => return Ok(KeyOutcome::WrittenSince),
@@ -281,6 +297,8 @@ impl ReplayJob<'_> {
         if !self.args.yes {
             return Ok(outcome);
         }
+
+        // The condition protects a write that a client makes after the read above.
         let written = write.only_if(Condition::UnchangedSince(lost.common)).await?;
         Ok(if written.applied() { outcome } else { KeyOutcome::WrittenSince })
     }
@@ -292,6 +310,7 @@ impl ReplayCounts {
         self.absent.len() + self.failed.len()
     }
 
+    /// Counts the outcome of one key.
     fn add(&mut self, KeyReplay { lost, outcome, expired_outcomes }: KeyReplay) {
         self.expired_outcomes += expired_outcomes;
         match outcome {
@@ -305,6 +324,7 @@ impl ReplayCounts {
     }
 }
 
+/// Formats the first [`LISTED_MAX`] keys.
 fn first_keys(lost: &[LostKey]) -> Vec<String> {
     lost.iter().take(LISTED_MAX).map(|lost| show_key(&lost.key)).collect()
 }
@@ -318,6 +338,7 @@ fn unchanged_line(lost: &[LostKey], why: &str) -> String {
     format!("{} not changed, {why}: {}{more}\n", number_of(lost.len() as u64, "key"), first_keys(lost).join(" "))
 }
 
+/// Prints the summary of a replay, as JSON or as text.
 fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(), CliError> {
     if context.json() {
         return context.print_json(&json!({
@@ -334,6 +355,7 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
         }));
     }
 
+    // The changed keys come first, then the unchanged ones by reason.
     let mut text = if args.yes {
         format!("restored {}, deleted {}\n", number_of(counts.put, "key"), count(counts.deleted))
     } else {
@@ -349,6 +371,7 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
         &unchanged_line(&counts.absent, "absent and possibly deleted since the failover (restore them with --absent)");
     print(text)?;
 
+    // Warn of writes that the replay may apply a second time.
     if counts.expired_outcomes > 0 {
         note(format!(
             "{} may have survived the failover through another attempt; this cannot be checked, because the stored \

@@ -16,6 +16,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The command that shows whether a scale has begun.
 const MOVE_LIST: &str = "fulcrum move list";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time between two progress lines.
@@ -26,6 +27,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
     let name = &args.name;
     let began = Instant::now();
     let admin = context.admin().await?;
+    // Without a number of groups, the command is `--cancel`.
     let (what, begun) = match args.groups {
         Some(groups) => ("cannot scale", admin.scale_keyspace(name, groups).await),
         None => ("cannot cancel the scale of", admin.cancel_scale(name).await),
@@ -37,6 +39,7 @@ pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult
         _ => return show(context, &begun, None, &not_awaited_text(&begun)),
     };
 
+    // Wait for the end. A signal ends only the wait.
     let mut signals = StopSignals::listen()?;
     if !context.json() {
         note(format!("keyspace '{name}': {}", heading(&scale)));
@@ -65,6 +68,7 @@ fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>
     context.show(json!({"keyspace": keyspace_json(keyspace), "scale": report}), format!("{text}\n"))
 }
 
+/// The result of a command that does not wait: because of `--no-wait`, or because no scale is in progress.
 fn not_awaited_text(keyspace: &KeyspaceInfo) -> String {
     let name = &keyspace.name;
     let groups = number_of(keyspace.options.groups.into(), "group");
@@ -88,6 +92,7 @@ pub(super) struct FinishedScale {
     report: ScaleReport,
 }
 
+/// What one poll has found out about a scale.
 enum ScaleState {
     /// The router does not know the scale yet.
     Unknown,
@@ -138,6 +143,7 @@ async fn poll(admin: &Admin, name: &str, id: u64) -> Result<ScaleState, Error> {
     Ok(ScaleState::Finished(Box::new(FinishedScale { keyspace, report })))
 }
 
+/// The result of a scale that has ended, with advice on what it has left behind.
 fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> String {
     let name = &keyspace.name;
     let groups = number_of(keyspace.options.groups.into(), "group");
@@ -167,6 +173,7 @@ pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
     context.show(&reports, render(&reports, context.paint))
 }
 
+/// Formats a table of the unfinished moves, and two summary lines for each scale.
 fn render(reports: &[ScaleReport], paint: Paint) -> String {
     let mut table = Table::new(&["keyspace", "move", "from", "to"]).right(&["slots"]).left(&["driver", "state"]);
     let mut summaries = String::new();
@@ -210,6 +217,7 @@ pub(super) fn summary(report: &ScaleReport) -> String {
     }
 }
 
+/// Describes the share that is done, the estimated time left in whole seconds, and the current move.
 fn progress(report: &ScaleReport) -> String {
     let mut line = format!("{} % done", (report.done * 100.0).floor());
     if let Some(left_ms) = report.time_left_ms {
@@ -221,6 +229,7 @@ fn progress(report: &ScaleReport) -> String {
     line
 }
 
+/// The phase of a move, or what it is waiting for.
 fn move_state_text(slot_move: &MoveInfo) -> String {
     match (&slot_move.waiting, slot_move.waiting_ms) {
         (Some(reason), Some(ms)) => format!("waiting for {}: {reason}", span(Duration::from_secs(ms / 1000))),
@@ -229,6 +238,7 @@ fn move_state_text(slot_move: &MoveInfo) -> String {
     }
 }
 
+/// Sums up what a scale has moved, and for how long it has paused requests.
 fn totals_text(report: &ScaleReport) -> String {
     let scale = report.scale();
     let keys = count(report.keys);

@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 struct ScanResult {
     rows: Vec<Row>,
+    /// The token of the last page. `None` at the end of the range.
     resume: Option<Bytes>,
+    /// The weakest receipt of each group.
     receipts: BTreeMap<GroupId, Receipt>,
 }
 
@@ -28,12 +30,15 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let mut scan = scan_at_levels(keyspace.scan(args.range.range()?), &args.read);
     let what = format!("cannot scan '{}'", args.keyspace);
+
+    // `--count` prints one number, and needs none of the options below.
     if args.count {
         let count = scan.count().await.or_fail(what)?;
         session.save()?;
         return context.show(json!({"count": count}), format!("{count}\n"));
     }
 
+    // Read all pages before printing, because the table needs the widths of all rows.
     if args.reverse {
         scan = scan.reverse();
     }
@@ -63,6 +68,7 @@ pub(super) fn resume_token(text: &str) -> Result<Bytes, CliError> {
     }
 }
 
+/// Reads all pages of a scan. `accepted` lists the weaker levels of `--accept`, in their order.
 async fn read(scan: Scan, accepted: &[Level]) -> Result<ScanResult, fulcrum_client::Error> {
     let mut result = ScanResult::default();
     let mut pages = std::pin::pin!(scan.pages());
@@ -122,6 +128,7 @@ fn row_json(row: &Row, values: Option<Encoding>) -> Value {
     object
 }
 
+/// Prints the rows as a table. The summary goes to standard error, so that the output has only rows.
 fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
     let mut table = Table::new(&["key"]).right(&["version"]);
     if values.is_some() {
@@ -129,6 +136,7 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
     }
 
     for row in &result.rows {
+        // A row of a leaderless keyspace has a context instead of a version.
         let version = match row.siblings {
             _ if row.context.is_empty() => row.value.version.0.to_string(),
             1 => "-".to_owned(),

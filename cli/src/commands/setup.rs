@@ -42,6 +42,7 @@ pub fn run(context: &Context, command: &SetupCommand) -> CommandResult {
     }
 }
 
+/// Writes the folders of a new cluster, with new authorities and secrets.
 fn create(context: &Context, args: &SetupMachinesArgs) -> CommandResult {
     let inventory = Inventory::new(&args.machines)?;
     let root = Folder::create_new(&args.setup.dir)?;
@@ -64,6 +65,7 @@ fn create(context: &Context, args: &SetupMachinesArgs) -> CommandResult {
     report(context, &args.setup, &args.machines)
 }
 
+/// Writes the folders of further machines, with the existing authorities and secrets.
 fn add(context: &Context, args: &SetupMachinesArgs) -> CommandResult {
     let root = Folder::at(&args.setup.dir);
     let authority = root.child(AUTHORITY);
@@ -118,6 +120,7 @@ fn copy_secrets(authority: &Folder, machine: &Folder) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Prints what was written, and the next steps.
 fn report(context: &Context, args: &SetupArgs, machines: &[Machine]) -> CommandResult {
     let hosts: Vec<&str> = machines.iter().map(|machine| machine.host.as_str()).collect();
     let dir = args.dir.display();

@@ -29,6 +29,8 @@ pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let keyspace = args.keyspace.as_deref();
     let answers = tokio::try_join!(admin.status(keyspace), admin.list_moves(keyspace));
     let (status, mut scales) = answers.or_fail("cannot show the status")?;
+
+    // Only scales that still have moves are shown.
     scales.retain(|report| !report.moves.is_empty());
 
     let mut document = as_json(&status);
@@ -37,24 +39,30 @@ pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     context.show(document, render(&status, context.paint) + &scales + &upgrade::render(&status, context.paint))
 }
 
+/// Formats the sections from the problems to placement.
 fn render(status: &ClusterStatus, paint: Paint) -> String {
     let mut text = format!("cluster {}, map m{}\n\n", status.cluster_id, status.map_version);
+
+    // Problems of the metadata store come first, because they affect the whole cluster.
     let unreadable = status.unreadable_keyspaces.iter().map(|UnreadableKeyspace { name, reason }| {
         format!("keyspace {name} is unreadable: {reason}; repair that key, or run `fulcrum keyspace drop {name}`")
     });
-    for problem in status.metadata_rollback.clone().into_iter().chain(metadata_space_warning(status)).chain(unreadable)
-    {
+    let problems = status.metadata_rollback.clone().into_iter().chain(metadata_space_warning(status)).chain(unreadable);
+    for problem in problems {
         text.push_str(&paint.red(&problem));
         text.push_str("\n\n");
     }
 
     text.push_str(&failover_section(status, paint));
+
+    // The servers.
     text.push_str(&node_table(status, paint));
     text.push_str(&machine_table(status, paint));
     if status.groups.is_empty() {
         return text + "\nno groups; create a keyspace with `fulcrum keyspace create NAME`\n";
     }
 
+    // The data.
     text.push('\n');
     text.push_str(&keyspace_table(status, paint));
     text.push('\n');
@@ -157,6 +165,7 @@ fn data_on_node(status: &ClusterStatus, node: u64) -> DataSize {
     replicas.filter(|replica| replica.node == node).map(ReplicaStatus::data).sum()
 }
 
+/// The cell with the free disk space and its share, or `?` if the node did not report it.
 fn free_disk(node: &NodeStatus, paint: Paint) -> String {
     let Some(disk) = &node.disk else {
         return "?".to_owned();
@@ -196,11 +205,13 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, KeyspaceTotals> {
     keyspaces
 }
 
+/// The last cell of a node's row: red if the node is unreachable, and yellow with remarks if it is degraded.
 fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String {
     if let Some(why) = &node.error {
         return paint.red(&format!("unreachable: {why}"));
     }
 
+    // A reachable node can have several problems at once. Optional fields are `None` if their state is unknown.
     let mut remarks = Vec::new();
     if node.draining {
         remarks.push("draining".to_owned());
@@ -292,6 +303,7 @@ fn group_table(status: &ClusterStatus, paint: Paint) -> String {
     table.render(paint)
 }
 
+/// Names the replica that is furthest behind, with its lag. A leaderless replica lags by writes, not by log entries.
 fn worst_lag(group: &GroupStatus) -> String {
     let followers = group.replicas.iter().filter(|replica| replica.role() != Role::Primary);
     match followers.max_by_key(|replica| (replica.lag_entries, replica.lag_ms)) {
@@ -306,6 +318,7 @@ fn worst_lag(group: &GroupStatus) -> String {
     }
 }
 
+/// The last cell of a group's row: red if the group needs an operator, and yellow if it is degraded.
 fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> String {
     if group.retired && group.ready {
         return "retired".to_owned();
@@ -329,6 +342,7 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
         return paint.yellow("no serving primary");
     }
 
+    // The remaining states name the replicas that do not take part. Only a leaderless group can be unready here.
     let missing: Vec<String> = group
         .replicas
         .iter()
@@ -347,6 +361,7 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
     if failover_risk(status, group).is_some() { paint.yellow("may not fail over") } else { paint.green("ok") }
 }
 
+/// Says why a replica does not take part in its group.
 fn replica_problem(replica: &ReplicaStatus) -> &'static str {
     match (replica.reachable, replica.role()) {
         (false, _) => "unreachable",

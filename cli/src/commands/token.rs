@@ -10,6 +10,7 @@ use fulcrum_os::{Clock, SystemClock};
 use serde_json::json;
 use std::time::Duration;
 
+/// The command that lists the tokens, for remedies.
 const LIST: &str = "fulcrum token list";
 
 /// Runs a `fulcrum token` subcommand.
@@ -93,6 +94,7 @@ fn change_error(action: &str, error: &Error) -> CliError {
     }
 }
 
+/// Generates a secret for the settings of the services. It needs no cluster.
 fn generate(context: &Context, what: SecretKind) -> CommandResult {
     let id = match what {
         SecretKind::Root => ROOT,

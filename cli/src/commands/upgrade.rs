@@ -44,6 +44,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
         lines.push(paint.yellow(&format!("all processes support version {common}; run `fulcrum upgrade finalize`")));
     }
 
+    // After a finalization, some replicas can still be in the previous version.
     let lags = |group: &&GroupStatus| {
         group.replicas.iter().filter_map(|replica| replica.cluster_version).any(|version| version < active)
     };

@@ -1,4 +1,7 @@
 //! `fulcrum watch`: prints changes, one per line. On exit, the command prints a watch token for resuming the watch.
+//!
+//! A watch has four kinds of events: a current value, the end of the current values, a change, and the progress of a
+//! group. Each has a form as text (`line`) and as JSON (`as_json`).
 
 use crate::args::WatchArgs;
 use crate::context::{CommandResult, Context, key_from, note, print};
@@ -22,6 +25,7 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     let (keyspace, _) = context.keyspace(&args.keyspace).await?;
     let mut events = configure(keyspace.watch(), args)?.events();
 
+    // The watch ends after `--count` events, after `--duration`, or with a signal.
     let mut signals = StopSignals::listen()?;
     let time_up = async {
         match args.duration {
@@ -63,6 +67,7 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
     let mut counted = 0;
 
     while let Some(event) = events.try_next().await.or_fail(&what)? {
+        // Progress is shown only on request, and then with the token that continues from there.
         let token = match event {
             WatchEvent::Progress(_) if !args.progress => continue,
             WatchEvent::Progress(_) => events.token(),
@@ -74,6 +79,7 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
             print(line(&event, token.as_ref(), encoding, context.paint))?;
         }
 
+        // `--count` counts only the events that have a key.
         if matches!(event, WatchEvent::Current { .. } | WatchEvent::Change { .. }) {
             counted += 1;
             if args.count == Some(counted) {
@@ -84,6 +90,7 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
     Ok(())
 }
 
+/// Prints the token with which another run continues after the last printed event.
 fn print_resume_hint(context: &Context, token: &WatchToken) -> Result<(), CliError> {
     if context.json() {
         return print(format!("{}\n", json!({"event": "end", "token": token.to_string()})));
@@ -92,7 +99,9 @@ fn print_resume_hint(context: &Context, token: &WatchToken) -> Result<(), CliErr
     Ok(())
 }
 
+/// Converts an event to one JSON object. Its field `event` names the kind.
 fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -> Value {
+    // A current value and a put have the same fields for the value.
     let add_value = |object: &mut Value, value: &VersionedValue| {
         object["version"] = json!(value.version);
         object["expires_at_ms"] = json!(value.expires_at_ms);
@@ -183,6 +192,7 @@ fn key_line(start: &str, mut content: String, version: Version, paint: Paint) ->
     format!("{start}{content}{}\n", paint.dim(&end))
 }
 
+/// Formats how far the watch has read a group's log, and how old that state can be.
 fn progress_line(progress: &WatchProgress, token: Option<&WatchToken>, paint: Paint) -> String {
     let index = progress.position.cursor.position.index.0;
     let staleness = match progress.staleness {

@@ -1,4 +1,6 @@
 //! The commands that write one key: `fulcrum put`, `cas`, `delete`, `increment` and `touch`.
+//!
+//! A condition that does not hold is a result and no error. The command reports it, and exits with code 4.
 
 use crate::args::{CasArgs, DeleteArgs, IncrementArgs, PutArgs, TouchArgs};
 use crate::context::{CommandResult, Context, SessionFile, note, print, value_from};
@@ -36,6 +38,7 @@ pub async fn cas(context: &Context, args: &CasArgs) -> CommandResult {
     show(context, &session, "cas", &args.key.describe(), put.await)
 }
 
+/// Converts the `--expect` flag of `fulcrum cas`.
 fn condition(args: &CasArgs) -> Result<Condition, CliError> {
     if let Some(expected) = &args.expect {
         let expected = args.encoding.encoding().decode(expected);
@@ -145,6 +148,7 @@ fn show(
     Ok(exit)
 }
 
+/// The result for scripts. Its idempotency key is what `fulcrum outcome` needs.
 fn as_json(written: &WriteResult) -> Value {
     let existed = match written.outcome {
         WriteOutcome::Applied { existed, .. } => Some(existed),

@@ -11,7 +11,7 @@ use super::{LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, Re
 use crate::outage::{RETRY_PAUSE, RetryTimer};
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace};
-use fulcrum_types::{Condition, Level, Mutation, RequestError, Version, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Level, Mutation, RequestError, Sibling, Version, WriteOp, WriteOutcome};
 use std::collections::{HashMap, HashSet};
 
 /// A record, with the result of its last attempt.
@@ -56,6 +56,7 @@ async fn attempt(
     options: LoadOptions,
     result: &mut LoadResult,
 ) -> Vec<AttemptedRecord> {
+    // A leaderless keyspace protects newer values by this read. If the read fails, all records fail with it.
     let records = batch.len();
     if let Overwrite::BeforeTime(time_ms) = options.overwrite
         && let Err(error) = drop_superseded(keyspace, &mut batch, time_ms).await
@@ -64,10 +65,13 @@ async fn attempt(
     }
     result.kept += (records - batch.len()) as u64;
 
+    // An ordered keyspace protects them by a condition on each put.
     let replace = |record: &NumberedRecord| match options.overwrite {
         Overwrite::UpToVersion(version) => WriteOp { condition: Condition::UnchangedSince(version), ..put_of(record) },
         Overwrite::All | Overwrite::BeforeTime(_) => put_of(record),
     };
+
+    // Send the requests one after another, because the first one replaces what the later ones add to.
     let mut attempted = Vec::with_capacity(batch.len());
     for (kind, records) in split_into_requests(batch, options.values, &mut result.refused) {
         if records.is_empty() {
@@ -79,6 +83,7 @@ async fn attempt(
             WriteKind::SetCounters => set_counters(keyspace, &records).await,
         };
 
+        // The error of a whole request is the result of each of its records.
         let records = records.into_iter();
         match answer {
             Ok(answer) => attempted
@@ -100,8 +105,9 @@ async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, t
     let mut superseded = HashSet::new();
     for (key, found) in keys.into_iter().zip(found.items) {
         let values = found.map_err(Error::Request)?.values;
-        if values.iter().any(|sibling| sibling.written_at_ms >= time_ms && !own_values.contains(&(key, &sibling.value)))
-        {
+        let is_newer_foreign_value =
+            |sibling: &Sibling| sibling.written_at_ms >= time_ms && !own_values.contains(&(key, &sibling.value));
+        if values.iter().any(is_newer_foreign_value) {
             superseded.insert(key.clone());
         }
     }
@@ -112,8 +118,11 @@ async fn drop_superseded(keyspace: &Keyspace, batch: &mut Vec<NumberedRecord>, t
 /// What a request does with its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {
+    /// Puts that replace the stored values.
     Replace,
+    /// Blind puts, which keep the stored values.
     AddSiblings,
+    /// Increments that lead to the values of the records.
     SetCounters,
 }
 
@@ -197,6 +206,7 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
         return Ok(written);
     }
 
+    // Replace the rejections with the results of the second request.
     let context = WriteOp::restore_context(Version(0));
     let puts = over_limit.iter().map(|(record, _)| put_of(record).with_context(context.clone()));
     let retried = keyspace.batch_write(puts).await;
@@ -210,6 +220,7 @@ async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
     Ok(written)
 }
 
+/// Converts a record to a put. An expiry time of 0 means never.
 fn put_of(numbered: &NumberedRecord) -> WriteOp {
     let value = numbered.record.value.clone();
     let mutation = match numbered.record.expires_at_ms {

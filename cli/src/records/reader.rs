@@ -37,7 +37,9 @@ pub struct RecordReader {
     format: Format,
     /// Number of the last line that was read.
     line: u64,
+    /// Number of bytes that were read from the source.
     consumed: Arc<AtomicU64>,
+    /// Whether a read has failed. The iterator then ends.
     failed: bool,
 }
 
@@ -64,6 +66,7 @@ impl RecordReader {
         let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
         let mut raw = BufReader::with_capacity(BUFFER_BYTES, MinLengthReader(counting_reader));
 
+        // `fill_buf` shows the first bytes without consuming them.
         let compressed = raw.fill_buf().map_err(read_error)?.starts_with(&GZIP_MAGIC);
         let mut input: Box<dyn BufRead + Send> = if compressed {
             Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
@@ -71,6 +74,7 @@ impl RecordReader {
             Box::new(raw)
         };
 
+        // The first bytes of the uncompressed text show its encoding and format.
         let start = input.fill_buf().map_err(read_error)?;
         if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) {
             let reason = "the input is UTF-16; convert it to UTF-8, for example with `iconv -f UTF-16 -t UTF-8`";
@@ -87,6 +91,7 @@ impl RecordReader {
         Arc::clone(&self.consumed)
     }
 
+    /// Parses the current line, without its byte order mark and line break.
     fn parse(&self, line: &[u8]) -> Result<KeyValueRecord, LineError> {
         let line = match self.line {
             1 => line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line),
@@ -102,6 +107,7 @@ impl RecordReader {
     }
 
     fn next_line(&mut self) -> io::Result<NextLine> {
+        // Read one byte more than the maximum, to detect a longer line without holding all of it.
         let mut line = Vec::new();
         let limit = MAX_LINE_BYTES as u64 + 1;
         self.input.by_ref().take(limit).read_until(b'\n', &mut line)?;
@@ -112,6 +118,7 @@ impl RecordReader {
             return Ok(NextLine::Complete(line));
         }
 
+        // Discard the rest of the long line.
         if !line.ends_with(b"\n") {
             self.input.skip_until(b'\n')?;
         }

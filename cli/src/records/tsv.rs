@@ -5,8 +5,10 @@
 
 use super::KeyValueRecord;
 
+/// The start of the third field.
 const EXPIRY: &str = "expires_at_ms=";
 
+/// Parses a line without its line break.
 pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     let mut fields = line.split(|byte| *byte == b'\t');
     let key = fields.next().unwrap_or_default();
@@ -32,6 +34,7 @@ fn parse_expiry(field: &[u8]) -> Option<u64> {
     number.parse().ok()
 }
 
+/// Reverses [`escape`].
 fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
     let mut plain = Vec::with_capacity(field.len());
     let mut bytes = field.iter().copied();
@@ -66,6 +69,7 @@ fn hexadecimal(digits: [Option<u8>; 2]) -> Result<u8, String> {
     }
 }
 
+/// Appends a record to `line`, without a line break.
 pub(super) fn write(record: &KeyValueRecord, line: &mut Vec<u8>) {
     escape(&record.key, line);
     line.push(b'\t');
@@ -82,6 +86,7 @@ pub(super) fn escape_first(line: &mut Vec<u8>) {
     }
 }
 
+/// Appends a key or value, with its backslashes and control characters escaped.
 fn escape(field: &[u8], line: &mut Vec<u8>) {
     for byte in field {
         match byte {

@@ -53,6 +53,8 @@ fn escape_harmful(json: String) -> String {
     escaped
 }
 
+/// Replaces each integer above [`EXACT_MAX`] with its digits as a string. Copies the value only if it has such an
+/// integer.
 fn quote_large_integers(value: &Value) -> Cow<'_, Value> {
     if is_exact(value) {
         return Cow::Borrowed(value);
@@ -79,6 +81,7 @@ pub fn read_receipt_line(receipt: &Receipt) -> String {
         level += &format!(" from {}", nodes(&receipt.acknowledged_by));
     }
 
+    // The basis says how the replica has proved the bound.
     let staleness = match (receipt.staleness, receipt.basis) {
         (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
         (Some(bound), _) => format!("at most {} stale ({})", latency(bound), receipt.basis.name()),
@@ -103,6 +106,7 @@ fn origin(receipt: &Receipt) -> String {
     let zone = receipt.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
     let replica = format!("{} of {group}{zone}", receipt.replica);
 
+    // Only the receipts of leaderless keyspaces have a quorum. They have no log position.
     let Some(quorum) = &receipt.quorum else {
         let epoch = receipt.epoch.0;
         let index = receipt.index.0;

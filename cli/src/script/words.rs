@@ -12,6 +12,7 @@ pub(super) struct Word {
     pub(super) column: usize,
 }
 
+/// The characters of a line, with the column for error messages.
 struct CharReader<'a> {
     rest: Peekable<Chars<'a>>,
     /// Column of the next character, starting at 1.
@@ -54,6 +55,7 @@ pub(super) fn words(line: &str) -> Result<LineWords, SyntaxError> {
     Ok(LineWords { words: words.into_iter(), end })
 }
 
+/// Reads a word without quotes, up to the next space or tab.
 fn read_bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     let mut text = String::new();
     while let Some(letter) = chars.peek() {
@@ -69,11 +71,13 @@ fn read_bare(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     Ok(text)
 }
 
+/// Reads a word in quotes, beginning at the opening quote.
 fn read_quoted(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
     let begin = chars.column;
     let unclosed = || SyntaxError::at(begin, "the quote is not closed on this line");
     let quote = chars.next().ok_or_else(unclosed)?;
 
+    // Copy up to the closing quote. A backslash starts an escape only within double quotes.
     let mut text = String::new();
     loop {
         let column = chars.column;
@@ -94,12 +98,14 @@ fn read_quoted(chars: &mut CharReader<'_>) -> Result<String, SyntaxError> {
         text.push(letter);
     }
 
+    // Unlike a shell, the parser does not join a quoted word with the text after it.
     match chars.peek() {
         None | Some(' ' | '\t') => Ok(text),
         Some(_) => Err(SyntaxError::at(chars.column, "a space must follow the closing quote")),
     }
 }
 
+/// Returns the character that a backslash and `letter` stand for.
 fn unescaped(letter: char) -> Option<char> {
     match letter {
         '\\' | '"' => Some(letter),

@@ -286,7 +286,8 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     assert_eq!(rest["rows"].as_array().map(Vec::len), Some(200));
     assert_eq!(rest["rows"][0]["key"], "key/0300");
 
-    let (tsv, json) = (folder.join("users.tsv"), folder.join("users.jsonl.gz"));
+    let tsv = folder.join("users.tsv");
+    let json = folder.join("users.jsonl.gz");
     dev.ok(&["export", "users", tsv.to_str().unwrap()]);
     dev.ok(&["export", "users", json.to_str().unwrap()]);
     dev.ok(&["keyspace", "create", "copy"]);
@@ -312,7 +313,8 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
 }
 
 fn tuple_keys_and_touch(dev: &DevProcess) {
-    let (key, prefix) = (r#"("order", {"al ice"}, 7)"#, r#"("order")"#);
+    let key = r#"("order", {"al ice"}, 7)"#;
+    let prefix = r#"("order")"#;
     dev.ok(&["put", "copy", key, "tea", "--ttl", "10m"]);
     assert_eq!(dev.exit(&["get", "copy", &format!("\\{key}")]), Some(3), "the plain key is another one");
     assert_eq!(dev.exit(&["get", "copy", r#"("order", alice)"#]), Some(2));

@@ -60,6 +60,7 @@ impl<'a> BatchWrite<'a> {
         self
     }
 
+    /// Sends the batch. Only a leaderless keyspace needs the contexts first.
     async fn send(self) -> Result<BatchWriteResult, Error> {
         self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
@@ -122,12 +123,14 @@ impl<'a> BatchWrite<'a> {
             to_send.push(op);
         }
 
+        // Send the remaining writes, and map their results back to the caller's positions.
         let sent =
             if to_send.is_empty() { BatchWriteResult::default() } else { self.send_ops(&to_send, until).await? };
         let items = sources.iter().map(|source| source.result(&sources, &sent)).collect();
         Ok(BatchWriteResult { items, ..sent })
     }
 
+    /// Reads the siblings and the causal context of each key.
     async fn read_contexts(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {
         if keys.is_empty() {
             return Ok(BatchSiblingsResult::default());
@@ -142,6 +145,7 @@ impl<'a> BatchWrite<'a> {
         BatchSiblingsResult::from_wire(answer, keys.len())
     }
 
+    /// Sends writes as one request under a new idempotency key, and records the receipts in the session.
     async fn send_ops(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();

@@ -159,6 +159,7 @@ impl KnownContexts {
             return;
         };
 
+        // After a put, its own value is the only one. After a delete, none remains.
         let own_values = if is_put { 1 } else { 0 };
         if *siblings == own_values {
             self.generations.lock().insert(key, context);
@@ -200,6 +201,7 @@ impl Keyspace {
         Ok(known.is_leaderless())
     }
 
+    /// Asks a router for the keyspace's options, and records whether it is leaderless.
     async fn learn_mode(&self, until: Instant) -> Result<(), FinalError> {
         let request = v1::GetKeyspaceRequest { name: self.name.clone() };
         let keyspace = self.client.inner.call(&request, until).await?;

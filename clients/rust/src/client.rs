@@ -223,6 +223,7 @@ impl ClientInner {
         Ok(self.client_id(until).await?.time_ms(client_id::now()))
     }
 
+    /// Returns the current client id. Asks a router for a new one if there is none, or if it is due for renewal.
     async fn client_id(&self, until: Instant) -> Result<Arc<IssuedId>, Error> {
         if let Some(issued) = self.current_id.current() {
             // While another task requests a new id, the old one is still good.
@@ -280,6 +281,7 @@ impl ActiveCall {
         self.until
     }
 
+    /// Sends attempts until one is answered, an error is final, or the time is up.
     async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
         let mut other_routers = client.routers.count() - 1;
         while Instant::now() < self.until {
@@ -311,6 +313,8 @@ impl ActiveCall {
             other_routers -= 1;
             self.prepare_retry(client, router, failure, request.writes()).await?;
         }
+
+        // The time is up. The last failure explains that better than a timeout, if there was one.
         Err(if self.retries.failures() == 0 { client.timeout_error() } else { self.retries.last_error() })
     }
 
@@ -329,6 +333,7 @@ impl ActiveCall {
             return Err(error);
         }
 
+        // Give up now if the pause would outlast the deadline.
         let pause = backoff::pause_after(self.retries.failures());
         if failed_at + pause >= self.until {
             return Err(self.retries.last_error());

@@ -17,6 +17,7 @@ const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// A longer time limit counts as this one. `Duration::MAX` would overflow the clock.
 pub(crate) const TIME_LIMIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// A function that returns the caller's span. See [`Config::trace_parent`].
 type TraceParent = Option<fn() -> Option<TraceContext>>;
 #[cfg(feature = "tracing-opentelemetry")]
 const DEFAULT_TRACE_PARENT: TraceParent = Some(crate::current_span::current_span);
@@ -221,6 +222,7 @@ impl Config {
         let transport = Transport::new(&address, self.connect_timeout, tls)?;
         let Some(token) = self.token.clone()? else { return Ok(transport) };
 
+        // Other machines must not see the token in plain text, unless the caller allows it.
         if transport.can_be_overheard() && !self.token_in_clear {
             let reason = format!(
                 "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \

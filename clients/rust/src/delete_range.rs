@@ -191,6 +191,7 @@ impl ActiveDelete {
         let resume_token = self.total.resume.clone().unwrap_or_default();
         let page_time = options.deadline.unwrap_or(inner.config.default_deadline()).min(TIME_LIMIT_MAX);
 
+        // A new stream continues from the last reported page.
         let open = |router, _: Instant| {
             let mut request = Request::new(v1::DeleteRangeRequest {
                 keyspace: keyspace.name.clone(),
@@ -212,6 +213,7 @@ impl ActiveDelete {
         self.add_to_totals(page)
     }
 
+    /// Records a page. An empty resume token marks the last one.
     fn add_to_totals(&mut self, page: v1::DeleteRangeProgress) -> Result<(), Error> {
         for receipt in receipts(page.receipts)? {
             self.delete.options.observe(&receipt);

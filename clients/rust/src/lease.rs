@@ -100,6 +100,7 @@ impl Lease {
         Err(Error::Config { reason })
     }
 
+    /// Creates a lease and starts its background task, without checking the keyspace's mode.
     pub(crate) fn start(keyspace: Keyspace, ttl: Duration) -> Result<Self, Error> {
         Self::check_ttl(ttl)?;
         let is_lost = watch::Sender::new(false);
@@ -127,6 +128,7 @@ impl Lease {
         self.add(key.into_bytes(), value.into_bytes(), Condition::Absent).await
     }
 
+    /// Puts a key with the lease's time to live, and starts to renew it if the put was applied.
     async fn add(&self, key: Bytes, value: Bytes, condition: Condition) -> Result<WriteResult, Error> {
         let state = &self.state;
         state.prepare_put(&key, &condition)?;
@@ -138,6 +140,7 @@ impl Lease {
             _ => return Ok(written),
         };
 
+        // After a slow put, the first renewal is already due.
         if now().since(sent_at) > state.renewal_interval() {
             sent_at = state.renew_after_slow_put(&key, version).await.unwrap_or(sent_at);
         }
@@ -175,6 +178,7 @@ fn is_applied(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(WriteOutcome::Applied { .. }))
 }
 
+/// Whether the key no longer has the version that this lease wrote.
 fn is_replaced(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(WriteOutcome::ConditionFailed { .. }))
 }
@@ -202,6 +206,7 @@ impl LeaseState {
         }
     }
 
+    /// Renews all keys whenever the oldest is due. Returns when the lease is lost.
     async fn renew_until_lost(&self) {
         let mut failures = 0;
         while !self.detect_loss() {
@@ -210,6 +215,7 @@ impl LeaseState {
                 continue;
             };
 
+            // Renew when the oldest key is due. Stop waiting for that if the lease ends first.
             let pause = if failures == 0 { Duration::ZERO } else { backoff::pause_after(failures) };
             let renewal = async {
                 let due_at = sent_at + self.renewal_interval();

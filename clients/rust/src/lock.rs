@@ -154,6 +154,7 @@ impl LockRequest<'_> {
         // The first error of the current outage, and when its last attempt failed.
         let mut outage: Option<(Error, Instant)> = None;
         while until.is_none_or(|until| Instant::now() < until) {
+            // Wait for a turn, and then put the key. The time limit ends only the wait.
             let turn = match until {
                 Some(until) => tokio::time::timeout_at(until, self.await_turn()).await,
                 None => Ok(self.await_turn().await),
@@ -166,6 +167,7 @@ impl LockRequest<'_> {
 
             match attempt {
                 Ok(Some(lock)) => return Ok(Some(lock)),
+                // Another client was faster. The router has answered, so any outage is over.
                 Ok(None) => (failures, outage) = (0, None),
                 // A put with an unknown outcome needs no lookup. If it was applied, its value expires.
                 Err(error) if is_temporary(&error) => {
@@ -177,6 +179,8 @@ impl LockRequest<'_> {
                 Err(error) => return Err(error),
             }
         }
+
+        // The time is up. Report an outage that still lasts, because the lock may have been free.
         outage.and_then(current_cause).map_or(Ok(None), Err)
     }
 
@@ -225,6 +229,7 @@ impl LockRequest<'_> {
 }
 into_future!(LockRequest -> Lock);
 
+/// Opens an `AwaitLock` stream, and waits for the message that gives this client its turn.
 async fn wait_in_queue(router: Transport, request: Request<v1::AwaitLockRequest>) -> Result<Turn, AttemptError> {
     let mut turn = rpc::kv(router).await_lock(request).await.map_err(|status| rpc::call_failure(&status))?.into_inner();
     match turn.message().await.map_err(|status| rpc::stream_failure(&status))? {

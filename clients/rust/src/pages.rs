@@ -92,6 +92,7 @@ impl<T> Pages<T> {
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
+        // Open a stream if there is none. It returns to `self` only after a successful read.
         let out_of_time = |_| AttemptError::Lost("no page before the deadline".into());
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
@@ -122,6 +123,7 @@ impl<T> Pages<T> {
             return Err(self.fail(final_error));
         }
 
+        // Give up at once if the pause would reach the deadline.
         let pause = backoff::pause_after(self.retries.failures());
         if Instant::now() + pause >= self.until {
             return Err(self.fail(self.retries.last_error()));

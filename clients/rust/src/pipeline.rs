@@ -56,6 +56,7 @@ pub struct Pipeline {
     inner: Arc<PipelineInner>,
 }
 
+/// The state that the clones of a pipeline and their unanswered requests share.
 struct PipelineInner {
     client: Arc<ClientInner>,
     /// One stream for each router. A stream opens when it is first used.
@@ -64,6 +65,7 @@ struct PipelineInner {
     current: Mutex<Option<CurrentStream>>,
     /// Limits the unanswered requests, including those that wait for a retry.
     capacity: Capacity,
+    /// Makes the retries after a broken stream keep the order of their submission.
     order: Arc<SendOrder>,
     /// Each request that others must not overtake holds a clone.
     order_token: Arc<()>,
@@ -96,6 +98,7 @@ impl PipelineInner {
     /// Stops using a router that fails requests although its stream works, unless that could reorder requests.
     fn leave(&self, router: ChosenRouter) {
         let mut current = self.current.lock();
+        // The pipeline itself holds one clone of the token.
         if Arc::strong_count(&self.order_token) == 1 {
             current.take_if(|current| current.router == router);
         }
@@ -139,6 +142,7 @@ impl Pipeline {
             order.reserve(position).wait(until).await;
         }
 
+        // Build the request. Its id and deadline stay 0 until the stream encodes an attempt.
         let client = &self.inner.client;
         let is_write = !matches!(op, Op::Get(_));
         let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
@@ -194,6 +198,7 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
         let is_router_suspected = may_be_router_fault(&failure);
         let prepared = self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await;
 
+        // A request that will not be sent again no longer keeps the pipeline at its router.
         if prepared.is_err() {
             self.order_token = None;
         }
@@ -211,6 +216,7 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
                 // Only now may the next request follow.
                 drop(turn);
             }
+            // The cached causal context was outdated. Read a new one, and send the write again.
             Err(FinalError::Rejected(error))
                 if self.context_plan == ContextPlan::Cached && is_outdated_context(&error) =>
             {
@@ -283,6 +289,7 @@ impl<T> Future for PendingResponse<T> {
             return Poll::Ready(result);
         }
 
+        // The request was dropped without a result, so a write may have been applied.
         let reason = "the pipeline's runtime has stopped".to_owned();
         let error = if self.is_write {
             Error::Request(RequestError::Unknown { reason })

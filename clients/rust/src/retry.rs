@@ -92,6 +92,8 @@ impl Retries {
     /// Records a failed attempt, and decides what follows.
     pub(crate) fn record_failure(&mut self, failure: AttemptError) -> RetryDecision {
         self.failures += 1;
+
+        // A router that has lost a node's response reports `Unknown`. For the client, that is a lost response too.
         let failure = match failure {
             AttemptError::Rejected(RequestError::Unknown { reason }) => AttemptError::Lost(reason),
             other => other,
@@ -110,6 +112,7 @@ impl Retries {
             AttemptError::Rejected(error) => RetryDecision::Fail(self.final_rejection(error)),
         };
 
+        // A final error is reported by itself, so only the retried ones are kept as causes.
         if decision == RetryDecision::Again {
             self.record_cause(&failure);
         }

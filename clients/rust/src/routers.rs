@@ -102,6 +102,7 @@ impl Routers {
 
     /// Switches routers if this one may have caused the failure of an attempt with the deadline `until`.
     pub(crate) fn observe_failure(&self, router: ChosenRouter, failure: &AttemptError, until: Instant) {
+        // A timeout soon after a switch says nothing about the new router.
         let is_timeout = Instant::now() + TIMEOUT_MARGIN >= until;
         let had_time = self.history.lock().switched_at.is_none_or(|switched_at| until >= switched_at + TRIAL_TIME);
         if is_timeout && !had_time {
@@ -126,6 +127,7 @@ impl Routers {
         }
     }
 
+    /// Moves `steps` routers ahead in the list, unless another task has switched since `from` was chosen.
     fn advance(&self, history: &mut SwitchHistory, from: ChosenRouter, steps: usize) {
         if self.choose() == from {
             self.switches.fetch_add(steps, Ordering::Relaxed);

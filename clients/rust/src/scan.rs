@@ -124,6 +124,7 @@ pub struct Page {
 
 impl Page {
     fn from_wire(wire: v1::ScanPage) -> Result<Self, Malformed> {
+        // On the wire, a key with siblings is one row. Here each sibling becomes a row of its own.
         let mut rows = Vec::with_capacity(wire.rows.len());
         for row in wire.rows {
             let siblings = u32::try_from(row.siblings.len()).unwrap_or(u32::MAX);
@@ -277,6 +278,7 @@ struct ScanCursor {
 }
 
 impl ScanCursor {
+    /// Fetches the next page. Returns `None` at the end of the range or of the limit.
     async fn next(&mut self) -> Result<Option<Page>, Error> {
         if self.is_finished {
             return Ok(None);
@@ -291,6 +293,7 @@ impl ScanCursor {
             }
         }
 
+        // Other pages arrive on a stream of their own. `Pages` calls `open` whenever it needs a new one.
         let trace = self.pages.trace_context();
         let open = |router, until: Instant| {
             let mut request = Request::new(request.clone());
@@ -328,6 +331,7 @@ impl ScanCursor {
         let page = Page::from_wire(wire)?;
         self.scan.options.observe_all(&page.receipts);
 
+        // The scan ends with the range or with the limit.
         if let Some(keys_left) = &mut self.keys_left {
             *keys_left = keys_left.saturating_sub(page.keys);
         }
@@ -340,6 +344,7 @@ impl ScanCursor {
             self.pages.end_span();
         }
 
+        // The next page gets the whole deadline again.
         let deadline = self.scan.options.deadline;
         self.pages.begin_page(self.scan.keyspace.client.inner.until(deadline));
         Ok(page)

@@ -255,10 +255,13 @@ impl Transactions {
             .map(|(keyspace, range)| InKeyspace { keyspace: keyspace.into(), what: range.into() })
             .collect();
         let wanted = ReadSet { keys, ranges };
+
+        // Inside another transaction, the reads become part of that one.
         if let Some(outer) = Scope::current(&self.client) {
             return Box::pin(outer.transaction().snapshot(wanted)).await;
         }
 
+        // A snapshot has no commit. It only repeats its reads after an abort.
         let mut controller = self.controller();
         loop {
             let reader = controller.begin_reads(&self.client, &self.options).await?;
@@ -311,6 +314,7 @@ impl Transactions {
             let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
             controller.add_commit_time(started_at.elapsed());
 
+            // Every other result goes to the caller, which may run the closure again.
             let conflict = match answer {
                 Err(CommitError::Retryable(error)) if commit::is_lock_conflict(&error) => error,
                 answer => return answer,
@@ -320,6 +324,7 @@ impl Transactions {
                 _ => return Err(CommitError::Retryable(conflict)),
             };
 
+            // An id is used only once, so the repetition needs a new one.
             let id =
                 Box::pin(controller.prepare_repetition(&self.client, conflict)).await.map_err(CommitError::Final)?;
             request = CommitRequest { id, ..repeated };

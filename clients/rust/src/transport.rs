@@ -49,6 +49,7 @@ pub(crate) struct Transport {
     token: Option<Token>,
 }
 
+/// The state that all clones of a [`Transport`] share.
 #[derive(Debug)]
 struct Server {
     endpoint: Endpoint,
@@ -60,6 +61,7 @@ struct Server {
     failures: AtomicU64,
     /// Why the last attempt failed. `None` after a success.
     last_error: Mutex<Option<String>>,
+    /// Whether the last response came through a proxy.
     is_proxy: AtomicBool,
 }
 
@@ -82,6 +84,7 @@ impl Transport {
             reason: format!("invalid address '{address}': {why}; use {expected}://host:port"),
         };
 
+        // A wrong scheme is an error, so that an address never turns encryption on or off by itself.
         let uri: Uri = address.parse().map_err(|error: http::uri::InvalidUri| invalid(&error.to_string()))?;
         match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS && tls.is_none() => {
@@ -94,6 +97,7 @@ impl Transport {
         }
         let authority = uri.authority().cloned().ok_or_else(|| invalid("the host is missing"))?;
 
+        // The first request connects.
         let server = Server {
             endpoint: Endpoint { authority, connect_timeout, tls },
             connections: Mutex::default(),
@@ -118,7 +122,8 @@ impl Transport {
             (None, None) => true,
             _ => false,
         };
-        let (ours, theirs) = (&self.server.endpoint, &other.server.endpoint);
+        let ours = &self.server.endpoint;
+        let theirs = &other.server.endpoint;
         let same_tls = ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr);
         ours.authority == theirs.authority && ours.connect_timeout == theirs.connect_timeout && same_tls && same_token
     }
@@ -185,6 +190,7 @@ impl Server {
             return Err(reason);
         }
 
+        // Continue the attempt of a cancelled caller if it still has time. Otherwise begin a new one.
         current.take_if(|abandoned| abandoned.task.is_finished() || abandoned.until <= Instant::now());
         let attempt = current.get_or_insert_with(|| self.begin_attempt());
         if timeout_at(attempt.until, &mut attempt.task).await.is_err() {
@@ -193,6 +199,7 @@ impl Server {
         let causes = attempt.causes.clone();
         *current = None;
 
+        // Record a failure for the callers that wait for the lock.
         self.free_slot().ok_or_else(|| {
             let reason = format!("{}: {}", self.endpoint.authority, causes.describe());
             *self.last_error.lock() = Some(reason.clone());
@@ -228,6 +235,7 @@ impl Server {
 }
 
 impl Transport {
+    /// Sends a request on a connection with room for it, and returns when the response headers arrive.
     async fn send(self, mut request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
         self.server.set_destination(&mut request)?;
         let authorization = self.authorization();
@@ -245,6 +253,7 @@ impl Transport {
         let is_proxy = response.headers().contains_key(SERVER) || slot.streams_max() <= PROXY_STREAMS;
         self.server.is_proxy.store(is_proxy, Ordering::Relaxed);
 
+        // Translate two rejections. After the second one, a retry with the new token can succeed.
         if response.status() == StatusCode::PAYLOAD_TOO_LARGE {
             let reason = "a proxy rejected the request as too large (HTTP 413); it was not applied; raise the proxy's \
                           limit, such as client_max_body_size of nginx";

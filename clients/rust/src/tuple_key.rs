@@ -1,4 +1,7 @@
 //! Tuple keys, in the encoding that all packages share. `clients/README.md` defines it.
+//!
+//! Each part starts with a tag for its kind. Text and bytes follow with [`ESCAPES`], and end with [`END`]. An integer
+//! follows as 16 hexadecimal digits. Braces enclose the partition key.
 
 mod text;
 
@@ -6,7 +9,9 @@ use crate::error::Error;
 use crate::into_bytes::IntoBytes;
 use bytes::Bytes;
 
+/// Ends text or bytes. It is the lowest byte, so a string sorts before its extensions.
 const END: u8 = 0x00;
+// The tags of the kinds of parts.
 const BYTES: u8 = 0x02;
 const TEXT: u8 = 0x03;
 const INTEGER: u8 = 0x04;
@@ -61,6 +66,7 @@ pub trait KeyPart {
     fn append_to(&self, key: &mut Vec<u8>);
 }
 
+/// Appends text or bytes: the tag, the escaped content and [`END`].
 fn append_escaped(tag: u8, bytes: &[u8], key: &mut Vec<u8>) {
     key.push(tag);
     for byte in bytes {
@@ -72,6 +78,7 @@ fn append_escaped(tag: u8, bytes: &[u8], key: &mut Vec<u8>) {
     key.push(END);
 }
 
+/// Implements [`KeyPart`] for types that hold text or bytes.
 macro_rules! escaped_parts {
     ($tag:ident: $($type:ty),*) => {
         $(impl KeyPart for $type {
@@ -90,6 +97,7 @@ impl<const N: usize> KeyPart for [u8; N] {
     }
 }
 
+/// Implements [`KeyPart`] for integers. All of them are encoded as `i64`.
 macro_rules! integer_parts {
     ($($type:ty),*) => {
         $(impl KeyPart for $type {
@@ -186,6 +194,7 @@ impl IntoBytes for &TupleKey {
 }
 
 impl Part {
+    /// Number of partition keys in this part, including nested ones.
     fn partitions(&self) -> usize {
         if let Part::Partition(inner) = self { 1 + inner.partitions() } else { 0 }
     }
@@ -210,6 +219,7 @@ fn take_plain_part(key: &mut &[u8]) -> Option<Part> {
         BYTES => Some(Part::Bytes(take_escaped(key)?.into())),
         TEXT => String::from_utf8(take_escaped(key)?).ok().map(Part::Text),
         INTEGER => {
+            // Only lower-case digits are valid, so that each number has one encoding.
             let digits = key.split_off(..16)?;
             let mut ordered = [0; 8];
             if digits.iter().any(u8::is_ascii_uppercase) || hex::decode_to_slice(digits, &mut ordered).is_err() {
@@ -221,6 +231,7 @@ fn take_plain_part(key: &mut &[u8]) -> Option<Part> {
     }
 }
 
+/// Removes escaped bytes and their [`END`] from the start of `key`. Returns the bytes without the escapes.
 fn take_escaped(key: &mut &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     loop {

@@ -58,6 +58,7 @@ impl Keyspace {
         self.try_update(&key.into_bytes(), Some(ttl), |values| Ok(merge(values).into_bytes())).await
     }
 
+    /// Implements the updates. `merge` can fail, and `ttl` of `None` keeps the expiry.
     pub(crate) async fn try_update(
         &self,
         key: &Bytes,
@@ -96,6 +97,7 @@ impl Keyspace {
         let key = key.into_bytes();
         let mut attempts = Attempts::of(self);
         loop {
+            // Only a single value that expires needs an extension.
             let read = self.read_newest(&key, &attempts).await?;
             let found = match &read.values[..] {
                 [] => return Ok(false),
@@ -104,12 +106,14 @@ impl Keyspace {
                 _ => return Err(Error::Conflict(Box::new(read))),
             };
 
+            // Skip the write if the value lives long enough, even with the error of the time estimate.
             let now_ms = self.client.inner.time_ms(attempts.until).await?;
             let remaining = Duration::from_millis(found.expires_at_ms.saturating_sub(now_ms));
             if remaining >= ttl.saturating_add(CLOCK_ERROR) {
                 return Ok(true);
             }
 
+            // The new expiry must not be earlier than the old one. The write fails if the key has changed.
             let put = self.put(&key, &found.value).replacing(&read).expires_in(ttl.max(remaining + CLOCK_ERROR));
             if put.within(attempts.time_left()).send().await?.applied() {
                 return Ok(true);

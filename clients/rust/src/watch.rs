@@ -166,6 +166,7 @@ impl Watch {
         WatchEvents { events: Box::pin(events), token }
     }
 
+    /// The request that opens a stream. After a break, the token says which current values are still missing.
     fn request(&self, token: Option<WatchToken>) -> v1::WatchRequest {
         v1::WatchRequest {
             keyspace: self.keyspace.name.clone(),
@@ -223,6 +224,7 @@ struct ActiveWatch {
 }
 
 impl ActiveWatch {
+    /// Returns the next event. Reads from the router, and reconnects, until there is one.
     async fn next(&mut self) -> Result<WatchEvent, Error> {
         // The time in which the caller did not read is no stall.
         self.last_contact = Instant::now();
@@ -252,6 +254,7 @@ impl ActiveWatch {
         pending.event
     }
 
+    /// Reads the next message. Opens a stream first if there is none.
     async fn read(&mut self) -> Result<v1::WatchResponse, AttemptError> {
         let mut messages = match self.stream.take() {
             Some(messages) => messages,
@@ -287,6 +290,7 @@ impl ActiveWatch {
             Err(_) => AttemptError::Lost("no response before the deadline".into()),
         };
 
+        // End the span with the failure. The caller decides whether to try again.
         span.event(|| format!("attempt failed: {failure:?}").into());
         let final_error = match &failure {
             AttemptError::Rejected(error) => FinalError::Rejected(error.clone()),

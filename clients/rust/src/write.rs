@@ -70,6 +70,7 @@ impl<'a> Write<'a> {
         Self { keyspace, options: keyspace.options.clone(), op, has_context: false, mistake: None }
     }
 
+    /// Records a mistake in the arguments, so that the methods of the builder need not return errors.
     pub(crate) fn failing_with(mut self, error: Error) -> Self {
         self.mistake.get_or_insert(Box::new(error));
         self
@@ -229,6 +230,7 @@ impl<'a> Write<'a> {
         })
     }
 
+    /// Converts the write to the operation that all its attempts send.
     fn request(&self, idempotency: v1::IdempotencyKey) -> Op {
         match &self.op.mutation {
             Mutation::Put { value, ttl } => {

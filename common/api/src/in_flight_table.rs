@@ -17,6 +17,7 @@ pub struct InFlightTable<T> {
     recent: VecDeque<Option<T>>,
     /// Id of the first position in the queue.
     first_id: u64,
+    /// The items whose ids are below `first_id`.
     old_items: HashMap<u64, T, RandomState>,
     count: usize,
 }
@@ -84,6 +85,7 @@ impl<T> InFlightTable<T> {
         }?;
         self.count -= 1;
 
+        // Drop the empty positions at the front, so that the queue stays short.
         while let Some(None) = self.recent.front() {
             self.recent.pop_front();
             self.first_id += 1;

@@ -123,6 +123,7 @@ pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
         validate_value(value)?;
     }
 
+    // A renewal changes only the expiry. It must name the version that it renews.
     if let Mutation::Renew { ttl } = op.mutation
         && (ttl.is_zero() || !matches!(op.condition, Condition::VersionIs(_)))
     {

@@ -108,6 +108,7 @@ impl Default for Timing {
 }
 
 impl Timing {
+    /// Checks the range of each timer, and the relations between the timers on which leases depend.
     fn validate(&self) -> Result<(), OptionsError> {
         for (option, time) in [("heartbeat", self.heartbeat), ("lease", self.lease), ("grace", self.grace)] {
             if time > LONGEST_GRACE {
@@ -118,6 +119,7 @@ impl Timing {
             return Err(invalid_value("heartbeat", "use at least 5 ms"));
         }
 
+        // The lease must lie between the heartbeat and the grace, with a margin on each side.
         let ms = |name: &str, time: Duration| format!("{name} = {} ms", time.as_millis());
         if self.heartbeat * 3 > self.lease {
             let reason = "the lease must survive two lost heartbeats; use lease >= 3 x heartbeat";
@@ -256,6 +258,7 @@ impl KeyspaceOptions {
         Ok(())
     }
 
+    /// Checks that the mode can serve the default level, and that a staleness bound is in range.
     fn validate_default_level(&self) -> Result<(), OptionsError> {
         if !self.mode.is_strict() && self.default_level == Level::Linearizable {
             return Err(contradiction(
@@ -270,6 +273,7 @@ impl KeyspaceOptions {
         Ok(())
     }
 
+    /// Checks how long outcomes and tombstones are kept. Only strict modes have transactions, which need a minimum.
     fn validate_retentions(&self) -> Result<(), OptionsError> {
         let retentions =
             [("idempotency_retention", self.idempotency_retention), ("tombstone_retention", self.tombstone_retention)];
@@ -292,6 +296,7 @@ impl KeyspaceOptions {
 
     /// Rejects options that `raft` and `paxos` do not support.
     fn validate_voting(&self) -> Result<(), OptionsError> {
+        // Both protocols rely on durable votes and on majorities. Each error states its reason.
         let mode = format!("mode = {}", self.mode);
         let replicas = self.replication_factor;
         if self.fsync != Fsync::Always {
@@ -420,6 +425,7 @@ pub fn validate_name(name: &str) -> Result<(), OptionsError> {
         return Ok(());
     }
 
+    // If only the case is wrong, the error suggests the valid name.
     let shown: String = name.chars().take(QUOTED_CHARS_MAX).collect();
     let lower = name.to_ascii_lowercase();
     if lower != name && validate_name(&lower).is_ok() {

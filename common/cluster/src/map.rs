@@ -363,6 +363,7 @@ impl ClusterMap {
         self.groups.keys().copied().find(|group| group.is_named_by(given))
     }
 
+    /// Returns the keyspace with this name that is being dropped.
     fn dropping_named(&self, name: &str) -> Option<KeyspaceId> {
         let found = self.dropping_keyspaces().find(|keyspace| keyspace.name == name);
         found.map(|keyspace| keyspace.id)

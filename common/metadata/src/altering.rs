@@ -45,6 +45,7 @@ impl ClusterStore {
     /// Takes the next step of a keyspace's option change if its groups are ready ([`Keyspace::continue_alter`]). Does
     /// nothing if the keyspace in the store has changed since the map `known` was read.
     pub async fn continue_alter(&self, known: &ClusterMap, id: KeyspaceId) -> Result<(), StoreError> {
+        // The step depends on the configurations of all groups of the keyspace.
         let groups = try_join_all(known.groups_of(id).map(|group| self.configuration(group))).await?;
         let Some(groups) = groups.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
         let Some(before) = known.keyspace(id) else { return Ok(()) };

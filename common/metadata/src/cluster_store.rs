@@ -40,6 +40,7 @@ const START_RETRY: Duration = Duration::from_millis(200);
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
 pub(super) const MAP_ATTEMPTS: u32 = 16;
 
+/// The id of a new keyspace, and the map that contains it.
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
 
 /// The result of [`ClusterStore::change_map`].
@@ -100,6 +101,7 @@ pub struct NodeLease {
 pub struct ClusterStore {
     pub(super) metadata: Arc<dyn Metadata>,
     cluster_id: ClusterId,
+    /// The prefix of all keys of the cluster: `/fulcrum/<cluster>/`.
     pub(super) prefix: String,
     pub(super) map_keys: MapKeys,
     /// The map as last read. The next read parses only the parts that have changed.
@@ -246,6 +248,7 @@ impl ClusterStore {
     pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+            // The same transaction writes the first configuration of each new group.
             self.randomize_ids(map);
             let unfit = map.unfit(&live, &drained);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;

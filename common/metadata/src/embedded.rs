@@ -38,6 +38,7 @@ pub struct EmbeddedMetadata {
     has_random_ids: bool,
 }
 
+/// The state that the clones of a store share. Watches and the expiry task refer to it weakly.
 struct Inner {
     cluster_id: ClusterId,
     clock: Arc<dyn Clock>,
@@ -48,6 +49,7 @@ struct Inner {
     state: Mutex<MetadataState>,
     /// Whether an outage is simulated. Every call reads this flag while holding the lock of `state`.
     stopped: AtomicBool,
+    /// Wakes the watches after each change, and when an outage begins.
     changed: watch::Sender<Revision>,
 }
 
@@ -130,6 +132,7 @@ impl EmbeddedMetadata {
             return Ok(0);
         }
 
+        // Decide again under the writer's lock, because a holder may have renewed its lease meanwhile.
         self.run_blocking(|inner| {
             let now = inner.clock.now().mono;
             inner.write(|state| {
@@ -192,6 +195,7 @@ impl Inner {
             Decision::Respond(answer) => return answer,
         };
 
+        // Readers can use the old state during the write to the disk.
         if let Some(file) = &self.file {
             let next = self.state.lock().snapshot_after(&change);
             file.write(&next)?;
@@ -214,6 +218,8 @@ impl Inner {
             if !state.holds(compare) {
                 return Decision::Respond(Ok(TxnOutcome::Failed { revision: state.revision() }));
             }
+
+            // A transaction that changes nothing creates no revision.
             match state.plan_transaction(ops, Vec::new()) {
                 MetadataChange::Transaction { revision, ops, .. } if ops.is_empty() => {
                     Decision::Respond(Ok(TxnOutcome::Succeeded { revision }))
@@ -313,10 +319,12 @@ struct Watch {
     from: Revision,
     /// Events that are fetched but not delivered.
     ready: std::vec::IntoIter<WatchEvent>,
+    /// Whether the watch has delivered its error, which is its last item.
     ended: bool,
 }
 
 impl Watch {
+    /// Waits for the next event. Returns `None` after an error, or if the store is dropped.
     async fn next(mut self) -> Option<(Result<WatchEvent, WatchError>, Self)> {
         loop {
             if let Some(event) = self.ready.next() {
@@ -351,6 +359,7 @@ impl Watch {
                 }
             }
 
+            // Sleep only if the history had nothing for this watch.
             if self.ready.len() == 0 {
                 self.changed.changed().await.ok()?;
             }

@@ -193,6 +193,7 @@ pub fn check_txn(compare: &[Compare], ops: &[Op]) -> Result<(), MetadataError> {
         )));
     }
 
+    // etcd rejects an empty key, and a key that one transaction changes twice.
     let mut keys = BTreeSet::new();
     let mut bytes = 0;
     for op in ops {

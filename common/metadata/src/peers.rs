@@ -105,8 +105,10 @@ impl GuardedMetadata {
     async fn exchange_copies(&self, peers: Peers, on_addresses: impl Fn(&[String])) {
         let mut connections: BTreeMap<String, Peer> = BTreeMap::new();
         let mut known = Vec::new();
+        // Start at a random node, so that the processes do not all ask the same ones.
         let mut rotation = usize::from(random_u64() as u16);
         loop {
+            // Report changes of the other nodes' addresses.
             let (_, in_map) = self.node_addresses();
             if in_map != known && !in_map.is_empty() {
                 on_addresses(&in_map);
@@ -204,6 +206,7 @@ impl GuardedMetadata {
         }
     }
 
+    /// Asks a node for the state of its copy and of its route to the store. Returns `None` if it does not answer.
     async fn describe(&self, peer: &mut Peer) -> Option<DescribeResponse> {
         let root = self.relay().root.clone();
         let described = timeout(DESCRIBE_TIMEOUT, peer.client.describe(DescribeRequest { root })).await;

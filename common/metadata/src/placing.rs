@@ -28,6 +28,7 @@ use std::sync::Arc;
 pub struct Leader {
     /// The node.
     pub node: NodeId,
+    /// The revision of the leader's key. It differs for each new leader, so transactions compare it.
     revision: Revision,
 }
 
@@ -80,6 +81,7 @@ impl ClusterStore {
         let nodes_prefix = format!("{}nodes/", self.prefix);
         let drained_prefix = self.drained_prefix();
 
+        // Sort the keys of the listing by their kind.
         let mut view = PlacementView::default();
         let mut alive = BTreeSet::new();
         let mut drained = BTreeSet::new();
@@ -127,6 +129,7 @@ impl ClusterStore {
             return Ok(false);
         }
 
+        // Change the map and the configuration in memory.
         let mut changed = ClusterMap::clone(&map);
         let is_placed = changed.set_replicas(change.group, change.placed.clone());
         if !is_placed {
@@ -140,6 +143,7 @@ impl ClusterStore {
             configuration.in_sync.retain(|member| change.placed.contains(&member.node));
         }
 
+        // Write both, unless one of them or the leader has changed.
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::put(key.clone(), encode(&key, &configuration)?));
         let compare = vec![
@@ -195,6 +199,7 @@ impl ClusterStore {
             return Err(MapError::NodeAlive(node).into());
         }
 
+        // The map and the configurations each name the replicas of a group. Neither may name the node.
         let involving_node = cluster_state.groups.values().filter(|group| group.involves(node)).count();
         let groups = involving_node.max(map.groups_on(node).count());
         // The node may hold replicas of an unreadable keyspace.
@@ -230,6 +235,7 @@ impl ClusterStore {
     }
 }
 
+/// Parses a key of the form `<prefix><node id>`.
 fn node_of_key(kv: &KeyValue, prefix: &str) -> Option<NodeId> {
     kv.key.strip_prefix(prefix)?.parse().ok().map(NodeId)
 }

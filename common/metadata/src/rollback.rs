@@ -111,7 +111,7 @@ impl Keys {
 
     /// The key of the token table.
     fn tokens(&self) -> String {
-        format!("{}tokens", self.root)
+        crate::tokens::key_under(&self.root)
     }
 
     /// The key that counts the completed repairs.

@@ -27,12 +27,15 @@ pub(super) enum MetadataChange {
     Grant { lease: LeaseId, ttl: Duration },
 }
 
+/// The keys and leases of the store, and the history for its watchers.
 #[derive(Debug)]
 pub(super) struct MetadataState {
+    /// The revision of the last change.
     revision: Revision,
     entries: BTreeMap<String, KeyValue>,
     leases: BTreeMap<LeaseId, Lease>,
     next_lease: LeaseId,
+    /// The latest changes, oldest first.
     history: VecDeque<WatchEvent>,
     /// Changes up to and including this revision were dropped from `history`.
     compacted: Revision,
@@ -88,6 +91,7 @@ impl MetadataState {
         Listing { revision: self.revision, entries }
     }
 
+    /// Whether all comparisons of a transaction hold. An absent key has [`Revision::ABSENT`].
     pub(super) fn holds(&self, compare: &[Compare]) -> bool {
         compare.iter().all(|comparison| {
             self.get(&comparison.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == comparison.mod_revision
@@ -112,6 +116,7 @@ impl MetadataState {
         self.plan_transaction(attached.map(|kv| Op::Delete { key: kv.key.clone() }).collect(), ended_leases)
     }
 
+    /// Returns the leases whose deadline has passed.
     pub(super) fn expired(&self, now: Mono) -> Vec<LeaseId> {
         self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(id, _)| *id).collect()
     }
@@ -141,6 +146,7 @@ impl MetadataState {
         next.snapshot()
     }
 
+    /// Makes a planned change visible.
     pub(super) fn apply(&mut self, change: MetadataChange, now: Mono) {
         match change {
             MetadataChange::Transaction { revision, ops, ended_leases } => {

@@ -186,6 +186,8 @@ fn decode_head(found: &KeyValue) -> Result<ClusterMap, StoreError> {
     struct Head {
         cluster_version: ClusterVersion,
     }
+
+    // A head that this step cannot parse gets its error from `decode`.
     if let Ok(Envelope { value }) = serde_json::from_slice(&found.value) {
         Release::current().check(value.cluster_version)?;
     }
@@ -205,10 +207,12 @@ pub(super) fn changes(keys: &MapKeys, before: &ClusterMap, after: &ClusterMap) -
     Ok(ops)
 }
 
+/// Returns the operation that stores the head of `map`.
 pub(super) fn put_head(keys: &MapKeys, map: &ClusterMap) -> Result<Op, StoreError> {
     Ok(Op::put(&keys.head, encode(&keys.head, map)?))
 }
 
+/// Returns the operation that stores one keyspace with the replicas of its groups.
 pub(super) fn put_part(keys: &MapKeys, map: &ClusterMap, keyspace: &Keyspace) -> Result<Op, StoreError> {
     let key = keys.part(keyspace.id);
     let groups = map.groups_of(keyspace.id).map(|group| (group, map.replicas(group).to_vec())).collect();

@@ -13,6 +13,7 @@ use thiserror::Error;
 pub const TOKENS_MAX: usize = 1024;
 /// Maximum number of rights per token.
 const GRANTS_MAX: usize = 16;
+/// Maximum length of a token's name, in bytes.
 const NAME_MAX: usize = 64;
 
 /// Record of a token.
@@ -75,8 +76,8 @@ impl TokenRecord {
     /// # Errors
     /// Describes what is invalid.
     pub fn validate(&self) -> Result<(), NotAToken> {
-        let fits = |c: char| c.is_ascii_alphanumeric() || "._-@/".contains(c);
-        if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(fits) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@/".contains(c);
+        if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(is_allowed) {
             return Err(NotAToken::Name(self.name.clone()));
         }
         if self.grants.is_empty() || self.grants.len() > GRANTS_MAX {

@@ -16,9 +16,14 @@ use std::sync::Arc;
 /// Maximum number of attempts to update the token table. An attempt fails if another update changes the table first.
 const ATTEMPTS: u32 = 16;
 
+/// Returns the key of the token table, for the cluster whose keys begin with `prefix`.
+pub(super) fn key_under(prefix: &str) -> String {
+    format!("{prefix}tokens")
+}
+
 impl ClusterStore {
     pub(super) fn tokens_key(&self) -> String {
-        format!("{}tokens", self.prefix)
+        key_under(&self.prefix)
     }
 
     /// Returns the current tokens.

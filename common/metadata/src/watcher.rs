@@ -19,7 +19,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+/// Number of events that the consumer may lag behind. The tasks then wait for it.
 const EVENTS_BUFFERED: usize = 256;
+/// The pause between attempts to watch the store doubles from this value up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
@@ -71,6 +73,7 @@ impl ClusterStore {
 /// Background task of [`ClusterStore::watch`].
 struct Watcher {
     store: ClusterStore,
+    /// Assembles the cluster map from its keys.
     map: MapReader,
     /// The last reported revision of each key.
     reported: BTreeMap<String, Revision>,
@@ -228,6 +231,7 @@ impl Watcher {
                     self.map.put(&found);
                     self.report(&found, Source::Watch).await?;
                 }
+                // Start over, because only a listing can tell whether the tokens are gone or the whole store is empty.
                 Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
                     *pauses = retry_pauses();
                     return Ok("the metadata key that stores the tokens was deleted".to_owned());
@@ -236,6 +240,7 @@ impl Watcher {
                     self.map.delete(&key);
                     self.reported.remove(&key);
                 }
+                // A compaction is no outage, so the next attempt follows after the shortest pause.
                 Some(Err(error @ WatchError::Compacted { .. })) => {
                     *pauses = retry_pauses();
                     return Ok(error.to_string());
@@ -261,6 +266,7 @@ impl Watcher {
             return Ok(());
         }
 
+        // The key determines the kind of event. Other keys have no event.
         let event = if found.key == self.store.map_keys.head() {
             match self.map.map() {
                 Err(StoreError::Unsupported(error)) => Ok(ClusterEvent::Unsupported(error)),
@@ -278,6 +284,7 @@ impl Watcher {
             return Ok(());
         };
 
+        // A value that cannot be decoded counts as reported, so that its error is logged only once.
         self.reported.insert(found.key.clone(), found.mod_revision);
         match event {
             Ok(event) => self.sender.send(event).await.map_err(|_| ReceiverDropped),

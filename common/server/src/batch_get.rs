@@ -50,6 +50,7 @@ impl BatchGetCollector {
             self.response.items[*position] = item;
         }
 
+        // Drop excess values now, so that the response never holds much more than one message.
         if self.arrived_bytes > MAX_MESSAGE_BYTES {
             limit_size(&mut self.response);
             // Copy the remaining values. Each is a slice that keeps the whole response of its group in memory.

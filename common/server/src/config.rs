@@ -4,6 +4,9 @@
 //! Each service has one settings struct that is `Default`, `serde(default, deny_unknown_fields)` and [`Validate`]. The
 //! settings are checked after each layer, so that an error names the layer that caused it. The protocol state machines
 //! do not use this module. They receive small option structs instead.
+//!
+//! This file only loads and checks. Every other `config.rs` declares the settings of the module or program beside it,
+//! such as `tls/config.rs` for the section `[tls]`.
 
 use crate::tls::TlsConfig;
 use config::{Config, Environment, File, FileFormat, Map};
@@ -13,6 +16,7 @@ use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::Path;
 
+/// Environment variables have the form `FULCRUM__SECTION__KEY`.
 const PREFIX: &str = "FULCRUM";
 const SEPARATOR: &str = "__";
 
@@ -36,6 +40,7 @@ pub fn load<T>(file: Option<&Path>, overrides: &Overrides) -> Result<T, ConfigEr
 where
     T: Default + Serialize + DeserializeOwned + Validate,
 {
+    // Variables of other programs need not be UTF-8, so only those with the prefix are checked.
     let mut environment = Vec::new();
     let prefix = format!("{PREFIX}{SEPARATOR}");
     for (key, value) in std::env::vars_os() {
@@ -58,6 +63,7 @@ pub fn load_from<T>(
 where
     T: Default + Serialize + DeserializeOwned + Validate,
 {
+    // `merged` has the raw values of all layers so far, and `settings` is its decoded form.
     let (mut merged, mut settings) = decode_layer::<T>("defaults", Config::try_from(&T::default()))?;
 
     if let Some(path) = file {
@@ -68,6 +74,7 @@ where
         (merged, settings) = decode_layer(&format!("file {}", path.display()), Ok(built))?;
     }
 
+    // Each variable and each flag is a layer of its own, so that an error names exactly one of them.
     for (name, value) in environment {
         let origin = format!("environment variable {name}");
         let source = Environment::with_prefix(PREFIX)
@@ -82,6 +89,7 @@ where
         (merged, settings) = decode_layer(&format!("flag for {key}"), layers.and_then(|builder| builder.build()))?;
     }
 
+    // Rules that relate several settings apply only to the final values.
     settings.validate()?;
     Ok(settings)
 }

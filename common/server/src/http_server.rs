@@ -101,6 +101,7 @@ pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: Ht
     // Oldest first.
     let mut open: Vec<Connection> = Vec::new();
     loop {
+        // A port that waits accepts nothing until one of its connections has ended.
         if limits.when_full == WhenFull::Wait && open.len() >= limits.connections {
             let tasks: Vec<_> = open.iter_mut().map(|connection| &mut connection.task).collect();
             let (_, ended, _) = select_all(tasks).await;
@@ -134,6 +135,7 @@ pub async fn serve(listener: TcpListener, acceptor: Option<Acceptor>, limits: Ht
     }
 }
 
+/// Serves the requests of one connection, until it closes or stalls.
 async fn serve_connection(
     stream: TcpStream,
     client: Arc<Client>,
@@ -141,6 +143,7 @@ async fn serve_connection(
     limits: HttpLimits,
     routes: Router,
 ) {
+    // The acceptor itself logs a failed handshake.
     let peer = client.peer;
     let socket = match acceptor {
         Some(acceptor) => acceptor.handshake(stream, peer).await.map(Either::Right),
@@ -148,6 +151,7 @@ async fn serve_connection(
     };
     let Some(socket) = socket else { return };
 
+    // Each request carries its `Client`, so that handlers can report progress and authentication.
     let routes = TowerToHyperService::new(routes);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(client.clone());

@@ -124,6 +124,7 @@ impl ServiceThread {
                 }
             };
 
+            // Report the result of `open` to the caller, and then run the service.
             let result = runtime.block_on(async {
                 match open().await {
                     Ok((value, service)) => {
@@ -141,6 +142,7 @@ impl ServiceThread {
             outcome_sender.send_replace(result);
         };
 
+        // Start the thread, and wait for the result of `open`.
         let thread = std::thread::Builder::new().name(name.clone()).spawn(run).map_err(|source| StartError::Io {
             action: "start thread",
             target: name.clone(),

@@ -225,12 +225,14 @@ impl Metrics {
         self.register(gauge.expect("the metric must be valid"));
     }
 
+    /// Registers a metric with labels, whose series are removed with their keyspaces.
     fn register_series<T: MetricVecBuilder + 'static>(&self, series: prometheus::Result<MetricVec<T>>) -> MetricVec<T> {
         let series = series.expect("the metric must be valid");
         self.register(ByKeyspace { series: series.clone(), keyspaces: self.keyspaces.clone() });
         series
     }
 
+    /// Checks the conventions, and adds the collector to the registry.
     fn register(&self, collector: impl Collector + 'static) {
         for family in collector.collect() {
             let name = family.name();

@@ -105,6 +105,7 @@ where
         .build()
         .map_err(|error| ExitReason::Service(format!("cannot start the async runtime: {error}")))?;
 
+    // Log a failure before telemetry shuts down.
     let ended = runtime.block_on(async {
         let guard = telemetry::init(name, config)?;
         let ended = serve(Signals::listen()?).await;
@@ -115,6 +116,7 @@ where
         ended
     });
 
+    // Do not wait for blocking tasks, which could delay the exit without limit.
     runtime.shutdown_background();
     ended
 }

@@ -110,11 +110,13 @@ impl<T: Send + 'static> Server<T> {
     ) -> Result<Self, StartError> {
         let context = ServerContext::open(name, &config, store.clone(), clock).await?;
 
+        // Take the port now, so that a conflict fails the start before any thread runs.
         let cannot_bind = move |error| StartError::bind(&format!("the {name}"), config.listen, error);
         let reserved = ReservedPort::at(config.listen).map_err(cannot_bind)?;
         let address = reserved.address().map_err(cannot_bind)?;
         let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &context.metrics);
 
+        // The metrics server starts first, and reports "not ready" until the service is serving.
         let registry = context.metrics.registry().clone();
         let lifecycle = context.lifecycle.clone();
         let tls = context.tls.as_ref();
@@ -232,6 +234,7 @@ impl ServerContext {
         })
     }
 
+    /// Starts the tasks that every router and coordinator needs. They end with the runtime.
     fn spawn_background_tasks(&self) {
         tokio::spawn(probe_nodes(self.table.clone(), self.backends.clone()));
         tokio::spawn(self.requests.clone().expire_pauses());
@@ -249,15 +252,18 @@ impl ServerContext {
         let metrics = Metrics::new();
         let tls = Tls::open(&config.tls, &metrics)?;
 
+        // The first cluster map and tokens must be there before any request arrives.
         let (map, tokens) = store.load_at_start().await.map_err(|error| {
             StartError::Config(format!("cannot read the cluster map from the metadata store: {error}"))
         })?;
         register_metadata(store.untyped(), &metrics);
 
+        // Authentication of clients.
         let guard = Guard::open(&config.auth, clock.clone(), &metrics)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
 
+        // Routing to the shard-nodes, which authenticate this process by its internal secret.
         let table = Arc::new(RoutingTable::new(map));
         register_release(table.clone(), &metrics);
         let backends = Backends::new(Dialer::of(tls.as_ref()).through(config.detour.clone()), guard.to_show());

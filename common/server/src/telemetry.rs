@@ -23,7 +23,9 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt};
 
+/// Time limit for sending one batch of spans.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(3);
+/// Interval between two batches.
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of spans that wait to be sent.
 const QUEUE_SPANS: usize = 8192;
@@ -134,6 +136,7 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     let already_initialised =
         |error: &dyn std::fmt::Display| StartError::Config(format!("telemetry is already initialised: {error}"));
 
+    // Logs.
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match config.format {
         LogFormat::Human => lines.boxed(),
@@ -142,6 +145,7 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     let layers = tracing_subscriber::registry().with(lines).with(filter);
     layers.try_init().map_err(|error| already_initialised(&error))?;
 
+    // Traces. Without a collector, no recorder is installed.
     let Some(endpoint) = config.otlp_endpoint.as_deref() else {
         return Ok(TelemetryGuard { exporter: None });
     };
@@ -151,6 +155,7 @@ pub fn init(service: &'static str, config: &TelemetryConfig) -> Result<Telemetry
     Ok(TelemetryGuard { exporter: Some(exporter) })
 }
 
+/// Creates the queue of spans and the thread that sends them to `endpoint`.
 fn exporter(service: &'static str, endpoint: &str, config: &TelemetryConfig) -> Result<BatchSpanProcessor, StartError> {
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(EXPORT_DEADLINE).build();
     let exporter = exporter.map_err(|error| invalid("telemetry.otlp_endpoint", error.to_string()))?;
@@ -158,6 +163,7 @@ fn exporter(service: &'static str, endpoint: &str, config: &TelemetryConfig) -> 
         BatchConfigBuilder::default().with_max_queue_size(QUEUE_SPANS).with_scheduled_delay(EXPORT_EVERY).build();
     let mut processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
 
+    // The resource tells the collector which process the spans come from.
     let instance = config.instance.clone().unwrap_or_else(|| format!("{:016x}", random_u64()));
     let attributes =
         [KeyValue::new("service.instance.id", instance), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
@@ -175,18 +181,21 @@ impl Sink for Otlp {
     }
 }
 
+/// Converts a span of Fulcrum's own recorder to the type of the OpenTelemetry library.
 fn span_data(record: FinishedSpan) -> SpanData {
     let context = record.context;
     let flags = TraceFlags::new(u8::from(context.sampled));
     let mut events = SpanEvents::default();
     events.events = record.events.into_iter().map(|(time, name)| Event::new(name, time, Vec::new(), 0)).collect();
 
+    // OpenTelemetry has only signed integers.
     let attributes = record.attributes.into_iter().map(|(name, value)| match value {
         Value::Text(text) => KeyValue::new(name, text),
         Value::Number(number) => KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX)),
     });
     let mut attributes: Vec<KeyValue> = attributes.collect();
 
+    // By the conventions of OpenTelemetry, a failed span has its error code in the attribute `error.type`.
     let status = match record.failed {
         Some(failed) => {
             attributes.push(KeyValue::new("error.type", failed.code));

@@ -61,6 +61,8 @@ impl ServingThreads {
             None => std::thread::available_parallelism().map_or(1, usize::from),
         };
 
+        // The current thread is number 0. The others only keep their runtimes alive, on which the listener spawns the
+        // connections.
         let mut threads =
             Self { runtimes: vec![Handle::current()], started: Vec::new(), stop: CancellationToken::new() };
         for number in 1..count.min(THREADS_MAX) {

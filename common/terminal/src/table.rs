@@ -76,6 +76,7 @@ impl Table {
         let separator = lines.next().unwrap_or_default();
         let mut text = format!("{}\n{}\n", paint.bold(headings), paint.dim(separator));
 
+        // Put oversized cells back in the place of their ellipses.
         for (line, cells) in lines.zip(&self.rows) {
             match oversized_last_cell(cells, paint) {
                 Some(cell) => text.extend([line.trim_end_matches(ELLIPSIS), cell]),
@@ -86,6 +87,7 @@ impl Table {
         text
     }
 
+    /// Hands the cells and the rules for the column widths to `comfy_table`.
     fn layout(&self, paint: Paint) -> comfy_table::Table {
         // No cell contains the delimiter, so a shortened cell fills its column instead of ending with a word.
         let mut table = comfy_table::Table::new();
@@ -97,6 +99,7 @@ impl Table {
             table.set_width(u16::try_from(columns).unwrap_or(u16::MAX));
         }
 
+        // Only wide text columns may shrink. All others keep the width of their content.
         let content_widths = table.column_max_content_widths();
         for (column, &alignment) in table.column_iter_mut().zip(&self.alignments) {
             let gap = if column.index == 0 { 0 } else { GAP };

@@ -20,6 +20,7 @@ pub fn visible_lines(bytes: &[u8]) -> String {
     escaped(bytes, |letter| matches!(letter, '\n' | '\t'))
 }
 
+/// Escapes invalid UTF-8, and all control characters except those for which `is_kept` returns true.
 fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -64,6 +65,7 @@ pub fn shorten(text: &str, columns: usize) -> String {
         return text.to_owned();
     }
 
+    // Take as many pieces as fit. One column stays free for the `…`.
     let mut short = String::new();
     let mut columns_left = columns.saturating_sub(1);
     let mut pieces = pieces(text);
@@ -92,6 +94,7 @@ pub fn wrap(text: &str, columns: usize, indent: usize) -> String {
 fn wrap_line(line: &str, columns: usize, indent: usize) -> String {
     let mut wrapped = String::new();
     let mut used_columns = 0;
+    // A line does not break before its first word, which can follow spaces or colour sequences.
     let mut has_words = false;
 
     for (index, word) in line.split(' ').enumerate() {
@@ -118,6 +121,7 @@ fn pieces(text: &str) -> impl Iterator<Item = (&str, usize)> {
     std::iter::from_fn(move || {
         let letter = rest.chars().next()?;
         let (length, columns) = match letter {
+            // A colour sequence ends with `m`, as in `\x1b[31m`.
             ESCAPE => (rest.find('m').unwrap_or(0) + 1, 0),
             _ => (letter.len_utf8(), letter.width().unwrap_or(0)),
         };

@@ -247,10 +247,12 @@ impl RequestError {
     #[must_use]
     pub const fn action(&self) -> ErrorAction {
         match self {
+            // Another replica or group can serve the request.
             RequestError::WrongGroup { .. } | RequestError::NotPrimary { .. } | RequestError::CannotServe { .. } => {
                 ErrorAction::Redirect
             }
 
+            // The cause is temporary, and the request was not applied.
             RequestError::NotReady
             | RequestError::Fenced
             | RequestError::NotEnoughReplicas { .. }
@@ -266,6 +268,7 @@ impl RequestError {
             | RequestError::ReceiptViolated { .. }
             | RequestError::Unreachable { .. } => ErrorAction::Retry,
 
+            // The same request would fail in the same way.
             RequestError::HistoryLost { .. }
             | RequestError::Compacted { .. }
             | RequestError::BackupCutExpired { .. }
@@ -282,6 +285,7 @@ impl RequestError {
             | RequestError::Denied { .. }
             | RequestError::OutcomeExpired => ErrorAction::FixRequest,
 
+            // A new attempt helps only after some causes of an abort, such as a conflict.
             RequestError::Aborted { cause, .. } if cause.is_worth_a_retry() => ErrorAction::RestartTransaction,
             RequestError::Aborted { .. } => ErrorAction::FixRequest,
             RequestError::Unknown { .. } | RequestError::Unfinished { .. } => ErrorAction::CheckOutcome,

@@ -51,6 +51,7 @@ fn range_bytes(range: &KeyRange) -> usize {
     range.start.len() + range.end.len()
 }
 
+/// The size of what a transaction asks of one group.
 fn part_bytes(part: &Part) -> usize {
     list_bytes(&part.reads, |read| read.key.len())
         + list_bytes(&part.ranges, |check| range_bytes(&check.range))
@@ -130,9 +131,11 @@ impl Answer {
             }
 
             Answer::Cut(CutAnswer::Page(page)) => {
+                // An intent has a value only if it is a put.
                 let intents = page.intents.iter_mut().flat_map(|intent| &mut intent.becomes);
                 page.rows.iter_mut().flat_map(row_strings).chain(intents.map(|put| &mut put.value)).for_each(visit);
             }
+            // The other responses count no keys or values.
             _ => {}
         }
     }

@@ -36,6 +36,7 @@ impl TraceContext {
     /// fields and ignores the rest, as the W3C standard requires.
     #[must_use]
     pub fn from_traceparent(text: &str) -> Option<Self> {
+        // The header is `<version>-<trace id>-<span id>-<flags>`, in hexadecimal.
         let mut fields = text.trim().split('-');
         let version = hex_field(fields.next()?, 2)?;
         let trace = u128::from_str_radix(hex_field(fields.next()?, 32)?, 16).ok()?;

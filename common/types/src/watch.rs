@@ -248,6 +248,7 @@ impl FromStr for WatchToken {
     }
 }
 
+/// Parses the output of `Display`.
 fn parse(text: &str) -> Option<WatchToken> {
     let (map_version, groups) = text.strip_prefix("w1;")?.split_once(';')?;
     let (groups, slot) = match groups.split_once(';') {

@@ -127,6 +127,7 @@ impl<'a> StatementChecker<'a> {
         checker
     }
 
+    /// Checks the statement at `place`, which has read `balances` between the times `begin` and `end`.
     fn check_statement(&mut self, place: usize, begin: u64, end: u64, balances: &[Option<i64>]) {
         self.report.statements += 1;
         self.settle_before(begin);
@@ -171,6 +172,7 @@ impl<'a> StatementChecker<'a> {
         }
     }
 
+    /// Says which account a statement lacks, if any.
     fn describe_missing_balance(&self, balances: &[Option<i64>]) -> Option<String> {
         let accounts = self.ledger.accounts().len();
         if balances.len() != accounts {
@@ -192,6 +194,7 @@ impl<'a> StatementChecker<'a> {
         chosen: &[usize],
     ) {
         for &candidate in chosen {
+            // A required transfer is part of every explanation, so only the chosen ones need a test.
             let others: Vec<Move> = moves
                 .iter()
                 .enumerate()
@@ -202,6 +205,7 @@ impl<'a> StatementChecker<'a> {
                 continue;
             }
 
+            // Every statement that begins after `end` must include the transfer.
             self.applied_by.push(Reverse((end, places[candidate])));
             let is_unknown = self.ledger.operations()[places[candidate]].returned.is_none();
             if is_unknown {
@@ -218,6 +222,7 @@ impl<'a> StatementChecker<'a> {
             return;
         }
 
+        // State the facts: which balances differ from the settled ones, and by how much.
         let off = difference.iter().enumerate().filter(|(_, off)| **off != 0);
         let mut named: Vec<String> = off.map(|(a, off)| format!("{} by {off:+}", self.ledger.name(a))).collect();
         let accounts = named.len();
@@ -234,6 +239,7 @@ impl<'a> StatementChecker<'a> {
             moves.len()
         );
 
+        // Name the most specific cause.
         match self.find_faulty_transfer(place, difference, moves) {
             Some((culprit, PossibleError { property, description, .. })) => {
                 let why = format!("statement #{place} looks as if transfer #{culprit} was {description}: {facts}");
@@ -278,6 +284,7 @@ impl<'a> StatementChecker<'a> {
         None
     }
 
+    /// Returns the errors that a transfer can have. They depend on whether the settled balances include it.
     fn possible_errors(&self, place: usize, outcome: TransactionOutcome) -> &'static [PossibleError] {
         let invoked = self.ledger.operations()[place].invoked;
         if outcome == TransactionOutcome::Failed {
@@ -310,6 +317,7 @@ struct PossibleError {
     destination: i128,
 }
 
+/// The settled balances do not include these transfers, and no statement may.
 const FAILED_TRANSFER_ERRORS: &[PossibleError] = &[
     PossibleError {
         property: "failed transfer applied",
@@ -331,6 +339,7 @@ const FAILED_TRANSFER_ERRORS: &[PossibleError] = &[
     },
 ];
 
+/// The settled balances do not include these transfers yet. A statement may include each of them once.
 const OPEN_TRANSFER_ERRORS: &[PossibleError] = &[
     PossibleError { property: "repeated transfer", description: "applied twice", source: -2, destination: 2 },
     PossibleError {

@@ -58,6 +58,7 @@ pub fn check(
         };
         report.acknowledged += 1;
 
+        // Look the entry up in the surviving log. A missing log is reported once per group.
         let Some(log) = logs.get(&group) else {
             if without_log.insert(group) {
                 let why = format!("the surviving log of {group} is missing, although the group acknowledged writes");
@@ -69,6 +70,7 @@ pub fn check(
             continue;
         }
 
+        // The write is lost. That is allowed only in `async`, and only if a certificate admits it.
         report.lost.push(place);
         let is_certified =
             certificates.lost.contains(&(group, position.epoch, position.index)) || certificates.open.contains(&group);
@@ -82,6 +84,7 @@ pub fn check(
         report.violations.push(Violation::new("durability", vec![place], why).on_key(&operation.key));
     }
 
+    // The opposite must hold too: whatever a certificate lists is lost.
     report.violations.extend(certified_survivors(logs, certificates));
     report
 }
@@ -128,6 +131,7 @@ pub fn check_final(
         let final_value = finals.get(key).copied().unwrap_or(ObservedValue::Absent);
         let mut has_checked_write = false;
         for place in places {
+            // Select the acknowledged writes that the caller wants to check.
             let operation = &history.operations()[place];
             let Some(version) = operation.written_version() else { continue };
             if !must_survive(place) {
@@ -135,11 +139,16 @@ pub fn check_final(
             }
 
             has_checked_write = true;
+
+            // The final state must be this write or a later one.
             match final_value {
+                // The key has no value, and no delete explains that.
                 ObservedValue::Absent if !removals.could_hide(key, version) => report.lost.push(place),
+                // The key has gone back to an older version.
                 ObservedValue::Present { version: Some(final_version), .. } if final_version < version => {
                     report.lost.push(place);
                 }
+                // The key is at the version of this write, but has another value.
                 ObservedValue::Present { version: final_version, value }
                     if final_version == Some(version) && operation.call.writes() != Some(Some(value)) =>
                 {

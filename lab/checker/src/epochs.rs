@@ -179,6 +179,7 @@ pub fn check_observations(observations: &[Observation]) -> Vec<Violation> {
     let mut primaries: BTreeMap<(GroupId, Epoch), NodeId> = BTreeMap::new();
     let mut violations = Vec::new();
     for observation in observations {
+        // A node's epoch in a group never decreases.
         let known = epochs.entry((observation.node, observation.group)).or_default();
         if observation.epoch < *known {
             let why =
@@ -187,6 +188,7 @@ pub fn check_observations(observations: &[Observation]) -> Vec<Violation> {
         }
         *known = (*known).max(observation.epoch);
 
+        // The first node that reports itself as primary of an epoch must remain the only one.
         if observation.role != Role::Primary {
             continue;
         }

@@ -239,12 +239,14 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The client and the interval, for example `c1 [10..25]`. An unknown end is `?`.
         write!(f, "{} [{}..", self.client, self.invoked)?;
         match self.returned {
             Some(end) => write!(f, "{end}] ")?,
             None => f.write_str("?] ")?,
         }
 
+        // The request.
         match &self.call {
             Call::Get(level) => write!(f, "get at {level}")?,
             Call::Put(value) => write!(f, "put {value}")?,
@@ -258,6 +260,7 @@ impl fmt::Display for Operation {
             }
         }
 
+        // The response.
         match &self.outcome {
             Outcome::Read(seen) => write!(f, " -> {seen}")?,
             Outcome::Written { version: Some(v) } => write!(f, " -> written at {v}")?,
@@ -268,6 +271,7 @@ impl fmt::Display for Operation {
             Outcome::Unknown => f.write_str(" -> unknown")?,
         }
 
+        // Where the operation took effect, if a lookup or a receipt says so.
         if let Some((group, at)) = self.found_at {
             write!(f, " (looked up in {group}: {at})")?;
         }

@@ -102,6 +102,7 @@ pub fn check_within(history: &History, budget: u64) -> Report {
     report
 }
 
+/// Checks the operations at `places`, which all concern `key`, and adds the result to `report`.
 fn check_key(operations: &[Operation], key: &Bytes, places: &[usize], budget: u64, report: &mut Report) {
     let prepared = match prepare(operations, places) {
         Ok(prepared) => prepared,
@@ -139,6 +140,7 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
         states.join(", or "),
     );
 
+    // Find the puts of the value that the operation has seen, and those of the possible states.
     let writers = places.iter().copied().filter(|&p| {
         let operation = &operations[p];
         let Some(written) = operation.call.writes() else {
@@ -149,6 +151,7 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
         was_read || (written.is_some() && stuck.before.iter().any(is_result_of_write))
     });
 
+    // The violation lists the unexplained operation first, and the others in the order of the history.
     let mut named: Vec<usize> = writers.chain(stuck.open.iter().copied()).collect();
     named.retain(|&place| place != stuck.place);
     named.sort_unstable();

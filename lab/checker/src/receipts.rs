@@ -50,16 +50,19 @@ pub fn check(history: &History, promise: &Promise) -> Report {
         report.violations.extend(broken.map(|v| v.on_key(&operation.key)));
     }
 
+    // In `async`, the index of an acknowledged entry can be lost and used again.
     if !promise.mode.may_lose_writes() {
         report.violations.extend(check_freshness(history));
     }
     report
 }
 
+/// Returns a message for each way in which the receipt of a write is false.
 fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
     let holders: BTreeSet<_> = receipt.acknowledged_by.iter().collect();
 
+    // Only the primary acknowledges, and it lists each replica that has the write once, including itself.
     if receipt.role != Role::Primary {
         broken.push(format!("a {} acknowledged a write", receipt.role));
     }
@@ -69,6 +72,8 @@ fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     if !holders.contains(&receipt.replica) {
         broken.push("the list of acknowledging replicas lacks the primary".to_owned());
     }
+
+    // The receipt must match the guarantees of the keyspace.
     if !promise.mode.may_lose_writes() && holders.len() < promise.min_in_sync {
         broken.push(format!("acknowledged by {} replicas, but {} are required", holders.len(), promise.min_in_sync));
     }
@@ -82,8 +87,10 @@ fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     broken
 }
 
+/// Returns a message for each way in which the receipt of a read or of a failed condition is false.
 fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
+    // Rules for all levels.
     if let Call::Get(asked) = operation.call
         && asked != receipt.achieved
         && !promise.weaker_accepted
@@ -94,6 +101,7 @@ fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) 
         broken.push("a staleness bound without a basis".to_owned());
     }
 
+    // A linearizable read needs a strict mode, the primary, and a proof that it is still the primary.
     if receipt.achieved != Level::Linearizable || !matches!(operation.call, Call::Get(_)) {
         return broken;
     }
@@ -132,6 +140,7 @@ fn check_freshness(history: &History) -> Vec<Violation> {
     }
     acks.sort_unstable();
 
+    // The history is sorted by the start of its operations, so one pass merges it with the acknowledgements.
     let mut ended = acks.into_iter().peekable();
     let mut newest: BTreeMap<GroupId, (Index, usize)> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -142,6 +151,7 @@ fn check_freshness(history: &History) -> Vec<Violation> {
             *known = (*known).max((index, ack));
         }
 
+        // A linearizable read must have reached that entry.
         if operation.read_level() != Some(Level::Linearizable) {
             continue;
         }

@@ -80,6 +80,7 @@ impl Fact {
         Ok(facts)
     }
 
+    /// Whether a key with this value agrees with the fact.
     fn fits(&self, value: Option<i64>) -> bool {
         let passes = match self.test {
             Test::Is(expected) => value == expected,
@@ -203,7 +204,9 @@ type Objection = (&'static str, Key);
 struct Step<'a> {
     invoked: u64,
     returned: u64,
+    /// Index of the operation in the history.
     operation: usize,
+    /// The read that this step performs. `None` for the operation itself.
     read: Option<&'a Read>,
 }
 
@@ -246,6 +249,7 @@ impl<'a> Search<'a> {
         Self { operations, steps, clock_error, rule }
     }
 
+    /// Searches for a complete order. Keeps the longest incomplete one for the explanation of a violation.
     fn run(&self, keys: usize) -> Verdict {
         let mut stack = vec![State { admitted: 0, pending: Vec::new(), cells: vec![EMPTY; keys] }];
         let mut longest = stack[0].clone();
@@ -258,6 +262,7 @@ impl<'a> Search<'a> {
                 return Verdict::Serializable;
             }
 
+            // Different orders can lead to the same state. Only its hash is stored, to save memory.
             if !visited.insert(BuildHasherDefault::<DefaultHasher>::default().hash_one(&state)) {
                 continue;
             }
@@ -265,6 +270,7 @@ impl<'a> Search<'a> {
                 return Verdict::Undecided;
             }
 
+            // Try each pending step as the next one. The stack takes the step that returned first before the others.
             for (place, step) in state.pending.iter().enumerate() {
                 let mut next = state.clone();
                 if self.apply(&self.steps[*step], &mut next.cells).is_ok() {
@@ -316,6 +322,7 @@ impl<'a> Search<'a> {
         self.apply_writes(step, cells)
     }
 
+    /// Applies the writes of an operation. A renewal changes no value, so it needs no check of readers.
     fn apply_writes(&self, step: &Step<'_>, cells: &mut [Cell]) -> Result<(), Objection> {
         let operation = &self.operations[step.operation];
         let expiry = |ttl: u64| (step.invoked + ttl).saturating_sub(self.clock_error);

@@ -127,12 +127,14 @@ impl Report {
 /// Checks the whole history. All lists are empty at its start.
 #[must_use]
 pub fn check(history: &TransactionHistory) -> Report {
+    // Derive the dependencies. Anomalies of single transactions and lists appear on the way.
     let transactions = history.transactions();
     let mut findings = Findings::default();
     let views = Views::of(transactions, &mut findings);
     let orders = order::orders(&views, &mut findings);
     let graph = Graph::of(transactions.len(), &orders);
 
+    // Every cycle of dependencies is a violation.
     let found = cycles::find(&graph, transactions);
     for cycle in &found.cycles {
         let (anomaly, places, why) = explain::explain(cycle, &views, &orders);
@@ -151,6 +153,7 @@ pub fn check(history: &TransactionHistory) -> Report {
         ..Report::default()
     };
 
+    // Count what was checked, so that callers can reject a run that has proved too little.
     let judged = transactions.iter().zip(&views.touches).zip(&views.committed);
     for ((transaction, touches), _) in judged.filter(|(_, committed)| **committed) {
         report.transactions += 1;

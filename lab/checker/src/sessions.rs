@@ -68,6 +68,7 @@ pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Repor
     report
 }
 
+/// The inputs that the checks of all sessions share.
 struct Checker<'a> {
     operations: &'a [Operation],
     removals: Removals<'a>,
@@ -92,6 +93,7 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Applies the checks that fit the operation. Reads at weaker levels have no guarantee.
     fn check_operation(&self, session: &Session<'a>, place: usize, report: &mut Report) {
         let operation = &self.operations[place];
         if let Some(Level::Session | Level::Linearizable) = operation.read_level() {
@@ -104,6 +106,7 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Compares a read with the versions of its key that the session has written and read.
     fn check_key_versions(&self, session: &Session<'a>, place: usize, report: &mut Report) {
         let key = &self.operations[place].key;
         if let Some(known) = session.written_versions.get(key) {
@@ -114,6 +117,7 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Compares an operation with the positions in its group at which the session has written and read.
     fn check_log_positions(&self, session: &Session<'a>, place: usize, report: &mut Report) {
         let operation = &self.operations[place];
         let Some((group, position)) = operation.position() else {
@@ -166,6 +170,7 @@ impl<'a> Checker<'a> {
         position: LogPosition,
         known: HighWaterMark<LogPosition>,
     ) -> Option<Violation> {
+        // Neither the epoch nor the index may decrease. A write also needs a position of its own.
         let seen = known.value;
         let order = |p: LogPosition| (p.epoch, p.index);
         let same_position = position == seen && self.operations[place].is_written();
@@ -177,6 +182,7 @@ impl<'a> Checker<'a> {
             return Some(Violation::new(guarantee, operations, why));
         }
 
+        // A higher position can still belong to a log from which a failover has removed `seen`.
         let log = self.logs.get(&group)?;
         if log.contains(position) && !log.contains(seen) {
             let why = format!("answered at {position} of {group}, but the log lacks {seen}, which the session saw");
@@ -187,6 +193,7 @@ impl<'a> Checker<'a> {
 }
 
 impl<'a> Session<'a> {
+    /// Raises the high-water marks with the result of a finished operation.
     fn observe(&mut self, place: usize, operation: &'a Operation) {
         let written = operation.written_version();
         let seen = operation.seen().and_then(|s| s.version());
@@ -210,6 +217,7 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Raises the high-water mark of `key` to `version`, if the operation at `place` has one.
 fn raise_version<'a>(
     known: &mut HashMap<&'a Bytes, HighWaterMark<Index>>,
     key: &'a Bytes,

@@ -106,6 +106,7 @@ struct WriteIndex {
 
 impl WriteIndex {
     fn new(mut writes: Vec<SurvivingWrite>) -> Self {
+        // Walk down from the highest version, and carry the earliest acknowledgement along.
         let mut by_version: Vec<(Index, u64)> = writes.iter().map(|write| (write.version, write.end)).collect();
         by_version.sort_unstable();
         let mut earliest = u64::MAX;
@@ -114,6 +115,7 @@ impl WriteIndex {
             *end = earliest;
         }
 
+        // Omit the writes that were acknowledged after a newer one.
         writes.sort_unstable_by_key(|write| (write.end, write.version));
         let mut newest_by_end: Vec<SurvivingWrite> = Vec::with_capacity(writes.len());
         for write in writes {
@@ -151,6 +153,7 @@ struct KeyChecker<'a> {
 }
 
 impl<'a> KeyChecker<'a> {
+    /// Sorts the acknowledged writes at `places` into lost and surviving ones.
     fn new(
         operations: &[Operation],
         places: &[usize],
@@ -184,6 +187,7 @@ impl<'a> KeyChecker<'a> {
         KeyChecker { surviving: WriteIndex::new(surviving), lost, by_position, removals, first_unseen }
     }
 
+    /// Measures the staleness of one read, and checks the bound in its receipt.
     fn check_read(
         &self,
         place: usize,

@@ -226,6 +226,7 @@ impl TransactionHistory {
             lengths.extend(log.lengths);
         }
 
+        // A version tells the length of its list, and the longest list that was read supplies the elements.
         let lists = longest_lists(&transactions);
         let as_reads = failed.into_iter().filter_map(|failed| {
             let FailedCondition { mut transaction, key, found } = failed;

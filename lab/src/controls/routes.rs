@@ -27,6 +27,7 @@ use fulcrum_types::NodeId;
 use serde_json::json;
 use tokio_util::task::AbortOnDropHandle;
 
+/// Returns the routes of all controls.
 pub(super) fn all(controls: Controls) -> Router {
     Router::new()
         .route("/nodes/{number}", post(change_node))
@@ -55,6 +56,7 @@ async fn authorize_and_run(controls: State<Controls>, request: Request, next: Ne
     Ok(response.map_err(|error| LabError(format!("the control may have been applied: {error}")))?)
 }
 
+/// Kills, pauses, restarts or isolates a node, or changes its clock or its connection to the metadata store.
 async fn change_node(
     controls: State<Controls>,
     Path(number): Path<String>,
@@ -119,6 +121,7 @@ async fn set_load(controls: State<Controls>, JsonBody(body): JsonBody<LoadBody>)
     empty_response()
 }
 
+/// Ends all faults, and starts to return the primaries in the background.
 async fn heal(controls: State<Controls>) -> JsonResult {
     let _shared = controls.shared()?;
     controls.lab.heal().await?;
@@ -144,12 +147,14 @@ async fn recorded_events(controls: State<Controls>, JsonBody(body): JsonBody<Eve
     Ok(Json(controls.lab.recorder().page(body.from)))
 }
 
+/// Writes one key through the router, and returns the receipt.
 async fn write(controls: State<Controls>, JsonBody(body): JsonBody<WriteBody>) -> JsonResult {
     let keyspace = controls.lab.client().keyspace(body.keyspace);
     let written = keyspace.put(body.key, body.value).await.map_err(|error| write_failed(&error))?;
     Ok(Json(json!({ "receipt": receipt(&written.receipt) })))
 }
 
+/// Shows where the slots of a keyspace would be after adding groups. Changes nothing.
 async fn preview_ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
     let added = check_range("added", body.added, &ADDED)?;
     let map = controls.lab.map().await?;

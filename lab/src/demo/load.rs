@@ -74,6 +74,7 @@ impl Demo<'_> {
     async fn inject_faults(&self) -> Result<()> {
         let Self { lab, story, .. } = self;
         let began = Instant::now();
+        // The faults happen at fixed fractions of the load's duration.
         let after_tenths = |tenths: u32| sleep_until(began + self.options.duration * tenths / 10);
 
         after_tenths(2).await;
@@ -99,6 +100,7 @@ impl Demo<'_> {
         Ok(())
     }
 
+    /// Waits until no group needs a failover, for at most [`RECOVER_WITHIN`].
     async fn wait_for_failovers(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVER_WITHIN;
         while self.pending_failovers().await? > 0 {
@@ -108,6 +110,7 @@ impl Demo<'_> {
         Ok(())
     }
 
+    /// Counts the groups that still need a failover.
     async fn pending_failovers(&self) -> Result<usize> {
         let status = self.client.admin().status(None).await?;
         Ok(status.groups.iter().filter(|group| needs_failover(group)).count())

@@ -16,6 +16,7 @@ pub struct DemoResults {
     pub(super) matrix: Matrix,
     /// Number of reads and writes of the load.
     pub(super) operations: usize,
+    /// Number of the bank's transfers.
     pub(super) transfers: usize,
     /// Number of acknowledged writes that the crash lost.
     pub(super) lost: usize,
@@ -104,6 +105,7 @@ impl DemoResults {
     }
 }
 
+/// Formats one check: its verdict, its name, and how much it has examined.
 fn describe_check(keyspace: &str, check: &Check, paint: Paint) -> String {
     let verdict = match (check.violations, check.undecided) {
         (0, 0) => paint.green("kept"),

@@ -16,6 +16,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The data set: one line of tab-separated key and value for each Unicode character.
 static CHARACTERS: &[u8] = include_bytes!("../../data/unicode/characters.tsv.gz");
 
 /// Number of groups of each keyspace.
@@ -23,6 +24,7 @@ const GROUPS: u32 = 4;
 const REPLICAS: u32 = 3;
 /// Client id of the import in the history. The clients of the load have ids from 1.
 const IMPORTER: ClientId = ClientId(0);
+/// Number of records in one batch write.
 const BATCH: usize = 256;
 const BATCHES_IN_FLIGHT: usize = 8;
 /// Maximum number of attempts to write a record.

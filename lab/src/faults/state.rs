@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// The history keeps an ended fault for 10 minutes, as long as the console's time line.
 const KEEP_MS: u64 = 600_000;
+const SECONDS_PER_HOUR: i64 = 3600;
 /// The history drops its oldest ended faults above this length.
 const SPANS_MAX: usize = 64;
 /// More single links than this share one label.
@@ -39,6 +40,7 @@ pub(crate) struct FaultState {
     pub(crate) late_votes: bool,
     /// The nodes that cannot reach the metadata store.
     pub(crate) without_metadata: BTreeSet<NodeId>,
+    /// The zones that have a fault.
     pub(crate) zones: BTreeMap<Zone, ZoneFault>,
 }
 
@@ -57,6 +59,7 @@ impl FaultState {
     /// Describes each fault in a few words. Links with the same fault share a label if possible.
     pub(crate) fn labels(&self, nodes: &[NodeId]) -> Vec<String> {
         let mut labels = Vec::new();
+        // Zones and nodes.
         labels.extend(self.zones.iter().map(|(zone, fault)| match fault {
             ZoneFault::Partitioned => format!("zone {zone} cut off"),
             ZoneFault::Lost => format!("zone {zone} lost"),
@@ -64,6 +67,7 @@ impl FaultState {
         labels.extend(self.killed.iter().map(|node| format!("{node} killed")));
         labels.extend(self.paused.iter().map(|node| format!("{node} paused")));
 
+        // Connections. The label of a node that is cut off also stands for its connection to the metadata store.
         for link in self.links.values().collect::<BTreeSet<_>>() {
             labels.extend(self.link_labels(*link, nodes));
         }
@@ -73,13 +77,15 @@ impl FaultState {
             }
         }
 
+        // Clocks, with their offsets in whole hours if possible.
         for (node, seconds) in self.clocks.iter().filter(|(_, seconds)| **seconds != 0) {
-            labels.push(match seconds % 3600 {
-                0 => format!("clock of {node} {:+} h", seconds / 3600),
+            labels.push(match seconds % SECONDS_PER_HOUR {
+                0 => format!("clock of {node} {:+} h", seconds / SECONDS_PER_HOUR),
                 _ => format!("clock of {node} {seconds:+} s"),
             });
         }
 
+        // Faults of the whole cluster.
         if self.late_votes {
             labels.push("votes delayed".to_owned());
         }
@@ -178,6 +184,7 @@ pub(crate) struct FaultHistory(Vec<FaultSpan>);
 impl FaultHistory {
     /// Records that exactly the faults with these labels are in effect from `now_ms` on.
     pub(crate) fn update(&mut self, mut labels: Vec<String>, now_ms: u64) {
+        // A running span continues if its label is still there, and ends otherwise. The other labels begin spans.
         for span in self.0.iter_mut().filter(|span| span.to_ms.is_none()) {
             match labels.iter().position(|label| *label == span.label) {
                 Some(continuing) => drop(labels.remove(continuing)),

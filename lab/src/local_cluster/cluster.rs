@@ -34,12 +34,16 @@ const REGISTER_WITHIN: Duration = Duration::from_secs(15);
 /// A running cluster. Dropping this value crashes the cluster.
 pub struct LocalCluster {
     clock: Arc<dyn Clock>,
+    /// The embedded store itself, which can simulate an outage. `store` is the typed view of it.
     metadata: EmbeddedMetadata,
     store: ClusterStore,
     nodes: BTreeMap<NodeId, NodeSlot>,
     network: Network,
+    /// Present only if the cluster has a topology.
     zone_network: Option<ZoneNetwork>,
+    /// The first router.
     router: RunningRouter,
+    /// All other routers, by listen address.
     added_routers: BTreeMap<SocketAddr, RunningRouter>,
     /// The addresses of the routers in the zones b and c.
     zone_routers: BTreeMap<Zone, SocketAddr>,
@@ -57,10 +61,12 @@ pub struct LocalCluster {
 struct NodeSlot {
     config: ShardNodeConfig,
     faults: Arc<NodeFaults>,
+    /// `None` while the node is down.
     running: Option<RunningShardNode>,
 }
 
 impl NodeSlot {
+    /// Starts the node on its data directory. With a topology, the node's id determines its zone.
     async fn start(&mut self, network: &Network, zone_network: Option<&ZoneNetwork>) -> Result<(), StartError> {
         let zone = Zone::of(NodeId(self.config.node));
         if let Some(zone_network) = zone_network {
@@ -103,10 +109,12 @@ impl LocalCluster {
             return Err(StartError::Config("encrypted connections cannot be delayed: omit the topology".to_owned()));
         }
 
+        // With a topology, all parts connect through the network that delays traffic between zones.
         let zone_network = options.topology.map(ZoneNetwork::start).transpose();
         let zone_network =
             zone_network.map_err(|error| StartError::Config(format!("cannot start a thread: {error}")))?;
 
+        // Open the metadata store. A data directory of an earlier run already contains a cluster.
         let (data_dir, temporary) = data_dir(options.data_dir.as_deref())?;
         let metadata = open_metadata(data_dir.join("metadata"), Arc::clone(&clock)).await?;
         let metadata = metadata.with_random_ids(options.random_ids);
@@ -117,6 +125,7 @@ impl LocalCluster {
         let store = store.map_err(metadata_error)?;
         check_nodes(&store, &data_dir, options.nodes).await?;
 
+        // Start the nodes. Each one registers its address in the cluster map.
         let network = Network::new();
         let mut nodes = BTreeMap::new();
         for number in 1..=options.nodes {
@@ -132,6 +141,7 @@ impl LocalCluster {
             nodes.insert(NodeId(number), slot);
         }
 
+        // Start the first router, in zone a.
         let router = RouterConfig {
             listen: options.listen,
             metrics_listen: options.metrics.address(0)?,
@@ -162,8 +172,11 @@ impl LocalCluster {
             _temporary: temporary,
         };
 
+        // Keyspaces can be placed only on nodes that the cluster map knows.
         let all: Vec<NodeId> = cluster.nodes.keys().copied().collect();
         cluster.wait_until_known(&all).await?;
+
+        // With a topology, the other zones get their own routers.
         if cluster.zone_network.is_some() {
             for zone in [Zone::B, Zone::C] {
                 let address = cluster.add_router_in(zone).await?;
@@ -457,16 +470,19 @@ fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
     }
 }
 
+/// Returns the tap through which the recorder sees a node's messages, if the cluster has a recorder.
 fn node_tap(recorder: Option<&Recorder>, node: NodeId) -> Option<Arc<PartyTap>> {
     Some(recorder?.tap(Party::Node(node)))
 }
 
+/// Lets the recorder see a router's requests, if the cluster has a recorder.
 fn tap_router(recorder: Option<&Recorder>, router: &RunningRouter) {
     if let Some(recorder) = recorder {
         router.set_tap(recorder.tap(Party::router(router.address())));
     }
 }
 
+/// Creates the wanted data directory, or a temporary one. Dropping the returned `TempDir` deletes the temporary one.
 fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartError> {
     match wanted {
         Some(path) => {
@@ -482,6 +498,7 @@ fn data_dir(wanted: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StartEr
     }
 }
 
+/// Opens the embedded store on a thread that may block on the disk.
 async fn open_metadata(directory: PathBuf, clock: Arc<dyn Clock>) -> Result<EmbeddedMetadata, StartError> {
     let shown = directory.clone();
     let opened = tokio::task::spawn_blocking(move || EmbeddedMetadata::open(&directory, None, clock)).await;

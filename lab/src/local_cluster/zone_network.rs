@@ -18,6 +18,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+/// Maximum size of one read from a connection.
 const CHUNK_BYTES: usize = 16 * 1024;
 /// Maximum number of chunks in transit, per connection and direction.
 const CHUNKS_MAX: usize = 1024;
@@ -122,7 +123,9 @@ impl Detour for Caller {
 }
 
 impl Caller {
+    /// Connects to a node with the delays of the network, and starts to forward both directions.
     async fn open(mut self, address: String) -> io::Result<DuplexStream> {
+        // The delay depends on the node's zone, so wait until the node is registered.
         let is_known = |state: &State| state.addresses.contains_key(&address);
         let to =
             self.state.wait_for(is_known).await.map(|state| state.addresses[&address]).map_err(io::Error::other)?;
@@ -133,6 +136,7 @@ impl Caller {
         let node = self.handle.spawn(TcpStream::connect(address)).await??;
         node.set_nodelay(true)?;
 
+        // The caller gets one end of a pipe in memory. The forwarding thread connects the other end to the node.
         let (caller_end, network_end) = tokio::io::duplex(4 * CHUNK_BYTES);
         let (from_caller, to_caller) = tokio::io::split(network_end);
         let (from_node, to_node) = node.into_split();
@@ -144,6 +148,7 @@ impl Caller {
     /// Forwards one direction of a connection to a node in `zone`. An empty chunk stands for the end of the stream.
     async fn forward(mut self, zone: Zone, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+        // The reader stamps each chunk with its time. The writer delays each chunk from that time on.
         let reading = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {
@@ -181,6 +186,8 @@ impl Caller {
             if !is_blocked && due <= Instant::now() {
                 return;
             }
+
+            // Wait until the bytes are due. A change of the faults or of the topology calls for a new check.
             tokio::select! {
                 () = sleep_until(due), if !is_blocked => return,
                 changed = self.state.changed() => if changed.is_err() { return },

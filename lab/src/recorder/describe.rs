@@ -26,6 +26,7 @@ pub(super) fn is_workload(key: &[u8]) -> bool {
     key.starts_with(WORKLOAD_PREFIX)
 }
 
+/// Describes a message that the page always shows.
 fn content(kind: Kind, text: impl Into<String>) -> Content {
     Content { kind, traffic: Traffic::Foreground, text: text.into(), ..Content::default() }
 }
@@ -35,15 +36,18 @@ fn heartbeat() -> Content {
     Content::default()
 }
 
+/// Describes a message that has a log position instead of a text.
 fn at_position(kind: Kind, position: LogPosition) -> Content {
     Content { position: Some(position), ..content(kind, "") }
 }
 
+/// Formats at most [`TEXT_BYTES`] bytes of a key or value.
 fn truncated(bytes: &[u8]) -> String {
     let end = if bytes.len() > TEXT_BYTES { "…" } else { "" };
     format!("{}{end}", String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES)]))
 }
 
+/// Joins at most [`ITEMS`] items with commas.
 fn list(items: impl Iterator<Item = String>) -> String {
     items.take(ITEMS).collect::<Vec<_>>().join(", ")
 }
@@ -56,6 +60,7 @@ fn with_keys<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) ->
     Content { traffic, ..content(kind, list(named.into_iter().map(|(key, suffix)| truncated(key) + &suffix))) }
 }
 
+/// The text that follows the key of a write, such as ` = tea`.
 fn mutation_suffix(mutation: &Mutation) -> String {
     match mutation {
         Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => format!(" = {}", truncated(value)),
@@ -80,7 +85,9 @@ fn reads(keys: &[Bytes]) -> Content {
 /// Describes each body of a message between replicas.
 pub(super) fn message(message: &Message) -> Vec<Content> {
     let described = match &message.body {
+        // Only a leaderless message has several bodies. It has no epoch.
         Body::Leaderless(bytes) => return leaderless::Message(bytes.clone()).outline().iter().map(outline).collect(),
+        // Replication of the log, and heartbeats.
         Body::Append { entries, .. } if entries.is_empty() => heartbeat(),
         Body::Append { previous, entries, .. } => log_entries(Kind::Append, previous.epoch, entries),
         Body::Fetched { previous, entries, .. } => {
@@ -98,6 +105,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Mismatch { try_next, .. } => at_position(Kind::Mismatch, *try_next),
         Body::Stale { .. } => content(Kind::Stale, ""),
         Body::Snapshot { .. } | Body::SnapshotProgress { .. } => content(Kind::Snapshot, ""),
+        // Elections and changes of the primary.
         Body::Probe { extent, .. } => at_position(Kind::Probe, extent.last),
         Body::ProbeReply { extent, eligible, .. } => Content {
             text: if *eligible { "yes" } else { "no" }.to_owned(),
@@ -107,6 +115,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Vote { last, .. } => at_position(Kind::Vote, *last),
         Body::Fetch { last, .. } => at_position(Kind::Fetch, *last),
         Body::TakeOver { last, .. } => at_position(Kind::TakeOver, *last),
+        // Reports on the health of a replica.
         Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
@@ -143,6 +152,7 @@ fn log_entries(kind: Kind, mut previous_epoch: Epoch, entries: &[Entry]) -> Cont
     described
 }
 
+/// Describes the command in a log entry. A step of a transaction gets the same description as the request for it.
 fn command(command: Command) -> Content {
     let step = match command {
         Command::Write(requests) => return writes(requests.iter().flat_map(|request| &request.ops)),
@@ -160,6 +170,7 @@ fn command(command: Command) -> Content {
 
 /// Describes one body of a message between leaderless replicas.
 fn outline(body: &Outline) -> Content {
+    // A request and its response have the same id, by which the recorder pairs them.
     let awaits = body.id.map_or(Pairing::None, Pairing::Awaits);
     let answers = body.id.map_or(Pairing::None, Pairing::Answers);
     let (kind, pairing) = match body.purpose {
@@ -171,6 +182,7 @@ fn outline(body: &Outline) -> Content {
         Purpose::Compare => return heartbeat(),
     };
 
+    // A body without keys counts as background traffic.
     let values_suffix = |values: &[PortableValue]| match values {
         [] => String::new(),
         _ => format!(" = {}", list(values.iter().map(|value| truncated(&value.sibling.value)))),
@@ -220,6 +232,7 @@ pub(super) fn request(operation: &Operation) -> Content {
     }
 }
 
+/// Describes a step of a transaction. The prepare that carries the decision appears as the commit.
 fn transaction(step: &TransactionOperation) -> Content {
     use TransactionOperation as Step;
     match step {
@@ -308,6 +321,7 @@ pub(super) fn swap_outcome(has_won: bool) -> Content {
     content(Kind::Reply, if has_won { "won" } else { "lost" })
 }
 
+/// Describes the state of a replica on the node `at`.
 pub(super) fn replica(at: Party, view: &ReplicaView) -> Replica {
     let status = &view.status;
     let core = &view.status.core;

@@ -13,14 +13,17 @@ use tokio::time::Instant;
 pub(super) const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// What an event may cost in the tables of the tracker.
 const TRACKING_BYTES: usize = 128;
+/// Maximum number of events that the page gets in one response.
 const PAGE_EVENTS: usize = 2_000;
 /// The Lamport time of an event that the clocks do not count. It is below all other times.
 const UNCOUNTED: u64 = 0;
 
+/// What the recorder has seen between a start and a finish.
 #[derive(Debug)]
 pub(super) struct Recording {
     /// 0 before the first recording.
     pub(super) id: u64,
+    /// Whether the diagram shows Lamport times.
     pub(super) shows_lamport: bool,
     pub(super) shows_replication: bool,
     began: Instant,
@@ -28,8 +31,11 @@ pub(super) struct Recording {
     ended_us: Option<u64>,
     /// The groups that each diagram shows.
     diagrams: Vec<Vec<GroupId>>,
+    /// The id of a message is the position of its sending in this list.
     events: Vec<TimedEvent>,
+    /// The estimated memory of the events. See [`BYTES_MAX`].
     bytes: usize,
+    /// The Lamport clock of each party.
     clocks: HashMap<Party, u64>,
     /// The last counted event of each party, if it was a sending.
     last_sent: HashMap<Party, MessageId>,
@@ -58,12 +64,14 @@ impl Recording {
         }
     }
 
+    /// Adds a diagram of these groups, whose messages are recorded from now on.
     pub(super) fn draw(&mut self, groups: &[GroupId]) {
         if self.is_running() && !self.diagrams.iter().any(|drawn| drawn == groups) {
             self.diagrams.push(groups.to_vec());
         }
     }
 
+    /// Ends the recording. Its events remain readable.
     pub(super) fn finish(&mut self) {
         if self.is_running() {
             self.ended_us = Some(self.micros_since_start(Instant::now()));
@@ -80,6 +88,7 @@ impl Recording {
         self.groups().any(|recorded| recorded == group)
     }
 
+    /// Records an event that is no message.
     pub(super) fn push(&mut self, event: Event) {
         self.append(UNCOUNTED, event);
     }
@@ -128,6 +137,7 @@ impl Recording {
         self.append(lamport, Event::Arrived { message, is_rejected });
     }
 
+    /// The description of a recorded message.
     pub(super) fn content(&self, message: MessageId) -> Option<&Content> {
         match &self.events.get(message)?.event {
             Event::Sent { content, .. } => Some(content),
@@ -149,6 +159,8 @@ impl Recording {
     /// Joins the sendings from `since` on with their arrivals. Returns the foreground and the rejected messages.
     pub(super) fn messages(&self, since: Instant) -> Vec<Message> {
         let since_us = self.micros_since_start(since);
+
+        // An arrival always follows its sending, so one pass is enough.
         let mut found = BTreeMap::new();
         for (id, TimedEvent { stamp, event }) in self.events.iter().enumerate() {
             match event {
@@ -176,11 +188,13 @@ impl Recording {
             }
         }
 
+        // A rejected heartbeat matters too, because it shows fencing.
         let shown =
             found.into_values().filter(|(traffic, message)| *traffic == Traffic::Foreground || message.is_rejected);
         shown.map(|(_, message)| message).collect()
     }
 
+    /// The state of the recording without its events, for the page.
     pub(super) fn summary(&self) -> Value {
         json!({
             "id": self.id,

@@ -39,6 +39,7 @@ pub(super) struct Route {
 #[derive(Debug)]
 struct Attempt {
     fingerprint: u64,
+    /// The response that the node has sent. It arrives when the attempt ends.
     response: Option<MessageId>,
 }
 
@@ -59,6 +60,7 @@ pub(super) struct Tracker {
     in_flight: HashMap<u64, VecDeque<MessageId>>,
     /// The traffic of the messages that wait for a response on a route, by their [`Pairing`].
     awaited: HashMap<Route, BTreeMap<u64, Traffic>>,
+    /// The requests that have not ended, by the id of their message.
     attempts: HashMap<MessageId, Attempt>,
     /// The requests that nodes have not answered.
     serving: HashMap<(NodeId, RequestId), MessageId>,
@@ -113,6 +115,7 @@ impl Tracker {
         self.set_faults(faults);
     }
 
+    /// Records the lab's faults if they have changed.
     pub(super) fn set_faults(&mut self, faults: Faults) {
         if faults != self.faults {
             self.recording.push(Event::Faults(faults.clone()));
@@ -120,7 +123,9 @@ impl Tracker {
         }
     }
 
+    /// Records that a replica has sent a message.
     pub(super) fn message_sent(&mut self, route: Route, message: &Message) {
+        // One message can have several bodies. The recording shows the one with the highest traffic class.
         let bodies = describe::message(message).into_iter().map(|body| self.inherit_traffic(route, body));
         let content = bodies.max_by_key(|body| body.traffic).unwrap_or_default();
         let sent = self.recording.send(Party::Node(route.from), Party::Node(route.to), route.group, content);
@@ -139,6 +144,7 @@ impl Tracker {
 
         let is_rejected = !is_exempt_from_fencing(kind, message) && message.header.epoch < epoch;
 
+        // A response on the opposite route inherits the traffic class of this message.
         if !is_rejected && let Pairing::Awaits(number) = pairing {
             let back = Route { from: route.to, to: route.from, ..route };
             self.awaited.entry(back).or_default().insert(number, traffic);
@@ -169,6 +175,7 @@ impl Tracker {
         Content { traffic: body.traffic.max(cause.unwrap_or_default()), ..body }
     }
 
+    /// Removes and returns the oldest message with this fingerprint that has not arrived.
     fn take_in_flight(&mut self, fingerprint: u64) -> Option<MessageId> {
         let mut same_fingerprint = self.in_flight.remove(&fingerprint)?;
         let oldest = same_fingerprint.pop_front();
@@ -178,6 +185,7 @@ impl Tracker {
         oldest
     }
 
+    /// Records the start of an attempt. Returns its id for [`Self::attempt_ended`], if the recording includes it.
     pub(super) fn request_sent(
         &mut self,
         from: Party,
@@ -217,6 +225,7 @@ impl Tracker {
         }
     }
 
+    /// Records a node's response. No tap sees it arrive at a client, so it arrives there at once.
     pub(super) fn response_sent(&mut self, node: NodeId, id: RequestId, result: &Result<Answered, RequestError>) {
         let Some(request) = self.serving.remove(&(node, id)) else { return };
         let Some((response, to)) = self.recording.respond(request, describe::response(result)) else { return };
@@ -227,6 +236,7 @@ impl Tracker {
         }
     }
 
+    /// Records the arrival of the response, if the attempt has received one.
     pub(super) fn attempt_ended(&mut self, request: MessageId, error: Option<&AttemptError>) {
         let Some(Attempt { fingerprint, response }) = self.attempts.remove(&request) else { return };
         match (error, response) {
@@ -242,12 +252,14 @@ impl Tracker {
         }
     }
 
+    /// Records that a node proposes a configuration to the metadata store.
     pub(super) fn swap_sent(&mut self, node: NodeId, group: GroupId, proposal: &GroupConfiguration) {
         if let Some(id) = self.recording.send(Party::Node(node), Party::Store, group, describe::proposal(proposal)) {
             self.swaps.insert((node, group), Swap { request: id, response: None });
         }
     }
 
+    /// Records that the metadata store has received the proposal and has responded.
     pub(super) fn swap_decided(&mut self, node: NodeId, group: GroupId, has_won: bool) {
         if let Some(Swap { request, response }) = self.swaps.get_mut(&(node, group))
             && response.is_none()
@@ -257,6 +269,7 @@ impl Tracker {
         }
     }
 
+    /// Records that the store's response has reached the node.
     pub(super) fn swap_ended(&mut self, node: NodeId, group: GroupId) {
         if let Some(Swap { response: Some(response), .. }) = self.swaps.remove(&(node, group)) {
             self.recording.arrive(response);

@@ -60,7 +60,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let after = groups_of(&parts, &keys).await?;
     for group in groups {
-        let [had, has] = [&before, &after].map(|owners| owners.iter().filter(|owner| **owner == group).count());
+        let had = before.iter().filter(|owner| **owner == group).count();
+        let has = after.iter().filter(|owner| **owner == group).count();
         stage.note(format!("{group} had {had} keys and has {has}"));
     }
 

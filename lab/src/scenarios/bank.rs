@@ -50,8 +50,8 @@ impl<'a> Accounts<'a> {
     /// Sets the balances in one transaction. The group of A is its home group.
     pub(super) async fn commit(&self, client: &Client, balances: [i64; 2]) -> Result<TransactionResult<()>, Error> {
         let [a, b] = &self.keys;
-        let [in_a, in_b] = balances.map(|balance| balance.to_string());
-        client.commit().put(KEYSPACE, a, in_a).put(KEYSPACE, b, in_b).await
+        let [in_a, in_b] = balances;
+        client.commit().put(KEYSPACE, a, in_a.to_string()).put(KEYSPACE, b, in_b.to_string()).await
     }
 
     /// Reads both balances at one moment.

@@ -29,11 +29,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // One node has a replica of both keyspaces.
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
     let (node, [ledger]) = stage.arrange_among(&carts.replicas, [("ledger", Role::Primary)]).await?;
     let other = if node == carts.chosen { carts.other } else { carts.chosen };
 
+    // `leaderless` stays available on both sides, which then differ.
     stage.next_step();
     stage.open_diagram_here();
     stage.lab.isolate(node);
@@ -44,12 +46,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     tokio::try_join!(carts.keeps_only(node, "milk"), carts.keeps_only(other, "eggs"))?;
     stage.conclude(node, "each side has only its own write");
 
+    // `raft` has no majority at the isolated node.
     stage.next_step();
     let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {
         return Err(Failure::broken(format!("the isolated {node} acknowledged a write to {ledger}")));
     };
     stage.note(format!("{ledger}: the write fails with {}", words::error(&error)));
 
+    // Repair gives every replica both writes, as siblings.
     stage.next_step();
     stage.recover().await?;
     carts.until_everywhere(&["eggs", "milk"]).await?;

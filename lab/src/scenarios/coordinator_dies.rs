@@ -78,6 +78,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     stage.conclude(accounts.primaries[B], "finished without the coordinator");
 
+    // The home group has committed the second transfer, so both accounts must show it.
     let balances = accounts.balances().await?;
     let found = format!("A and B have {} and {}", balances[0], balances[1]);
     match balances {

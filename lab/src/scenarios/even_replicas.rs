@@ -40,6 +40,7 @@ const KEYSPACE: &str = "council";
 const TIE_CONTINUES: Duration = Duration::from_secs(2);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // 3 voters: the side with 2 has a majority.
     stage.next_step();
     stage.create(KEYSPACE, spec(Mode::Raft, 1)).await?;
     let of_three = elect_on_larger_side(stage).await?;
@@ -48,10 +49,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.recover().await?;
     let mut council = grow_to_four_voters(stage).await?;
 
+    // 4 voters: neither half has one.
     stage.next_step();
     stage.open_diagram_here();
     check_tie(stage, &mut council).await?;
 
+    // 5 voters: the side with 3 has a majority.
     stage.next_step();
     stage.lab.heal().await?;
     until_voters(stage, 5).await?;
@@ -129,6 +132,7 @@ async fn grow_to_four_voters(stage: &Stage<'_>) -> Result<Target, Failure> {
     Ok(council)
 }
 
+/// Waits until the group has exactly so many voters.
 async fn until_voters(stage: &Stage<'_>, voters: usize) -> Result<(), Failure> {
     let wait = Wait::new(format!("{voters} voters"));
     loop {

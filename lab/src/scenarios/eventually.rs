@@ -35,11 +35,13 @@ const DELAY: Duration = Duration::from_millis(300);
 const BOUND: Level = Level::Bounded(Duration::from_millis(500));
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // Without a fault, a write needs one message.
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
     let reader = carts.chosen;
     let (healthy, context) = measure_propagation(stage, &carts, "1", &Bytes::new()).await?;
 
+    // Slow links add their delay.
     stage.next_step();
     stage.open_diagram_here();
     stage.lab.set_links(stage.lab.links_to(reader), Link::Slow(DELAY));
@@ -48,6 +50,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(format!("the write arrived after {} despite the delay", span(slow))));
     }
 
+    // During a partition, the replica keeps the old value. It cannot prove a bound, so it rejects the bounded read.
     stage.next_step();
     stage.lab.isolate(reader);
     let sent = Instant::now();
@@ -61,11 +64,15 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         }
     }
 
+    // The message of the write is lost, so repair must deliver it.
     stage.next_step();
     stage.lab.heal().await?;
     let healed = Instant::now();
     carts.until_at(reader, &["3"]).await?;
-    let [healthy, slow, cut, repair] = [healthy, slow, sent.elapsed(), healed.elapsed()].map(span);
+    let cut = span(sent.elapsed());
+    let repair = span(healed.elapsed());
+    let healthy = span(healthy);
+    let slow = span(slow);
     stage.note(format!("{reader} returns 3, {repair} after the end of the partition"));
 
     Ok(format!(

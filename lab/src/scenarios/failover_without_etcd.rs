@@ -31,10 +31,12 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const OUTAGE_CONTINUES: Duration = Duration::from_millis(1500);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // One kill hits a primary of each ordered mode.
     stage.next_step();
     let roles = ["ledger", "stock", "orders", "feed"].map(|keyspace| (keyspace, Role::Primary));
     let (node, [ledger, stock, orders, feed]) = stage.arrange(roles).await?;
 
+    // `raft` and `paxos` elect new primaries without the store.
     stage.next_step();
     stage.lab.set_metadata(false);
     stage.open_diagram_here();
@@ -43,20 +45,25 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let (raft_took, paxos_took) =
         tokio::try_join!(ledger.lossless_failover(stage, killed, "1"), stock.lossless_failover(stage, killed, "1"))?;
 
+    // `sync` and `async` need a compare-and-swap in the store, so they must wait.
     stage.next_step();
     tokio::try_join!(orders.stays_without_primary(OUTAGE_CONTINUES), feed.stays_without_primary(OUTAGE_CONTINUES))?;
     let outage = span(killed.elapsed());
     stage.note(format!("{orders} and {feed} have had no primary for {outage}"));
 
+    // With the store back, they fail over too. Only `sync` must keep the value.
     stage.next_step();
     stage.lab.set_metadata(true);
     let (sync_took, (receipt, async_took)) =
         tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(killed))?;
     feed.note_failover(stage, &receipt, async_took);
 
-    let [raft_took, paxos_took, sync_took, async_took] = [raft_took, paxos_took, sync_took, async_took].map(span);
     Ok(format!(
-        "The store was down for {outage}. raft accepted writes after {raft_took} and paxos after {paxos_took}. \
-         sync needed {sync_took} and async {async_took}."
+        "The store was down for {outage}. raft accepted writes after {} and paxos after {}. sync needed {} and \
+         async {}.",
+        span(raft_took),
+        span(paxos_took),
+        span(sync_took),
+        span(async_took)
     ))
 }

@@ -33,6 +33,7 @@ const KEYSPACE: &str = "prices";
 const CLOCK_JUMP_S: i64 = 3600;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // Two replicas have no majority that could correct a clock.
     stage.next_step();
     let options = KeyspaceSpec {
         conflicts: Some("last_writer_wins".to_owned()),
@@ -42,11 +43,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.create(KEYSPACE, options).await?;
     let prices = Peers::select(stage, KEYSPACE).await?;
 
+    // With correct clocks, the later write (11) wins.
     stage.next_step();
     write_on_both_sides(stage, &prices, ["10", "11"], &Bytes::new()).await?;
     stage.lab.heal().await?;
     let context = prices.until_everywhere(&["11"]).await?;
 
+    // With the fast clock, the earlier write (20) has the higher timestamp.
     stage.next_step();
     stage.open_diagram_here();
     stage.lab.set_clock(prices.chosen, CLOCK_JUMP_S);

@@ -60,11 +60,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let c = read_and_write(stage, &notes, isolated, "C").await?;
 
     // Each vector lists the counters of the three replicas, in the order in which they wrote.
-    let [clocks_a, clocks_b, clocks_c] = [&a, &b, &c].map(|write| {
+    let clocks_of = |write: &TimedWrite| {
         let vector = list([&a, &b, &c].map(|column| write.vector.get(column.actor)));
         format!("time {}, vector [{vector}]", write.lamport)
-    });
-    let clocks = format!("A has {clocks_a}. B has {clocks_b}. C has {clocks_c}.");
+    };
+    let clocks = format!("A has {}. B has {}. C has {}.", clocks_of(&a), clocks_of(&b), clocks_of(&c));
 
     let precedes = |earlier: &TimedWrite, later: &TimedWrite| later.vector.covers_all(&earlier.vector);
     if !precedes(&a, &b) || precedes(&b, &a) || a.lamport >= b.lamport {

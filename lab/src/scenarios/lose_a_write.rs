@@ -1,4 +1,7 @@
 //! `lose-a-write`: an `async` failover loses acknowledged writes, and a loss certificate lists them.
+//!
+//! The same fault hits the primaries of two keyspaces: `feed` is `async`, and `orders` is `sync`. Each paragraph of the
+//! script that begins with `next_step` is one of the steps that the page lists.
 
 use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
@@ -39,22 +42,26 @@ const KILL_AFTER: Duration = Duration::from_millis(60);
 const LAST_WRITES: usize = 2;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // One node is the primary of both keyspaces, so that one kill hits both.
     stage.next_step();
     let roles = [("feed", Role::Primary), ("orders", Role::Primary)];
     let (node, [feed, orders]) = stage.arrange(roles).await?;
     let before = stage.lab.status().await?.groups;
 
+    // Write while no backup can receive anything, and kill the primary.
     stage.next_step();
     stage.open_diagram_here();
     let cut = Instant::now();
     let last_writes = write_and_kill(stage, node, &orders, &feed).await?;
     let fault = cut..Instant::now();
 
+    // Wait until both groups accept writes again.
     stage.next_step();
     let (_, (receipt, took)) = tokio::try_join!(orders.lossless_failover(stage, cut, "1"), feed.failover(cut))?;
     feed.note_failover(stage, &receipt, took);
     stage.linger().await;
 
+    // The restarted node reports what it had. Only `feed` may lack acknowledged writes.
     stage.next_step();
     stage.recover().await?;
     let (orders_total, orders_lost) = read_back(stage, &orders, Mode::Sync, Vec::new()).await?;
@@ -94,6 +101,8 @@ async fn write_and_kill(
     let order = orders.new_key("order");
     stage.lab.set_links(stage.lab.links_from(node), Link::Cut);
 
+    // `feed` acknowledges at once, and the node dies only afterwards. The write to `orders` waits for the backups until
+    // the kill ends it.
     let write_feed_and_kill = async {
         let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
         let (receipts, ()) = tokio::join!(writes, sleep(KILL_AFTER));
@@ -103,6 +112,7 @@ async fn write_and_kill(
     let (order_response, receipts) = tokio::join!(orders.write_at(node, &order, "1"), write_feed_and_kill);
     stage.lab.set_links(stage.lab.links_from(node), Link::Open);
 
+    // The two responses show the difference between the modes.
     for (key, receipt) in keys.iter().zip(receipts?) {
         stage.note(format!("feed acknowledges {key} ({})", words::write_receipt(&receipt)));
     }
@@ -165,6 +175,8 @@ async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTr
         let mut groups = before.iter().filter(|group| group.keyspace == "feed");
         groups.any(|group| group.id == certificate.group.0 && group.epoch < certificate.new_epoch.0)
     };
+
+    // A certificate is complete once the restarted primary has reported how far its log reached.
     let wait = Wait::new("complete loss certificates");
     let certificates = loop {
         let mut report = stage.lab.client().admin().failover_report(None, true).await?;
@@ -175,6 +187,7 @@ async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTr
         wait.pause().await?;
     };
 
+    // Show the certificates, and collect their keys.
     for certificate in &certificates {
         stage.note(format!(
             "the loss certificate of {} (epoch {} to {}) lists {} possibly acknowledged writes as lost",

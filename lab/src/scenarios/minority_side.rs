@@ -1,4 +1,7 @@
 //! `minority-side`: an isolated node gives up writes and linearizable reads, and keeps serving eventual reads.
+//!
+//! The node has three roles: primary of `orders` (`sync`), primary of `feed` (`async`), and backup of `ledger`. Each
+//! paragraph of the script that begins with `next_step` is one of the steps that the page lists.
 
 use super::stage::{Failure, Stage};
 use super::target::Target;
@@ -42,6 +45,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let roles = [("orders", Role::Primary), ("feed", Role::Primary), ("ledger", Role::Backup)];
     let (node, [orders, feed, ledger]) = stage.arrange(roles).await?;
 
+    // The majority fails over, while clients still write at the isolated primary. `sync` may acknowledge none of these
+    // writes, and `async` only those within its lease.
     stage.next_step();
     stage.lab.isolate(node);
     let cut = Instant::now();
@@ -57,10 +62,12 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         write_while_isolated(stage, &feed, cut, LEASE),
     )?;
 
+    // The same node answers or refuses, depending on the level of the read.
     stage.next_step();
     stage.open_diagram_here();
     compare_levels(stage, &orders, node, new_primary).await?;
 
+    // An isolated backup gets no heartbeats, so the bound in its receipts must grow.
     stage.next_step();
     let first_bound = staleness(stage, &ledger, node).await?;
     stage.linger().await;
@@ -69,6 +76,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::broken(format!("the staleness bound of the isolated {node} did not grow")));
     }
 
+    // No write of the minority side has reached a backup, so all of them are lost.
     stage.next_step();
     stage.recover().await?;
     let lost = stage.lab.missing(&feed.keyspace, &acknowledged).await?.len();
@@ -125,6 +133,7 @@ async fn write_while_isolated(
     let mut keys = Vec::new();
     let mut last_acknowledged = None;
 
+    // Each write has its own key, so that the script can later tell which ones have survived.
     let error = loop {
         let key = target.new_key("y");
         let sent = cut.elapsed();
@@ -143,6 +152,7 @@ async fn write_while_isolated(
         sleep(WRITE_EVERY).await;
     };
 
+    // Tell the reader of the page how long the primary kept acknowledging.
     let acknowledged = match last_acknowledged {
         Some(last_acknowledged) => format!("writes for {}, until its lease expires", span(last_acknowledged)),
         None => "no write".to_owned(),

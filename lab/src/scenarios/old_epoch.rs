@@ -56,6 +56,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.note(format!("the write of 2 at {old_primary} fails with {}", error.code()));
 
     stage.next_step();
+    // The recording shows whether the new primary has rejected the late write.
     let is_late_write = |message: &Message| {
         message.kind == Kind::Append
             && message.from == Party::Node(old_primary)
@@ -69,6 +70,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     stage.conclude(new_receipt.replica, "the old write has no effect");
 
+    // The rejected write must not have changed the key.
     let got = ledger.read_at(new_receipt.replica, Level::Linearizable, None).await?;
     stage.note(words::read(&got));
     if words::value(&got) != "3" {

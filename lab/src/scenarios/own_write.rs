@@ -30,11 +30,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const DELAY: Duration = Duration::from_millis(300);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // The backup gets each write late.
     stage.next_step();
     let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
     stage.open_diagram_here();
     stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
 
+    // Without a token, the backup answers with what it has.
     stage.next_step();
     let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
     let new = stale.new_value;
@@ -42,11 +44,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.note(format!("the client sets {} to {new} ({})", feed.key, words::write_receipt(receipt)));
     stage.note(words::read(&stale.got));
 
+    // The receipt of the write becomes the session's token.
     stage.next_step();
     let session = Session::new();
     session.observe(receipt);
     stage.note(format!("the token names index {} of {}", receipt.index.0, receipt.group));
 
+    // With the token, the same backup must not return the old value.
     let asked = Instant::now();
     let got = read_in_session(stage, &feed, backup, &session).await?;
     let took = span(asked.elapsed());

@@ -40,6 +40,7 @@ const FAULT_CONTINUES: Duration = Duration::from_secs(2);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
+    // Both groups have the same primary, and share the backup that becomes the hub.
     stage.next_step();
     for (name, mode) in KEYSPACES {
         stage.create(name, KeyspaceSpec { replication_factor: Some(5), ..spec(mode, 1) }).await?;
@@ -48,6 +49,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let hub = raft.backups.iter().copied().find(|node| paxos.backups.contains(node));
     let hub = hub.ok_or_else(|| Failure::not_shown("the groups share no backup; start the lab with 5 nodes"))?;
 
+    // The hub misses the last write, so its log is shorter than those of the other backups.
     stage.next_step();
     lab.set_links([(old_primary, hub), (hub, old_primary)], Link::Cut);
     for target in [&raft, &paxos] {
@@ -55,6 +57,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         stage.note(format!("{target} acknowledges a write that {hub} lacks ({receipt})"));
     }
 
+    // Only the hub can still collect a majority of votes.
     stage.next_step();
     let mut links = lab.all_links();
     links.retain(|(from, to)| *from != hub && *to != hub);
@@ -64,6 +67,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let others = lab.nodes().into_iter().filter(|node| ![old_primary, hub].contains(node));
     stage.note(format!("{} reach only {hub}", list(others)));
 
+    // `paxos` elects the hub, which fetches the write. `raft` voters refuse a candidate with a shorter log.
     let paxos_took = paxos.lossless_failover(stage, killed, "2").await?;
     let is_campaign = |message: &Message| message.group == paxos.group && message.kind == Kind::RequestVote;
     stage.open_diagram_at("a request for a vote", is_campaign).await?;
@@ -72,6 +76,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let fault = span(killed.elapsed());
     stage.note(format!("{raft} has had no primary for {fault}"));
 
+    // With all links back, `raft` can elect a replica that has the write.
     stage.next_step();
     lab.set_links(lab.all_links(), Link::Open);
     let raft_took = raft.lossless_failover(stage, killed, "2").await?;

@@ -34,12 +34,14 @@ const BOUNDED: Level = Level::Bounded(Duration::from_secs(1));
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
+    // The primary is in the zone of the near client.
     stage.next_step();
     let in_b: Vec<_> = lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::B).collect();
     let (_, [ledger]) = stage.arrange_among(&in_b, [("ledger", Role::Primary)]).await?;
     let [near, far] = stage.callers(["near client", "far client"]).await?;
     lab.set_topology(Topology::ThreeRegions);
 
+    // Only the near client reaches the primary within the latency target.
     stage.next_step();
     stage.open_diagram_here();
     let near_result = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Linearizable).await?;
@@ -50,6 +52,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let far_result = read_until(stage, &far, &ledger, is_too_far).await?;
     stage.mark(far.party, &far_result);
 
+    // Without the other zones, the primary loses its lease, and soon cannot prove a bound either.
     stage.next_step();
     lab.set_zone(Zone::B, Some(ZoneFault::Partitioned));
     let cut_off = read_until(stage, &near, &ledger, |got| got.receipt.achieved == Level::Eventual).await?;
@@ -89,6 +92,7 @@ async fn read_until(
     }
 }
 
+/// Reads `key` with the options that the scenario's text names.
 async fn read(caller: &Caller, ledger: &Target, key: &str) -> Result<GetResult, Error> {
     let keyspace = caller.client.keyspace(ledger.keyspace.clone());
     keyspace

@@ -25,6 +25,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // All replicas start with one value.
     stage.next_step();
     let carts = Peers::select(stage, "carts").await?;
     let isolated = carts.chosen;
@@ -32,6 +33,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.write(isolated, "tea", &Bytes::new()).await?;
     let first_context = carts.until_everywhere(&["tea"]).await?;
 
+    // Both writes have the same context. Each replaces the old value, and neither covers the other.
     stage.next_step();
     stage.open_diagram_here();
     stage.lab.isolate(isolated);
@@ -39,12 +41,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.write(other, "tea+eggs", &first_context).await?;
     tokio::try_join!(carts.keeps_only(isolated, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;
 
+    // Repair exchanges the two writes.
     stage.next_step();
     stage.lab.heal().await?;
     carts.until_at(isolated, &["tea+eggs", "tea+milk"]).await?;
     stage.conclude(isolated, "both writes stay, as siblings");
     let siblings_context = carts.until_everywhere(&["tea+eggs", "tea+milk"]).await?;
 
+    // The context of that read covers both siblings.
     stage.next_step();
     carts.write(other, "tea+eggs+milk", &siblings_context).await?;
     carts.until_everywhere(&["tea+eggs+milk"]).await?;

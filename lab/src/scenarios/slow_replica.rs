@@ -62,8 +62,11 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         return Err(Failure::not_shown(waits));
     }
 
+    // The measurements are in the order of the targets: `sync`, `raft`, `async`.
     let change = |mode: usize| format!("{} to {}", span(before[mode].median().took), span(during[mode].median().took));
-    let [sync, raft, feed] = [0, 1, 2].map(change);
+    let sync = change(0);
+    let raft = change(1);
+    let feed = change(2);
 
     Ok(format!(
         "{waits} The median latency went from {sync} for sync, from {raft} for raft, and from {feed} for async."

@@ -155,6 +155,7 @@ pub(super) fn new_key(map: &ClusterMap, group: GroupId, name: &str) -> String {
 }
 
 impl Target {
+    /// Records the roles in `group`. Fails if it has no primary.
     fn new(lab: &Lab, map: &Arc<ClusterMap>, group: &GroupStatus) -> Result<Self, Failure> {
         let id = GroupId(group.id);
         let primary = match group.primary {
@@ -207,6 +208,7 @@ impl Target {
         try_join_all(self.backups.iter().map(|backup| self.replicated_to(*backup))).await.map(drop)
     }
 
+    /// Tries a write at each of `nodes` in turn, until one acknowledges it.
     async fn write_at_any(&self, nodes: &[NodeId], key: &str, value: &str) -> Result<Receipt, Failure> {
         let wait = Wait::new(format!("an acknowledged write to {self} at {}", list(nodes)));
         loop {
@@ -295,11 +297,13 @@ impl Target {
         let wait = Wait::new(format!("an old value from {backup}"));
         let mut value = last_value;
         loop {
+            // Each round writes a new value, so that every earlier value is stale.
             value += 1;
             let receipt = self.write(&value.to_string()).await?;
             let acknowledged = Instant::now();
             sleep(read_delay).await;
 
+            // A failed read or a current value only leads to another round.
             let age = acknowledged.elapsed();
             if let Ok(got) = self.read_at(backup, level, None).await
                 && got.value.is_some()

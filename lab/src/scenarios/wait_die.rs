@@ -55,12 +55,14 @@ struct Schedule {
 }
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // Slow links make the two commits overlap.
     let lab = stage.lab;
     stage.next_step();
     let accounts = Accounts::open(stage, 3).await?;
     let [older_caller, younger_caller] = stage.callers(["older transfer", "younger transfer"]).await?;
     lab.set_links(lab.all_links(), Link::Slow(DELAY));
 
+    // Run both transfers. The schedule holds them back until both have read.
     stage.next_step();
     let schedule = Schedule { older_began: Notify::new(), commit: Barrier::new(2), older_ended: Notify::new() };
     let (older, younger, ()) = tokio::try_join!(
@@ -70,6 +72,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     )?;
     stage.open_diagram_at("a request for the first lock", |message| message.kind == Kind::Prepare).await?;
 
+    // The run shows wait-die only if exactly the younger transfer was aborted, and by a conflict.
     let conflicts = younger.retries.get("conflict");
     let younger_died_once = younger.attempts == 2 && conflicts == Some(&1);
     if older.attempts != 1 || !younger_died_once {
@@ -80,6 +83,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.note(format!("the younger transfer {}", describe(&younger)));
     lab.set_links(lab.all_links(), Link::Open);
 
+    // Each transfer must have been applied exactly once.
     stage.next_step();
     let moved = OLDER_AMOUNT - YOUNGER_AMOUNT;
     let balances = accounts.balances().await?;
@@ -104,6 +108,7 @@ async fn mark_wait(stage: &Stage<'_>, older: &Caller) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Runs the older transfer, from A to B.
 async fn run_older(
     stage: &Stage<'_>,
     caller: &Caller,
@@ -112,6 +117,8 @@ async fn run_older(
 ) -> Result<TransactionResult<()>, Failure> {
     let [from, to] = &accounts.keys;
     let mut attempts = 0;
+
+    // Only the first attempt follows the schedule. It lets the younger transfer begin, and waits for its reads.
     let transactions = caller.client.transactions().within(TRANSFER_WITHIN);
     let run = transactions.run(|transaction: Transaction| {
         attempts += 1;
@@ -127,6 +134,7 @@ async fn run_older(
         }
     });
 
+    // The younger transfer retries only after this commit.
     let result = run.await?;
     stage.note(format!("the older transfer {}", describe(&result)));
     stage.mark(caller.party, "gets the lock, and commits");
@@ -180,6 +188,7 @@ async fn transfer(transaction: &Transaction, from: &str, to: &str, amount: i64) 
     Ok(())
 }
 
+/// Says in which attempt a transfer has committed, and why earlier attempts were aborted.
 fn describe(result: &TransactionResult<()>) -> String {
     let attempt = result.attempts;
     let took = span(result.took.committing);

@@ -119,6 +119,7 @@ async fn sign_off_in_transaction(
         let is_first = attempts == 1;
         async move {
             let may_leave = transaction.get(KEYSPACE, other_key).await?.as_deref() == Some(ON.as_bytes());
+            // A retry must not wait at the barrier, because the other doctor may have finished.
             if is_first {
                 both_read.wait().await;
             }

@@ -144,6 +144,7 @@ pub(super) struct AcknowledgedWrite<'a> {
     receipt: &'a Receipt,
 }
 
+/// Returns the successful writes among the samples.
 pub(super) fn acknowledged(samples: &[Sample]) -> impl Iterator<Item = AcknowledgedWrite<'_>> {
     samples.iter().filter(|sample| sample.is_write()).filter_map(|write| {
         let receipt = write.receipt.as_ref()?;

@@ -189,6 +189,7 @@ impl v1::backup_server::Backup for BackupService {
     async fn begin(&self, request: Request<v1::BeginCutRequest>) -> Result<Response<v1::Cut>, Status> {
         let arguments = json!({"keyspaces": request.get_ref().keyspaces});
         let call = AuditedCall::by(&request, Verb::BeginBackup, arguments)?;
+        // The caller needs the right for each named keyspace, or for all if it names none.
         let permitted = match request.get_ref().keyspaces.as_slice() {
             [] => call.permitted(None),
             names => names.iter().try_for_each(|name| call.permitted(Some(name))),

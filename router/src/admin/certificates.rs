@@ -49,6 +49,7 @@ impl ReportAssembler {
             self.groups.entry(note.group).or_default().note(note);
         }
 
+        // Keep the version bases of the replica whose log is furthest ahead.
         for replica in answer.version_bases {
             let known = &mut self.groups.entry(replica.group).or_default().versions;
             if (replica.last_epoch, replica.applied_index) > (known.last_epoch, known.applied_index) {
@@ -90,11 +91,13 @@ impl Extent {
         Self { last_index, acknowledged_lost: record.acknowledged_lost }
     }
 
+    /// Whether this record both reaches further and lists more lost acknowledged writes.
     fn exceeds(self, other: Self) -> bool {
         self.last_index > other.last_index && self.acknowledged_lost > other.acknowledged_lost
     }
 }
 
+/// Whether two records describe the same failover, from the same last common entry.
 fn is_same_loss(a: &Certificate, b: &Certificate) -> bool {
     a.old_epoch == b.old_epoch && a.new_epoch == b.new_epoch && a.common == b.common
 }

@@ -18,12 +18,13 @@ pub(crate) fn status_response(
     only: Option<&Keyspace>,
     answers: &NodeAnswers,
 ) -> v1::StatusResponse {
+    // Each node reports the failovers that made it a primary. The newest come first.
     let is_wanted = |group: &ShardGroup| only.is_none_or(|only| only.id == group.keyspace);
     let mut failovers: Vec<_> = answers.values().flatten().flat_map(|report| &report.failovers).copied().collect();
     failovers.retain(|failover| view.map.groups().get(&GroupId(failover.group)).is_some_and(is_wanted));
     failovers.sort_by_key(|failover| failover.age_ms);
 
-    let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
+    // An unreadable keyspace cannot be the selected one, so only the status of all keyspaces lists it.
     let mut unreadable_keyspaces = Vec::new();
     if only.is_none() {
         for keyspace in view.map.unreadable_keyspaces() {
@@ -31,6 +32,9 @@ pub(crate) fn status_response(
                 .push(UnreadableKeyspace { name: keyspace.name.clone(), reason: keyspace.reason.clone() });
         }
     }
+
+    // The map determines which nodes and groups are listed. The caller adds what the metadata store knows.
+    let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
 
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
@@ -49,6 +53,7 @@ pub(crate) fn is_from_primary(report: &Group) -> bool {
     report.replicas.iter().any(|replica| replica.role() == v1::Role::Primary)
 }
 
+/// Combines a node's entry in the map with its report, or with the reason why there is none.
 fn merge_node(id: NodeId, info: &NodeInfo, answers: &NodeAnswers) -> Node {
     let unreachable = |why: &str| Node { error: Some(why.to_owned()), ..Node::default() };
     let reported = match answers.get(&id) {
@@ -85,13 +90,16 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
     // A leaderless group is ready with a quorum, and any other group with its primary.
     let options = keyspace.map(|keyspace| &keyspace.options);
     let leaderless = options.filter(|options| !options.mode.is_ordered());
-    let (ready, observers) = match leaderless {
+    let ready = match leaderless {
         Some(options) => {
             let serving = reports.iter().filter(|report| report.ready).count();
-            (serving >= options.write_quorum.max(options.read_quorum) as usize, reports.as_slice())
+            serving >= options.write_quorum.max(options.read_quorum) as usize
         }
-        None => (primary.is_some_and(|primary| primary.ready), primary.as_slice()),
+        None => primary.is_some_and(|primary| primary.ready),
     };
+
+    // The observers are the replicas that know the lag and the silence of the others.
+    let observers = if leaderless.is_some() { reports.as_slice() } else { primary.as_slice() };
 
     Group {
         id: id.0,

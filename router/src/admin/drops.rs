@@ -62,6 +62,7 @@ impl KeyspaceDrops {
     /// are resolved, then returns the cluster map without the keyspace. Several routers may run this at the same time.
     /// Gives up at `until`, even if groups do not answer.
     pub(crate) async fn finish(&self, keyspace: KeyspaceId, until: Instant) -> Result<Arc<ClusterMap>, DropError> {
+        // Retry until the deadline. The last error then explains what the drop was waiting for.
         let mut last_error = DropError::Late;
         let attempts = async {
             loop {
@@ -77,6 +78,7 @@ impl KeyspaceDrops {
         finished.map_err(|_| last_error)
     }
 
+    /// Makes one attempt at steps 2 and 3.
     async fn drain_and_remove(&self, keyspace: KeyspaceId) -> Result<Arc<ClusterMap>, DropError> {
         let map = self.store.load_map().await?;
         self.drain(&map, keyspace).await?;

@@ -33,6 +33,7 @@ struct CertificateUpdate {
 impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
     pub(super) async fn loss_report(&self, request: v1::FailoverReportRequest) -> v1::FailoverReportResponse {
+        // Ask all nodes at once. Group 0 stands for all groups.
         let group = self.group_id(request.group);
         let query = internal::CertificatesRequest { group, with_entries: request.with_entries };
         let view = &self.dispatch.table.view();
@@ -78,6 +79,7 @@ impl AdminService {
     pub(crate) async fn follow_losses(self) {
         let mut versions = BTreeMap::new();
         loop {
+            // Read the certificates of the nodes whose version has changed since the last check.
             let view = self.dispatch.table.view();
             let nodes = view.map.nodes().keys();
             let reads = nodes.map(|node| self.read_if_changed(&view, *node, versions.get(node).copied()));

@@ -37,6 +37,7 @@ impl LossLedger {
         Self { store, copies: Mutex::default(), answers: Mutex::default() }
     }
 
+    /// Merges `losses` into the copy of the group.
     fn add(&self, group: GroupId, losses: &GroupLosses) {
         merge_losses(self.copies.lock().entry(group).or_default(), losses);
     }
@@ -87,6 +88,7 @@ impl LossLedger {
             self.add(*group, losses);
         }
 
+        // Write back what this router knows beyond the store. The revision makes each write a compare-and-swap.
         let copies = self.copies.lock().clone();
         for (group, known) in copies {
             let keyspace = KeyspaceId(known.keyspace);
@@ -203,6 +205,7 @@ fn assemble<'a>(answers: Vec<CertificatesResponse>, copies: impl Iterator<Item =
     let parts = answers.iter().flat_map(|answer| &answer.parts);
     let answered: BTreeSet<u64> = parts.map(|part| part.loss_id).collect();
 
+    // The copies add the parts that no node has reported, and the ids of the closed losses.
     let mut assembler = ReportAssembler::default();
     let mut closed = BTreeSet::new();
     for losses in copies {
@@ -218,6 +221,7 @@ fn assemble<'a>(answers: Vec<CertificatesResponse>, copies: impl Iterator<Item =
         assembler.add(answer);
     }
 
+    // Nodes do not know which losses are closed.
     let mut certificates = assembler.assemble();
     for certificate in &mut certificates {
         certificate.closed = closed.contains(&certificate.loss_id);

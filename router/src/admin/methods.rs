@@ -139,6 +139,7 @@ impl v1::admin_server::Admin for AdminService {
         let until = deadline_of(&request, self.default_deadline);
         let v1::DropKeyspaceRequest { name, force } = request.get_ref();
 
+        // The drop first hides the keyspace. Unless forced, it then waits for the keyspace's transactions.
         let work = async {
             let (id, _) = self.store.begin_drop(name).await.map_err(store_error)?;
             let dropped = if *force {
@@ -155,6 +156,8 @@ impl v1::admin_server::Admin for AdminService {
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
         let caller = visible::reader_of(&request)?;
+
+        // An empty name means all keyspaces.
         let name = request.into_inner().keyspace;
         let only = if name.is_empty() {
             None
@@ -163,6 +166,7 @@ impl v1::admin_server::Admin for AdminService {
             Some(self.keyspace(&name)?.1)
         };
 
+        // Each node reports on itself and its replicas.
         let _reserved_memory = reserve_reports().await?;
         let view = self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
@@ -377,6 +381,7 @@ async fn stream_maps(
 ) {
     let mut changes = table.changes();
     loop {
+        // Mark the changes before reading the map, so that a later change causes another message.
         changes.mark_unchanged();
         let mut map = table.view().to_wire();
         visible::filter_map(&caller, &mut map);
@@ -385,6 +390,7 @@ async fn stream_maps(
             return;
         }
 
+        // Pause in proportion to the size of the map, and then wait for the next change.
         let next = async {
             tokio::time::sleep(pause).await;
             changes.changed().await

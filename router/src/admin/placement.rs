@@ -115,6 +115,7 @@ pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSet
     }
 }
 
+/// Summarizes the cluster state. `acting` is the placement leader.
 fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Placement {
     let assessment = assess(cluster_state);
     let rebuilds =

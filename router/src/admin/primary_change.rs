@@ -72,6 +72,7 @@ impl AdminService {
         until: Instant,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
         let group = GroupId(request.group);
+        // The node 0 means that the operator has named none.
         let wanted = (request.node != 0).then_some(NodeId(request.node));
         let (view, mut primary) = self.current_primary(group)?;
         if let Some(node) = wanted
@@ -80,6 +81,7 @@ impl AdminService {
             return Err(invalid(format!("{node} has no replica of group {group}; see `fulcrum status`")));
         }
 
+        // There is nothing to do if the requested node is already the primary.
         if wanted != Some(primary.node) {
             let client = self.client(&view, primary.node).map_err(Status::unavailable)?;
             let command = PromotionCommand::HandOver(internal::HandOverRequest { group: group.0, to: request.node });
@@ -101,6 +103,7 @@ impl AdminService {
         reject_leaderless(&view, group)?;
         let client = self.client(&view, node).map_err(Status::unavailable)?;
 
+        // The node cannot tell by itself which other replicas are dead.
         let command =
             internal::ForceStartRequest { group: request.group, dead: self.dead_replicas(&view, group).await? };
         let change = PrimaryChange {
@@ -189,6 +192,7 @@ impl AdminService {
             return Ok(None);
         }
 
+        // The group has a new primary. A failover may have been faster than the requested change.
         if change.wanted.is_some_and(|wanted| wanted != primary.node) {
             let reason = format!(
                 "{}, not the requested node, became primary of group {} in epoch {}; repeat the command to try again",
@@ -200,6 +204,7 @@ impl AdminService {
         if self.has_taken_over(&view, change.group, primary).await { Ok(Some(primary)) } else { Ok(None) }
     }
 
+    /// Whether `primary` reports that it serves the group. The routing table can name it before that.
     async fn has_taken_over(&self, view: &RoutingView, group: GroupId, primary: Primary) -> bool {
         let Ok(status) = self.node_status(view, primary.node).await else {
             return false;

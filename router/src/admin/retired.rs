@@ -18,12 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
+/// Interval between two checks for retired groups.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for one attempt to remove a group.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs forever, and removes each retired group as soon as that is safe.
 pub(crate) async fn follow(drops: KeyspaceDrops, losses: Arc<LossLedger>) {
+    // When this router first saw each group as retired.
     let mut first_seen: BTreeMap<GroupId, Instant> = BTreeMap::new();
     loop {
         sleep(CHECK_EVERY).await;
@@ -48,7 +50,8 @@ pub(crate) async fn follow(drops: KeyspaceDrops, losses: Arc<LossLedger>) {
     }
 }
 
-/// Returns whether this router has removed the group.
+/// Removes a group, unless open losses, a backup or unresolved transactions still need it. Returns whether this router
+/// has removed it.
 async fn remove(
     drops: &KeyspaceDrops,
     losses: &LossLedger,

@@ -43,6 +43,7 @@ impl AdminService {
             if *cancel {
                 return self.store.cancel_scale(name).await;
             }
+            // The plan takes the traffic into account when it chooses the slots to move.
             let traffic = self.traffic_of(name).await;
             let now_ms = self.clock.now().wall_ms;
             self.store.begin_scale(name, *groups, traffic, now_ms).await
@@ -98,6 +99,7 @@ pub(crate) fn running_scales(view: &RoutingView, answers: &NodeAnswers, now_ms: 
     scaling.filter_map(|keyspace| report(view, keyspace, answers, now_ms)).collect()
 }
 
+/// Returns what each node reports about `group`.
 fn reports_of(answers: &NodeAnswers, group: GroupId) -> impl Iterator<Item = &Group> {
     let reports = answers.values().flatten().flat_map(|status| &status.groups);
     reports.filter(move |report| report.id == group.0)
@@ -129,6 +131,7 @@ fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms
     if let (Some(record), Some(current)) = (&keyspace.scaling.current, report.moves.first_mut()) {
         let copied = describe_current(current, record, view, keyspace, answers);
         report.done = share_done(scale, current, copied);
+        // Extrapolate from the time so far. That is meaningless while the move waits, or after a cancellation.
         if report.done >= ESTIMATE_FROM && current.waiting.is_none() && !scale.cancelled {
             let elapsed_ms = now_ms.saturating_sub(scale.started_ms) as f64;
             report.time_left_ms = Some((elapsed_ms * (1.0 - report.done) / report.done) as u64);
@@ -137,6 +140,7 @@ fn report(view: &RoutingView, keyspace: &Keyspace, answers: &NodeAnswers, now_ms
     Some(report)
 }
 
+/// Describes a move that has not started.
 fn queued_move(planned: &PlannedMove) -> Move {
     Move {
         from: planned.from.0,
@@ -197,6 +201,7 @@ fn driver_silence_ms(view: &RoutingView, keyspace: &Keyspace, source: GroupId, a
 
 /// Estimates the share of a scale's work that is done. Each move counts in proportion to its slots.
 fn share_done(scale: &Scale, current: &Move, copied: f64) -> f64 {
+    // Slots switch only after the copy is complete.
     let copied = if current.slots_moved > 0 { 1.0 } else { copied };
     let of_earlier_moves = f64::from(scale.slots_moved.saturating_sub(current.slots_moved));
     let of_current = COPY_SHARE * copied * f64::from(current.slots) + SWITCH_SHARE * f64::from(current.slots_moved);

@@ -44,6 +44,7 @@ impl AdminService {
         Ok(v1::ListTokensResponse { tokens: tokens.collect() })
     }
 
+    /// Replaces the rights of a token. Waits until `until` for a majority of the nodes to store the change.
     pub(crate) async fn replace_rights(
         &self,
         request: &v1::SetTokenRightsRequest,
@@ -59,6 +60,7 @@ impl AdminService {
         Ok(token_to_wire(id, record))
     }
 
+    /// Revokes a token. Waits until `until` for a majority of the nodes to store the change.
     pub(crate) async fn revoke(&self, token: &str, until: Instant) -> Result<v1::RevokeTokenResponse, Status> {
         match self.store.revoke_token(token).await {
             Ok((id, table)) => {

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 
+/// Default and maximum number of keys in a list.
 const ROWS_DEFAULT: u64 = 50;
 const ROWS_MAX: u64 = 200;
 /// Bytes shown of each value in a list.
@@ -76,6 +77,7 @@ pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: &Paramete
     };
     let page = inspector.scan(caller, request, query.bytes("after")?).await?;
 
+    // If the scan has more keys, the page continues after the last one. It passes `next` as `after`.
     let last = if page.resume_token.is_empty() { None } else { page.rows.last() };
     let rows: Vec<Value> =
         page.rows.iter().map(|found| row(&found.key, found.value.as_ref(), &found.siblings, PREVIEW_BYTES)).collect();
@@ -122,12 +124,14 @@ pub(crate) async fn lost_entries(
         return Ok(page_of_entries(group, &[], page));
     }
 
+    // Each failover has one certificate. `epoch` selects the failover that began this epoch.
     let request = v1::FailoverReportRequest { group, with_entries: true };
     let mut certificates = inspector.failover_report(caller, request).await?.certificates;
     certificates.retain(|certificate| epoch.is_none_or(|epoch| certificate.new_epoch == epoch));
     Ok(page_of_entries(group, &certificates, page))
 }
 
+/// Formats one page of the entries of all certificates. Pages are numbered from 0.
 fn page_of_entries(group: u64, certificates: &[Certificate], page: u64) -> Value {
     let total: usize = certificates.iter().map(|certificate| certificate.entries.len()).sum();
     let skipped = usize::try_from(page).map_or(usize::MAX, |page| page.saturating_mul(ENTRIES_PER_PAGE));
@@ -143,6 +147,7 @@ fn page_of_entries(group: u64, certificates: &[Certificate], page: u64) -> Value
     json!({"group": group, "total": total, "page": page, "pages": pages, "entries": entries})
 }
 
+/// Describes an entry that the failover to `new_epoch` has lost, with the first of its writes.
 fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
     let write = |write: &v1::Write| {
         let value = match &write.mutation {

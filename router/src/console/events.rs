@@ -14,6 +14,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The page gets at most so many elements of each of these lists.
 const FAILOVERS_SHOWN: usize = 20;
 const CERTIFICATES_SHOWN: usize = 50;
 const IN_DOUBT_SHOWN: usize = 50;
@@ -45,6 +46,7 @@ struct Page {
 }
 
 impl Page {
+    /// Waits for the next poll, and returns its events. `None` ends the stream.
     async fn next_events(&mut self) -> Option<Vec<PageEvent>> {
         let snapshot = self.next_snapshot().await?;
         let state = PageState::of(&View::of(&snapshot, |keyspace| self.caller.sees(keyspace)));
@@ -53,6 +55,7 @@ impl Page {
         Some(events)
     }
 
+    /// Waits for the next snapshot. Returns `None` if the caller's token has ended, or the poller has stopped.
     async fn next_snapshot(&mut self) -> Option<Arc<Snapshot>> {
         loop {
             tokio::select! {
@@ -90,12 +93,14 @@ struct PageState {
 }
 
 impl PageState {
+    /// Encodes what the caller may see of one poll.
     fn of(view: &View<'_>) -> Self {
         let snapshot = view.snapshot;
         let problems = problems::find(view);
         let failovers = first(&view.failovers, FAILOVERS_SHOWN);
         let certificates = first(&view.certificates, CERTIFICATES_SHOWN);
 
+        // A group and an epoch identify these elements across polls, so that each is announced once.
         let mut announced = BTreeMap::new();
         for failover in failovers {
             let id = Announcement { event: "failover", group: failover.group, epoch: failover.epoch };
@@ -106,6 +111,7 @@ impl PageState {
             announced.insert(id, json(certificate));
         }
 
+        // Each field is encoded separately, so that comparing two texts finds a change.
         Self {
             number: snapshot.number,
             always: [("time_ms", json(&snapshot.time_ms)), ("sample", json(&view.sample()))],
@@ -142,6 +148,7 @@ impl PageState {
         events
     }
 
+    /// The event `state`, which has all fields.
     fn state_event(&self) -> PageEvent {
         let mut fields: Vec<String> =
             self.always.iter().chain(&self.replaced).map(|(name, value)| field(name, value)).collect();
@@ -152,6 +159,7 @@ impl PageState {
         event("state", &fields)
     }
 
+    /// The event `change`, which has only what differs from `sent`.
     fn change_event(&self, sent: &Self) -> PageEvent {
         let mut fields: Vec<String> = self.always.iter().map(|(name, value)| field(name, value)).collect();
         for ((name, value), (_, old_value)) in self.replaced.iter().zip(&sent.replaced) {
@@ -180,6 +188,7 @@ impl PageState {
     }
 }
 
+/// Returns the first `most` elements, or all if there are fewer.
 fn first<T>(all: &[T], most: usize) -> &[T] {
     &all[..all.len().min(most)]
 }
@@ -189,6 +198,7 @@ fn json(value: &(impl Serialize + ?Sized)) -> String {
     serde_json::to_string(value).unwrap_or_else(|_| "null".to_owned())
 }
 
+/// Formats a member of a JSON object. `value` is already encoded.
 fn field(name: &str, value: &str) -> String {
     format!("\"{name}\":{value}")
 }

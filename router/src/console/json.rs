@@ -14,6 +14,7 @@ pub fn bytes(all: &[u8], limit: usize) -> Value {
     let truncated = shown.len() < all.len();
     let mut json = json!({"base64": STANDARD.encode(shown), "length": all.len(), "truncated": truncated});
 
+    // An error without a length means that the bytes end within a character.
     let text = match std::str::from_utf8(shown) {
         Err(error) if truncated && error.error_len().is_none() => std::str::from_utf8(&shown[..error.valid_up_to()]),
         decoded => decoded,

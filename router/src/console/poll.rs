@@ -76,6 +76,7 @@ impl Feed {
         snapshots
     }
 
+    /// Polls while a page is subscribed. Each such period has a new poller, without memory of the last one.
     async fn run(self: Arc<Self>, source: Source) {
         loop {
             self.subscribed.notified().await;
@@ -168,12 +169,14 @@ impl Poller {
         }
     }
 
+    /// Starts a read of the metadata store, if one is due.
     fn ask_metadata(&mut self, inspector: &Inspector, map: &ClusterMap) {
         let every = scaled_by_groups(METADATA_EVERY, map.groups().len());
         let inspector = inspector.clone();
         self.placement.ask(every, async move { inspector.placement().await });
     }
 
+    /// Asks every node of the map for its status, and waits for the answers until `until`.
     async fn ask_nodes(&mut self, inspector: &Inspector, map: &ClusterMap, until: Instant) -> NodeAnswers {
         self.nodes.retain(|node, _| map.nodes().contains_key(node));
         for &node in map.nodes().keys() {
@@ -182,6 +185,7 @@ impl Poller {
             self.nodes.entry(node).or_default().ask(Duration::ZERO, status);
         }
 
+        // A slow node keeps its previous answer, until it has been silent for too long.
         let mut answers = NodeAnswers::new();
         for (node, probe) in &mut self.nodes {
             probe.wait(until).await;
@@ -236,6 +240,7 @@ fn scaled_by_groups(time: Duration, groups: usize) -> Duration {
     time.mul_f64((groups as f64 / SMALL_CLUSTER_GROUPS).max(1.0))
 }
 
+/// Converts the transactions that have been in doubt for at least [`IN_DOUBT_FROM_MS`].
 fn old_transactions(map: &ClusterMap, list: &v1::ListInDoubtResponse) -> Vec<InDoubt> {
     let old = list.transactions.iter().filter(|transaction| transaction.age_ms >= IN_DOUBT_FROM_MS);
     old.filter_map(|transaction| {

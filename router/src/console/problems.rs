@@ -34,6 +34,7 @@ pub(crate) enum Severity {
 pub(crate) struct Problem {
     /// The kind of problem. It is unique together with `subject`.
     id: &'static str,
+    /// Distinguishes problems of the same kind, for example by their node or keyspace.
     subject: String,
     severity: Severity,
     /// One sentence that says what is wrong.
@@ -42,6 +43,7 @@ pub(crate) struct Problem {
     effect: String,
     /// The command that an operator should run next.
     command: String,
+    /// The name of the runbook that explains the problem.
     runbook: &'static str,
     /// Empty if the problem concerns the whole cluster.
     keyspaces: BTreeSet<String>,
@@ -126,12 +128,12 @@ pub(crate) struct Headline {
     in_sync: usize,
 }
 
-/// `problems` is the result of [`find`].
+/// Summarizes a view in one sentence. `problems` is the result of [`find`].
 pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
     let groups = view.groups.len();
     let writable = view.groups.iter().filter(|group| group.writable).count();
-    let is_short = view.groups.iter().any(|group| group.live_in_sync() < group.wanted);
-    let redundancy = if is_short { ", with less redundancy" } else { "" };
+    let lacks_replicas = view.groups.iter().any(|group| group.live_in_sync() < group.wanted);
+    let redundancy = if lacks_replicas { ", with less redundancy" } else { "" };
 
     let text = match (groups, groups - writable) {
         (0, _) => "No keyspace yet".to_owned(),
@@ -155,6 +157,7 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
 /// Names groups or nodes in a sentence: "g1", "g1 and g2", or "g1, g2, g3 and 9 more".
 fn names(prefix: char, ids: impl IntoIterator<Item = u64>) -> String {
     let ids: BTreeSet<u64> = ids.into_iter().collect();
+    // The count of the others takes the place of the last name.
     let named = if ids.len() > NAMED { NAMED - 1 } else { NAMED };
     let mut names: Vec<String> = ids.iter().take(named).map(|id| format!("{prefix}{id}")).collect();
     if ids.len() > NAMED {

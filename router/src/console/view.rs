@@ -74,8 +74,10 @@ impl<'a> View<'a> {
         let mut write_latencies = Buckets::default();
         let mut keyspaces = BTreeMap::new();
 
+        // Rates are per keyspace. The latency is that of all visible keyspaces together.
         for keyspace in &self.keyspaces {
             let rates = traffic.rates.get(&keyspace.name).copied().unwrap_or_default();
+            // The first poll has no interval, and therefore no rates.
             let known = |rate: f64| (traffic.seconds > 0.0).then_some(rate);
             let sample = KeyspaceSample {
                 ok: known(rates.ok),
@@ -89,6 +91,7 @@ impl<'a> View<'a> {
             }
         }
 
+        // The time line marks the groups that accept no writes.
         for group in self.groups.iter().filter(|group| !group.writable) {
             if let Some(sample) = keyspaces.get_mut(group.keyspace.as_str()) {
                 sample.paused.push(group.id);

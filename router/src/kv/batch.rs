@@ -54,6 +54,7 @@ async fn run_parts(
         (sent, dispatch.run_part(request, trace).await)
     };
 
+    // Send all parts at once, and handle the results in the order of their arrival.
     let all_positions: Vec<usize> = (0..keys.len()).collect();
     let mut in_flight = FuturesUnordered::new();
     for (group, positions) in by_group(keyspace, keys, &all_positions) {
@@ -95,11 +96,13 @@ pub(crate) async fn get(
     until: Instant,
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
+    // The routing table must be at least as new as the map that the client's session has seen.
     validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
     service.catch_up(read_map_version(request.options.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     let consistency = ReadConsistency::decode(&keyspace, request.options)?;
 
+    // Each group gets one read of its keys.
     let session = consistency.session.clone().map(Arc::new);
     let create_request = |group, positions: &[usize]| {
         let keys = positions.iter().map(|position| request.keys[*position].clone());
@@ -111,6 +114,7 @@ pub(crate) async fn get(
         }
     };
 
+    // The collector puts the values back into the requested order.
     let mut collector = BatchGetCollector::new(request.keys.len());
     let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
         collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
@@ -142,6 +146,7 @@ pub(crate) async fn write(
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchWriteResponse, RequestError> {
     use v1::batch_write_response::Item;
+    // Check the whole batch first, so that no group applies a part of an invalid one.
     let ops = request.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
     validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
     service.catch_up(session_map_version(request.session.as_ref()), until).await?;

@@ -46,6 +46,7 @@ impl RangeDelete {
         request: v1::DeleteRangeRequest,
         page_time: Duration,
     ) -> Result<Self, RequestError> {
+        // Deleting every key needs the explicit flag, so that a forgotten range deletes nothing.
         let v1::DeleteRangeRequest { keyspace, start, end, prefix, all, resume_token, session } = request;
         let has_range = !start.is_empty() || !end.is_empty() || !prefix.is_empty();
         if all == has_range {
@@ -53,6 +54,7 @@ impl RangeDelete {
             return Err(RequestError::Invalid { reason });
         }
 
+        // The scan must see every acknowledged write. Each of its pages fits into one batch.
         service.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
         let options = Some(complete_read(&service.keyspace(&keyspace)?.options));
         let keys = v1::ScanRequest {
@@ -95,6 +97,7 @@ impl RangeDelete {
                 return Err(RequestError::Stopped { reason: "the router is stopping".into() });
             }
 
+            // Read one page, and delete its keys.
             let until = Instant::now() + self.page_time;
             let previous_token = self.scan.resume_token();
             let trace = if self.pages < PAGES_TRACED { trace } else { None };
@@ -117,6 +120,7 @@ impl RangeDelete {
                 return Err(error);
             }
 
+            // An empty token marks the last page.
             progress.resume_token = page.resume_token;
             if progress.resume_token.is_empty() {
                 return Ok(progress);
@@ -165,6 +169,7 @@ fn summarise(written: v1::BatchWriteResponse) -> (v1::DeleteRangeProgress, Optio
                 // The key has expired, or another client has deleted it.
                 Some(Outcome::ConditionFailed(failed)) if failed.current_version.is_none() => {}
                 Some(Outcome::Applied(_)) => progress.deleted += 1,
+                // In a `leaderless` keyspace, siblings remain if a client has written since the scan.
                 Some(Outcome::Stored(stored)) if stored.siblings == 0 => progress.deleted += 1,
                 _ => progress.skipped += 1,
             },

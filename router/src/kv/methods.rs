@@ -51,7 +51,8 @@ impl KvService {
         self.call(seen, until, span, |view| RoutedRequest::single_write(view, request, until), one_key_response).await
     }
 
-    /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response.
+    /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response. `seen` is the
+    /// newest cluster map that the client knows. The router first catches up with that version.
     async fn call<T>(
         &self,
         seen: MapVersion,
@@ -218,6 +219,7 @@ fn one_key_response<T: Message + Default>(reply: Reply) -> Result<T, RequestErro
         .map_err(|error| RequestError::Unknown { reason: format!("cannot decode the shard-node's response: {error}") })
 }
 
+/// Converts a group's answer to the lookup of a write's outcome.
 fn outcome_response(reply: Reply) -> Result<v1::GetOutcomeResponse, RequestError> {
     use v1::get_outcome_response::State;
     let answered = into_answer(reply)?;

@@ -121,6 +121,7 @@ impl Scan {
         validate_bound(&range.start)?;
         validate_bound(&range.end)?;
 
+        // The limit 0 means none.
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         let groups = if slot.is_some() { 1 } else { keyspace.slots.sets().len() };
         let rows = limit.min(groups as u64 * UNRESERVED_ROWS) as usize;
@@ -228,6 +229,7 @@ impl Scan {
         let map = dispatch.table.view().map.clone();
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
+        // Tell the merge about the owners of the slots, at the start and after each change of the map.
         if self.assigned_map != Some(map.version()) {
             self.assigned_map = Some(map.version());
             let owners = &keyspace.slots;
@@ -237,6 +239,7 @@ impl Scan {
             }
         }
 
+        // Send the reads that the merge needs next.
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
             let request = self.read_request(keyspace.clone(), &read, until);
@@ -256,6 +259,7 @@ impl Scan {
         Ok(())
     }
 
+    /// Builds the request for one read that the merge has planned.
     fn read_request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
         let query = Query::Scan(ScanQuery {
             range: self.range.rest(self.direction, read.from.clone()),
@@ -320,6 +324,7 @@ pub(crate) fn token_after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
     token(keyspace, RESUME_AFTER, key)
 }
 
+/// Encodes a resume token. `kind` is [`RESUME_AFTER`] or [`RESUME_AT`].
 fn token(keyspace: KeyspaceId, kind: u8, position: &[u8]) -> Bytes {
     [&keyspace.0.to_be_bytes()[..], &[kind], position].concat().into()
 }

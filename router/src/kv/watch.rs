@@ -181,6 +181,7 @@ impl Watch {
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
 
+        // The watch ends with an error, at its deadline, or when the router stops or the client leaves.
         let time_up = async {
             match ends_at {
                 Some(ends_at) => tokio::time::sleep_until(ends_at).await,

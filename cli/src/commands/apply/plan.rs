@@ -33,6 +33,7 @@ pub(super) struct Plan<'a> {
     pub not_in_file: Vec<String>,
 }
 
+/// The kind of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Action {
@@ -150,6 +151,7 @@ impl<'a> Step<'a> {
             return Err(MapError::Dropping(keyspace.name.clone()).to_string());
         }
 
+        // Compute the target as the cluster would: an alter changes the options, and a scale the groups.
         let groups = target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32);
         let before = KeyspaceOptions { groups, ..target_of(keyspace).clone() };
         let altered = altered(&before, &declaration.alteration()).map_err(|error| error.to_string())?;
@@ -157,6 +159,7 @@ impl<'a> Step<'a> {
         check_fixed_options(declaration, &target)?;
         check_durability(keyspace, &before, &target)?;
 
+        // A scale in progress matters only if the file declares the number of groups.
         let changes: Vec<Change> = differences(&before, &target).collect();
         let must_wait = keyspace.becoming.is_some() || (keyspace.scaling.is_some() && declaration.sets("groups"));
         let action = if !changes.is_empty() {
@@ -177,6 +180,7 @@ impl<'a> Step<'a> {
         self.changes.iter().any(|change| change.option != "groups")
     }
 
+    /// Number of groups that the step creates.
     fn added_groups(&self, current: Option<&KeyspaceInfo>) -> usize {
         let groups_before = match current {
             Some(keyspace) => target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32),
@@ -190,12 +194,14 @@ impl<'a> Step<'a> {
         let replication_factor = self.target.replication_factor;
         let usable = status.nodes.iter().filter(|node| !node.draining);
 
+        // New replicas need enough machines, even if some of them are down.
         let adds_replicas = current.is_none_or(|keyspace| target_of(keyspace).replication_factor < replication_factor);
         let machines = count_machines(usable.clone().map(|node| node.machine.as_deref()));
         if adds_replicas && machines < replication_factor as usize {
             return Err(MapError::TooFewNodes { replication_factor, nodes: machines }.to_string());
         }
 
+        // The new groups of a scale need machines that are up.
         let scales_up = current.is_some() && self.added_groups(current) > 0;
         let live = usable.filter(|node| node.leased != Some(false));
         let live_machines = count_machines(live.map(|node| node.machine.as_deref()));

@@ -129,6 +129,8 @@ async fn write_backup(
     signals: &mut StopSignals,
 ) -> Result<(Client, Manifest), CliError> {
     let what = format!("cannot create the backup {directory}");
+
+    // Reserve the directory. From then on, every failure must remove it again.
     let destination = directory.clone();
     let reserve = move || -> io::Result<BackupWriter> {
         if let Some(parent) = &parent {
@@ -141,6 +143,7 @@ async fn write_backup(
         () = signals.received() => return Err(CliError::interrupted(&what, INTERRUPTED)),
     };
 
+    // Copy the data, unless a signal arrives first.
     let background = BackgroundTasks::default();
     let written = tokio::select! {
         written = write_with_retries(context, args, &writer, began.wall_ms, &background) => written,
@@ -203,6 +206,8 @@ async fn write_with_retries(
     background: &BackgroundTasks,
 ) -> Result<(Client, Manifest), CliError> {
     let client = context.client().await?;
+
+    // Files of different cuts must not mix, so each further attempt starts with an empty directory.
     let mut attempts = 1;
     let manifest = loop {
         match copy_new_cut(context, &client, args, writer.directory(), begun_at_ms, background).await {
@@ -220,6 +225,7 @@ async fn write_with_retries(
         }
     };
 
+    // The manifest comes last, because it lists the files with their checksums.
     let writer = writer.clone();
     let completed = background.write(move || writer.complete(&manifest).map(|()| manifest)).await;
     Ok((client, completed.map_err(|error| storage_error("cannot write the manifest", &error))?))
@@ -235,10 +241,12 @@ fn retry_pause(random: u64) -> Duration {
 enum BackupError {
     /// A temporary failure. Another attempt with a new cut can succeed.
     Temporary(CliError),
+    /// Another attempt would fail in the same way.
     Permanent(CliError),
 }
 
 impl BackupError {
+    /// Decides whether a failed request is worth a new cut. An unreachable cluster is not.
     fn classify(what: &str, error: &Error) -> Self {
         let failure = CliError::client(what, error);
         let is_cut_lost = matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. }));
@@ -311,6 +319,7 @@ async fn copy_new_cut(
         metadata = v1::BackupMetadata { instance: metadata.instance, ..Default::default() };
     }
 
+    // Copy one keyspace after another. A dropped keyspace is an error only if the command has named it.
     let mut copier = CutCopier::new(cut, directory, background, args.rate, page_deadline(context));
     let mut keyspaces = Vec::new();
     for keyspace in &cut.keyspaces {
@@ -340,6 +349,7 @@ async fn copy_new_cut(
     })
 }
 
+/// Describes a saved keyspace for the manifest.
 fn keyspace_entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
     let receipt = match keyspace.options.mode {
         Mode::Async => ASYNC_RECEIPT,

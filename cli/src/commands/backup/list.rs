@@ -45,6 +45,7 @@ pub async fn run(context: &Context, args: &BackupListArgs) -> CommandResult {
     context.show(backups, text)
 }
 
+/// Describes each subdirectory that holds a backup, complete or not.
 fn list_backups(directory: &Directory) -> io::Result<Vec<ListedBackup>> {
     let mut backups = Vec::new();
     for name in series::names(directory)? {

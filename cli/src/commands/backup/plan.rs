@@ -180,6 +180,7 @@ fn select_keyspaces<'a>(
     manifest: &'a Manifest,
     args: &BackupRestoreArgs,
 ) -> Result<Vec<(&'a KeyspaceEntry, String)>, CliError> {
+    // Every name in the arguments must be in the backup.
     let saved: Vec<&str> = manifest.keyspaces.iter().map(|entry| entry.name.as_str()).collect();
     for name in args.keyspace.iter().chain(args.renamed.iter().map(|(old, _)| old)) {
         if !saved.contains(&name.as_str()) {
@@ -188,6 +189,7 @@ fn select_keyspaces<'a>(
         }
     }
 
+    // `--as` gives a keyspace at most one new name, and also selects it.
     let mut new_names = BTreeMap::new();
     for (old, new) in &args.renamed {
         if new_names.contains_key(old) {
@@ -197,6 +199,7 @@ fn select_keyspaces<'a>(
         new_names.insert(old, new);
     }
 
+    // Two saved keyspaces must not end up in the same target.
     let mut chosen: Vec<(&KeyspaceEntry, String)> = Vec::new();
     for entry in &manifest.keyspaces {
         let name = match new_names.get(&entry.name) {

@@ -20,6 +20,7 @@ pub(super) struct Measurements {
 }
 
 impl Measurements {
+    /// Adds the results of one caller. Failed operations are only counted, so they do not distort the latencies.
     pub(super) fn add_caller(&mut self, outcomes: &BTreeMap<OperationOutcome, Histogram>, stats: &ConsistencyStats) {
         for (outcome, latencies) in outcomes {
             match outcome.error {
@@ -42,6 +43,7 @@ pub(super) struct BenchReport {
     pub(super) distribution: KeyDistribution,
 }
 
+/// The reported quantiles of the latencies, with their labels.
 const QUANTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
 
 impl BenchReport {
@@ -56,6 +58,7 @@ impl BenchReport {
         text.push_str(&self.table(paint));
         text.push_str(&format!("\n{} operations/s over {}\n", rate(self.answered(), self.took), span(self.took)));
 
+        // The remaining lines appear only if the run has something to report in them.
         let ConsistencyStats { staleness, reads_without_bound, conflicts } = &self.measurements.consistency;
         if staleness.count() > 0 {
             text.push_str(&format!(
@@ -76,6 +79,7 @@ impl BenchReport {
         text
     }
 
+    /// The first line, which repeats the parameters of the run.
     fn heading(&self, args: &BenchArgs, paint: Paint) -> String {
         let concurrency = match args.pipeline {
             Some(depth) => format!("{depth} operations in flight per client"),
@@ -96,6 +100,7 @@ impl BenchReport {
         )
     }
 
+    /// One row for each kind of operation that has succeeded at least once.
     fn table(&self, paint: Paint) -> String {
         let quantiles = QUANTILES.map(|(name, _)| name);
         let mut table =
@@ -112,13 +117,17 @@ impl BenchReport {
         table.render(paint)
     }
 
+    /// Formats the report for scripts: the parameters of the run, followed by its results.
     pub(super) fn as_json(&self, args: &BenchArgs) -> Value {
+        // A duration of 0 must not make a rate undefined, because JSON has no such number.
         let seconds = self.took.as_secs_f64();
+        let per_second = |operations: u64| operations as f64 / seconds.max(f64::MIN_POSITIVE);
+
         let operations = self.measurements.latencies.iter().map(|(operation, latencies)| {
             json!({
                 "operation": operation.name(),
                 "answered": latencies.count(),
-                "operations_per_second": latencies.count() as f64 / seconds.max(f64::MIN_POSITIVE),
+                "operations_per_second": per_second(latencies.count()),
                 "latency_us": quantiles(latencies),
             })
         });
@@ -138,7 +147,7 @@ impl BenchReport {
             "level": args.read.level.map(|level| level.to_string()),
             "seed": args.seed,
             "seconds": seconds,
-            "operations_per_second": self.answered() as f64 / seconds.max(f64::MIN_POSITIVE),
+            "operations_per_second": per_second(self.answered()),
             "operations": operations.collect::<Vec<_>>(),
             "errors": errors.collect::<Vec<_>>(),
             "conflicts": self.measurements.consistency.conflicts,
@@ -148,6 +157,7 @@ impl BenchReport {
     }
 }
 
+/// The count, the maximum and the [`QUANTILES`] of a histogram, in microseconds.
 fn quantiles(latencies: &Histogram) -> Value {
     let mut object = json!({"max": micros(latencies.max()), "count": latencies.count()});
     for (name, quantile) in QUANTILES {

@@ -11,6 +11,7 @@ use fulcrum_lab::{Lab, LabOptions};
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// Width of the output.
 const COLUMNS: usize = 80;
 /// Indentation of steps and notes. The time of a step stands in this margin.
 const MARGIN: usize = 10;
@@ -31,6 +32,7 @@ pub async fn run(context: &Context, command: &LabCommand, options: LabOptions) -
     Ok(Exit::Ok)
 }
 
+/// Formats all scenarios, by chapter.
 fn list(paint: Paint) -> String {
     let mut text = String::new();
     for chapter in Chapter::ALL {
@@ -47,6 +49,7 @@ fn list(paint: Paint) -> String {
             Play a scenario with `fulcrum lab run ID`, or on the page of `fulcrum lab`.\n"
 }
 
+/// Returns the scenarios that the arguments name.
 fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
     if args.all {
         return Ok(scenarios::all().iter().collect());
@@ -61,6 +64,7 @@ fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
     args.ids.iter().map(find).collect()
 }
 
+/// Starts a lab, plays the scenarios in it, and stops it, even after a signal.
 async fn start_and_play(context: &Context, selected: &[&Scenario], options: LabOptions) -> CommandResult {
     let mut signals = StopSignals::listen()?;
     let lab = Lab::start(options).await.map_err(cannot_start)?;
@@ -92,6 +96,7 @@ async fn play(context: &Context, lab: &Lab, selected: &[&Scenario]) -> Result<Ve
         let separator = if reports.is_empty() { "" } else { "\n" };
         print(format!("{separator}{}", heading(context.paint, scenario)))?;
 
+        // Each report extends the text of the previous one, so print only the new end.
         let printed_bytes = AtomicUsize::new(0);
         let print_new = |report: &Report| {
             let text = progress(context.paint, report);
@@ -143,6 +148,7 @@ fn label(paint: Paint, verdict: Verdict) -> String {
     }
 }
 
+/// The verdict of a run. A run without an outcome has not shown its effect.
 fn verdict(report: &Report) -> Verdict {
     report.outcome.as_ref().map_or(Verdict::NotShown, |outcome| outcome.verdict)
 }
@@ -156,6 +162,7 @@ fn summary(paint: Paint, reports: &[Report]) -> String {
     text
 }
 
+/// The exit code for the worst verdict.
 fn exit_code(reports: &[Report]) -> Exit {
     match reports.iter().map(verdict).max() {
         None | Some(Verdict::Shown) => Exit::Ok,

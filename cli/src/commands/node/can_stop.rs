@@ -31,6 +31,7 @@ pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option
     let answers = tokio::try_join!(admin.status(None), admin.list_keyspaces(), check_may_read_all(&admin));
     let (status, keyspaces, ()) = answers.or_fail("cannot read the status of all keyspaces")?;
 
+    // Find the nodes that the arguments name. An unknown name must not be mistaken for "any one node".
     let name = match (node, machine) {
         (Some(node), _) => Some(node.to_string()),
         (None, Some(machine)) => Some(format!("machine {machine}")),
@@ -45,6 +46,7 @@ pub(super) async fn run(context: &Context, node: Option<NodeId>, machine: Option
         return Err(failure.remedy("run `fulcrum status` to list the nodes"));
     }
 
+    // No group may lose a second replica, and each must be able to fail over.
     let subject = name.as_deref().unwrap_or("another node");
     let obstacles = find_obstacles(&status, &keyspaces, &stopping);
     if obstacles.groups > 0 {
@@ -73,6 +75,7 @@ fn may_stop(replica: &ReplicaStatus, stopping: &[u64]) -> bool {
     stopping.is_empty() || stopping.contains(&replica.node)
 }
 
+/// The error for a stop that would leave groups with two missing replicas.
 fn refusal(subject: &str, obstacles: &Obstacles, stopping: &[u64]) -> CliError {
     let share_a_machine = obstacles.nodes.iter().any(|node| stopping.contains(node));
     let (state, remedy) = if share_a_machine {
@@ -104,6 +107,7 @@ fn find_risk(status: &ClusterStatus, stopping: &[u64], machine: Option<&str>) ->
     })
 }
 
+/// Warns of the keyspaces that the stop interrupts because they [need all replicas](needs_all_replicas).
 fn warn_of_outages(status: &ClusterStatus, keyspaces: &[KeyspaceInfo], stopping: &[u64]) {
     for keyspace in keyspaces.iter().filter(|keyspace| needs_all_replicas(keyspace)) {
         let name = &keyspace.name;

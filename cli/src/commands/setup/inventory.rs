@@ -12,7 +12,9 @@ use std::str::FromStr;
 pub(super) const ETCD_MEMBERS: usize = 3;
 /// The nodes of the first machine are numbered from 100, those of the second from 200, and so on.
 const NUMBERS_PER_MACHINE: usize = 100;
+/// Maximum length of a host or zone. It is that of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
+/// The file in the setup folder that stores the [`Inventory`].
 const FILE: &str = "machines.json";
 
 /// A machine, written `HOST=ZONE` on the command line.
@@ -63,6 +65,7 @@ impl Inventory {
         let mut inventory = Self::default();
         inventory.add(machines)?;
 
+        // Each further member comes from the zone with the fewest members so far.
         let members = &mut inventory.etcd_members;
         while members.len() < ETCD_MEMBERS {
             let members_in_zone = |zone: &str| members.iter().filter(|member| member.zone == zone).count();

@@ -32,6 +32,7 @@ pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult 
     Ok(Exit::Ok)
 }
 
+/// Whether `--state` selects this transaction.
 fn is_wanted(info: &TransactionInfo, state: TxnState) -> bool {
     match state {
         TxnState::InDoubt => info.pending == PendingTransaction::InDoubt,
@@ -47,6 +48,7 @@ fn name_of(pending: PendingTransaction) -> &'static str {
     }
 }
 
+/// Formats a table with one row for each transaction and group.
 fn render(context: &Context, listed: &InDoubt) -> String {
     if listed.transactions.is_empty() {
         return "none\n".to_owned();

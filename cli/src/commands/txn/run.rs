@@ -30,7 +30,9 @@ struct ReadValue {
 /// The values read, in the order of the commands.
 type ReadValues = Vec<ReadValue>;
 
+/// Runs the script of the arguments, or only checks it. A failed condition has its own exit code.
 pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
+    // Parse the whole script first, so that a syntax error applies nothing.
     let values = args.encoding.encoding();
     let keys = if args.hex_key { Encoding::Hex } else { Encoding::Text };
     let commands = parse(&read_script(args)?, ScriptEncodings { keys, values });
@@ -39,6 +41,7 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
         return print_script_summary(context, &commands);
     }
 
+    // The client library calls `perform` once per attempt.
     let (client, session) = context.client_in_session().await?;
     let mut transactions = client.transactions().attempts(args.attempts);
     if let Some(session) = session.session() {
@@ -48,6 +51,7 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
         transactions.run(async |txn| perform(&txn, &commands).await).await.or_fail("cannot run the transaction")?;
     session.save()?;
 
+    // Print the result of the last attempt.
     let exit = if result.committed() { Exit::Ok } else { Exit::ConditionFailed };
     if context.json() {
         context.print_json(&as_json(&result, values))?
@@ -57,6 +61,7 @@ pub(super) async fn run(context: &Context, args: &TxnRunArgs) -> CommandResult {
     Ok(exit)
 }
 
+/// Returns the script: the lines in the arguments, a file, or standard input if the path is `-`.
 fn read_script(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
     let Some(path) = &args.file else {
         return Ok(args.line.join("\n").into_bytes());
@@ -70,6 +75,7 @@ fn read_script(args: &TxnRunArgs) -> Result<Vec<u8>, CliError> {
         Box::new(std::fs::File::open(path).or_fail(&what)?)
     };
 
+    // One byte beyond the limit shows that the script is too large.
     input.take(MAX_SCRIPT_BYTES + 1).read_to_end(&mut source).or_fail(&what)?;
     if source.len() as u64 > MAX_SCRIPT_BYTES {
         return Err(CliError::usage(what, format!("the script is larger than {MAX_SCRIPT_BYTES} bytes")));
@@ -112,6 +118,7 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
     Ok(reads)
 }
 
+/// Reads the keys and values of a `scan` command within the transaction.
 async fn scan(
     txn: &Transaction,
     keyspace: &str,
@@ -128,6 +135,7 @@ async fn scan(
     scan.await
 }
 
+/// Prints the result of `--check`: how many commands of each kind the script has.
 fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> CommandResult {
     let count_of =
         |predicate: fn(&Verb) -> bool| commands.iter().filter(|command| predicate(&command.verb)).count() as u64;
@@ -146,6 +154,7 @@ fn print_script_summary(context: &Context, commands: &[ScriptCommand]) -> Comman
     )
 }
 
+/// Prints the values that were read to standard output, and the outcome to standard error.
 fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encoding) -> Result<(), CliError> {
     let reads = match &result.outcome {
         Ok(reads) => reads,

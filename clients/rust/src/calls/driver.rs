@@ -46,14 +46,18 @@ pub(super) struct Driver<K: StreamKind> {
     is_queue_open: bool,
     /// The calls that are not sent yet, in the order of their arrival.
     waiting: VecDeque<BoxedCall<K>>,
+    /// The calls that are sent and not answered, by id.
     in_flight: InFlightTable<BoxedCall<K>>,
+    /// The id of the last encoded call.
     last_id: u64,
     expiry: ExpiryTimer,
     /// How often the stream has broken or failed to open. A pipeline reads it to choose its router.
     failures: Arc<AtomicU64>,
+    /// Whether calls on a new stream may overtake those on the old one.
     order: Order,
     /// Bytes that the current stream has carried. `None` without a proxy.
     proxied_bytes: Option<usize>,
+    /// Whether the next call would exceed the limit of the proxy.
     is_stream_full: bool,
 }
 
@@ -90,6 +94,7 @@ impl<K: StreamKind> Driver<K> {
         }
     }
 
+    /// Opens one stream after another, whenever a call waits.
     async fn run(mut self, transport: Transport) {
         loop {
             if self.waiting.is_empty() {
@@ -154,6 +159,7 @@ impl<K: StreamKind> Driver<K> {
         let mut unsent = BatchBuilder::default();
 
         while self.is_queue_open || !self.waiting.is_empty() || !self.in_flight.is_empty() {
+            // A full stream ends after its last message. If order matters, it first waits for all responses.
             let is_full = self.is_stream_full && unsent.is_empty();
             if is_full && (self.order == Order::Any || self.in_flight.is_empty()) {
                 break;
@@ -215,6 +221,7 @@ impl<K: StreamKind> Driver<K> {
     fn encode_waiting(&mut self, message: &mut BatchBuilder<K::Request>) {
         let now = Instant::now();
         for _ in 0..MAX_BATCH_OPS {
+            // Skip the calls that are cancelled or late.
             let Some(mut call) = self.waiting.pop_front() else { return };
             if call.is_cancelled() {
                 continue;
@@ -226,11 +233,13 @@ impl<K: StreamKind> Driver<K> {
                 continue;
             }
 
+            // A call that does not fit stays first in line, for the next stream.
             if !self.take_room(&*call) {
                 self.is_stream_full = true;
                 return self.waiting.push_front(call);
             }
 
+            // An oversized call fails alone, so that it does not break the stream for the others.
             self.last_id += 1;
             call.encode(self.last_id, deadline_ms(time_left), message);
             match message.remove_oversized() {
@@ -255,6 +264,7 @@ impl<K: StreamKind> Driver<K> {
         true
     }
 
+    /// Completes the calls that a message answers.
     fn deliver(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
         for response in message.items() {
             let (id, result) = K::result(response?);
@@ -284,6 +294,7 @@ impl<K: StreamKind> Driver<K> {
         self.cover_deadlines();
     }
 
+    /// Sets the timer for the earliest deadline of all calls.
     fn cover_deadlines(&mut self) {
         let remaining = self.in_flight.values().chain(&self.waiting);
         if let Some(earliest) = remaining.map(|call| call.until()).min() {

@@ -55,6 +55,7 @@ fn may_commit_anew(error: &RequestError) -> bool {
     is_own_abort || error.action() == ErrorAction::RestartTransaction
 }
 
+/// Whether the transaction was aborted because another one held a lock.
 pub(super) fn is_lock_conflict(error: &RequestError) -> bool {
     matches!(error, RequestError::Aborted { cause: AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. }, .. })
 }
@@ -167,6 +168,7 @@ fn settled_abort(abort: RequestError, send_until: Instant) -> CommitError {
     }
 }
 
+/// Decodes the response to a commit with this number of writes.
 fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
     let committed = Committed::try_from(answer)?;
     // The response to a repeated commit has no versions if slots have moved since the first one.
@@ -178,6 +180,7 @@ fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Comm
     Ok(committed)
 }
 
+/// The result of a commit that only a lookup has confirmed. It has no versions, and only the home group's receipt.
 fn committed_without_details(receipt: Receipt) -> Committed {
     let outcome = CommitOutcome::Committed { versions: Vec::new(), rounds: 0 };
     let receipts = vec![receipt];

@@ -226,6 +226,7 @@ impl AttemptContents {
         self.writes.in_order.is_empty() && self.conditions.is_empty()
     }
 
+    /// Whether a single read makes up the attempt. Such a read is consistent by itself.
     pub(super) fn has_read_at_most_one_key(&self) -> bool {
         self.range_checks.is_empty() && self.reads.len() <= 1
     }
@@ -234,6 +235,7 @@ impl AttemptContents {
         &self.receipts
     }
 
+    /// Builds the commit: the checks of all reads, the conditions, and the writes.
     pub(super) fn commit_request(&self, id: TransactionId, priority: Priority, session: SessionToken) -> CommitRequest {
         let read_checks = self.reads.iter().map(|(key, observed)| InKeyspace {
             keyspace: key.keyspace.clone(),

@@ -25,10 +25,13 @@ const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 /// The state of one transaction over all its attempts.
 pub(super) struct AttemptController {
     until: Instant,
+    /// How the time so far was spent.
     took: PhaseTimes,
     started_at: Instant,
     attempts_max: u32,
+    /// Number of attempts that have begun.
     attempts: u32,
+    /// The id of the first attempt. It is the priority of all attempts.
     first_id: Option<TransactionId>,
     last_id: TransactionId,
     /// Why the previous attempt failed.
@@ -73,6 +76,8 @@ impl AttemptController {
         aborted: Option<FinishedAttempt>,
     ) -> Result<Arc<Attempt>, Error> {
         let mut reader = self.begin_reads(client, options).await?;
+
+        // A starving transaction locks the keys that it reads, so that other transactions cannot invalidate them.
         let now = Instant::now();
         let is_starving = self.attempts > ATTEMPTS_WITHOUT_LOCKS && now >= self.started_at + TIME_WITHOUT_LOCKS;
         if is_starving {

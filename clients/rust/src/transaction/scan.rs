@@ -128,6 +128,7 @@ impl TransactionScan<'_> {
             self.attempt.reader().read(ReadSet { keys: Vec::new(), ranges: vec![request.clone()] }).await?;
         let found = values.ranges.pop().unwrap_or_default();
 
+        // A full page covers the range only up to its last key.
         let direction = self.read.direction;
         let is_full = found.rows.len() == self.read.limit as usize;
         let next_key = match found.rows.last() {
@@ -136,6 +137,7 @@ impl TransactionScan<'_> {
         };
         let covered = range.covered(direction, next_key.as_ref());
 
+        // Record the read for the commit's check, and merge the buffered writes into the rows.
         let mut contents = self.attempt.contents();
         contents.add_range_read(request, found.check, values.receipts);
         let page = contents.rows_or_fail(&self.keyspace, &covered, found.rows)?;

@@ -2,6 +2,12 @@
 //!
 //! A rejected client receives only a TLS alert, and only the server's log states the exact reason. This module also
 //! provides the messages that explain such an alert to the client's user.
+//!
+//! | function | explains | to |
+//! | --- | --- | --- |
+//! | [`handshake_failure`] | an incoming connection that failed | the server's log and metrics |
+//! | [`not_connected`] | an outgoing connection that failed | the client's user |
+//! | [`own_certificate`] | a certificate that fails its own check | the operator of this process |
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 use std::io;
@@ -28,6 +34,7 @@ pub const HUNG_UP: HandshakeFailure =
     failure("hung_up", "the client closed the connection before the TLS handshake was complete");
 const OTHER: HandshakeFailure = failure("other", "the client's TLS handshake is invalid");
 
+/// Returns the TLS error inside an I/O error. `None` if the connection itself has failed.
 fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref::<Error>())
 }
@@ -53,6 +60,7 @@ pub fn handshake_failure(error: &io::Error) -> HandshakeFailure {
     }
 }
 
+/// Explains why this server has rejected a client's certificate.
 fn explain_client_certificate(error: &CertificateError) -> HandshakeFailure {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
@@ -80,6 +88,7 @@ fn explain_client_certificate(error: &CertificateError) -> HandshakeFailure {
     }
 }
 
+/// Explains the alert with which a client has rejected this server.
 fn explain_client_alert(alert: AlertDescription) -> HandshakeFailure {
     match alert {
         AlertDescription::UnknownCA | AlertDescription::DecryptError => failure(
@@ -105,6 +114,7 @@ fn explain_client_alert(alert: AlertDescription) -> HandshakeFailure {
 
 /// Explains to the client why a connection failed, or why the server closed it without sending data.
 pub fn not_connected(error: &io::Error) -> String {
+    // Without a TLS error, the cause of a closed connection is unknown. List the possible ones.
     let Some(error) = rustls_error(error) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
@@ -117,6 +127,7 @@ pub fn not_connected(error: &io::Error) -> String {
         };
     };
 
+    // Either side can have rejected the other, or the server does not speak TLS 1.3.
     let advice = match error {
         Error::InvalidCertificate(error) => explain_server_certificate(error),
         Error::AlertReceived(alert) => explain_server_alert(*alert),
@@ -131,6 +142,7 @@ pub fn not_connected(error: &io::Error) -> String {
     format!("{advice} ({error})")
 }
 
+/// Explains why this client has rejected the server's certificate.
 fn explain_server_certificate(error: &CertificateError) -> &'static str {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
@@ -155,6 +167,7 @@ fn explain_server_certificate(error: &CertificateError) -> &'static str {
     }
 }
 
+/// Explains the alert with which the server has rejected this client.
 fn explain_server_alert(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRequired => {

@@ -129,6 +129,7 @@ pub fn client_config(
     identity: Option<&CertificateAndKey>,
     verifier: Option<Arc<dyn ServerCertVerifier>>,
 ) -> Result<Arc<ClientConfig>, ConfigError> {
+    // `dangerous` is the name of rustls for any verifier other than its own.
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&VERSIONS)
         .map_err(|error| invalid("tls", error.to_string()))?;
@@ -137,6 +138,7 @@ pub fn client_config(
         None => builder.with_root_certificates(roots),
     };
 
+    // A client needs a certificate only if the server asks for one.
     let mut config = match identity {
         Some(identity) => {
             let (chain, key) = identity.pair();
@@ -145,6 +147,7 @@ pub fn client_config(
         None => builder.with_no_client_auth(),
     };
 
+    // The module comment explains why sessions are not resumed.
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))

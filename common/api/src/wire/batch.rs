@@ -223,6 +223,7 @@ impl<M> Message for Batch<M> {
             return Err(too_short());
         }
 
+        // Append the item to the encoded ones.
         let mut encoded = BytesMut::from(&self.encoded[..]);
         encode_key(ITEMS, WireType::LengthDelimited, &mut encoded);
         encode_varint(length as u64, &mut encoded);

@@ -124,6 +124,7 @@ impl Claims {
     /// # Errors
     /// Names the missing or invalid field.
     pub fn read(mut receipt: &[u8]) -> Result<Self, Malformed> {
+        // Protobuf omits fields that have their default value, so each field starts with that value.
         let mut group = 0;
         let mut replica = 0;
         let mut role_number = 0;
@@ -134,6 +135,7 @@ impl Claims {
         let mut acknowledged_by = NodeSet::default();
         let mut map_version = MapVersion::ZERO;
 
+        // Fields can arrive in any order. A repeated number can be packed or not.
         while let Some((tag, value)) = next_field(&mut receipt)? {
             match (tag, value) {
                 (receipt_field::ACHIEVED, FieldValue::Bytes(level)) => achieved = read_level(level)?,
@@ -153,6 +155,7 @@ impl Claims {
             }
         }
 
+        // An enum number that is too large becomes `i32::MAX`, which is no valid value either.
         Ok(Self {
             group: GroupId(group),
             replica: NodeId(replica),
@@ -210,6 +213,7 @@ fn read_level(mut level: &[u8]) -> Result<Option<Level>, Malformed> {
     }
 }
 
+/// The value of a protobuf field, by its wire type.
 enum FieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),

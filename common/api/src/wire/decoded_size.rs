@@ -111,6 +111,7 @@ fn decoded_bytes(message: MessageType, encoded: &[u8]) -> Result<usize, Malforme
 /// Returns `None` if the message is malformed or nested too deeply.
 fn add_decoded_bytes(message: MessageType, mut rest: &[u8], depth_left: usize, total: &mut usize) -> Option<()> {
     while !rest.is_empty() && *total <= MAX_DECODED_BYTES {
+        // Each occurrence of a field costs its element. Only a field with a length can cost more.
         let (number, wire_type) = decode_key(&mut rest).ok()?;
         let field = SCHEMA.field(message, number);
         *total += field.element_bytes;
@@ -119,6 +120,7 @@ fn add_decoded_bytes(message: MessageType, mut rest: &[u8], depth_left: usize, t
             continue;
         }
 
+        // Add the content, and follow a nested message.
         let length = decode_length(&mut rest)?;
         let content = rest.split_off(..length)?;
         *total += length * field.expansion;

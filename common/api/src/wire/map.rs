@@ -1,4 +1,7 @@
 //! Conversions of the keyspaces in the cluster map and of their options, for the `Admin` service.
+//!
+//! Options have two forms. [`KeyspaceOptions`] are complete, and servers report them. A [`KeyspaceSpec`] has only what
+//! a user has set, and the server that receives it validates it. In the complete form, an empty text means "not set".
 
 use super::leaderless::conflicts;
 use super::types::{fsync, millis, mode};

@@ -52,6 +52,7 @@ pub fn push_traced_request(
 pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malformed> {
     let request: GroupRequest = codec::sharing(&wire.encoded, codec::decode_versioned)?;
 
+    // Decoding does not check the idempotency keys.
     match &request.operation {
         Operation::Write(writes) => {
             for key in writes.iter().flat_map(|write| &write.idempotency) {

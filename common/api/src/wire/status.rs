@@ -25,6 +25,7 @@ struct RpcStatus {
 /// The closest gRPC code for an error.
 #[must_use]
 pub fn code(error: &RequestError) -> Code {
+    // The codes follow their definitions in gRPC. Clients of Fulcrum decide by the typed details instead.
     match error {
         RequestError::WrongGroup { .. } | RequestError::NotPrimary { .. } | RequestError::CannotServe { .. } => {
             Code::FailedPrecondition
@@ -333,6 +334,7 @@ pub fn error_from_status(status: &Status) -> RequestError {
     }
 }
 
+/// Returns the `fulcrum.v1.Error` in the details of a status. A status from a proxy or from gRPC itself has none.
 fn typed_details(status: &Status) -> Option<v1::Error> {
     let envelope = RpcStatus::decode(status.details()).ok()?;
     let details = envelope.details.iter().find(|details| details.type_url == ERROR_TYPE)?;

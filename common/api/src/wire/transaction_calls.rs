@@ -1,4 +1,7 @@
 //! Conversions of the public transaction API in both directions, for clients and servers.
+//!
+//! The file has one section per call. Each type has a conversion to the wire, followed by its inverse. An inverse that
+//! can fail returns [`Malformed`] with the name of the missing or invalid field.
 
 use super::transactions::{pending_from_wire, pending_to_wire};
 use super::{Malformed, types, v1};
@@ -33,6 +36,8 @@ fn receipts_to_wire(receipts: Vec<Receipt>) -> Vec<v1::Receipt> {
 fn receipts_from_wire(wire: Vec<v1::Receipt>) -> Result<Vec<Receipt>, Malformed> {
     wire.into_iter().map(TryInto::try_into).collect()
 }
+
+// Reads of keys and ranges.
 
 impl From<NamedKey> for v1::KeyRef {
     fn from(key: NamedKey) -> Self {
@@ -140,6 +145,8 @@ impl TryFrom<v1::TransactionReadResponse> for TransactionValues {
     }
 }
 
+// Commits.
+
 impl From<InKeyspace<ReadCheck>> for commit_request::CheckedRead {
     fn from(read: InKeyspace<ReadCheck>) -> Self {
         let ReadCheck { key, version, exists } = read.what;
@@ -209,6 +216,7 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
     fn try_from(wire: v1::CommitRequest) -> Result<Self, Malformed> {
         let id = id_from_wire(wire.id)?;
 
+        // The wire reuses the message of a plain write, which has more fields than a write of a transaction.
         let mut conditions: Vec<_> = wire.conditions.into_iter().map(Into::into).collect();
         let mut writes = Vec::with_capacity(wire.writes.len());
         for commit_request::KeyWrite { keyspace, write } in wire.writes {
@@ -225,6 +233,7 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
             writes.push(InKeyspace { keyspace, what: KeyWrite::new(op.key, op.mutation) });
         }
 
+        // The first attempt determines the priority. Without that field, this attempt is the first.
         Ok(Self {
             id,
             priority: Priority(wire.first_attempt.map_or(id, Into::into)),
@@ -273,6 +282,8 @@ impl TryFrom<v1::CommitResponse> for Committed {
         Ok(Self { outcome, receipts: receipts_from_wire(wire.receipts)? })
     }
 }
+
+// Lookups of outcomes.
 
 impl From<OutcomeRequest> for v1::TransactionOutcomeRequest {
     fn from(request: OutcomeRequest) -> Self {
@@ -347,6 +358,8 @@ impl TryFrom<v1::TransactionOutcomeResponse> for OutcomeResponse {
         Ok(Self { outcome, receipt: wire.receipt.ok_or_else(|| Malformed::missing("receipt"))?.try_into()? })
     }
 }
+
+// Transactions in doubt, and their resolution by an operator.
 
 impl From<ListInDoubt> for v1::ListInDoubtRequest {
     fn from(request: ListInDoubt) -> Self {

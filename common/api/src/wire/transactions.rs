@@ -1,4 +1,7 @@
 //! Conversions of transaction types that all services share: ids, abort causes, observations and pending transactions.
+//!
+//! Conversions to the wire cannot fail. Those from the wire return [`Malformed`] for a missing field or an unknown
+//! value.
 
 use super::{Malformed, types, v1};
 use fulcrum_types::{
@@ -24,6 +27,7 @@ impl From<AbortCause> for v1::AbortCause {
         use v1::abort_cause::Kind;
         let mut wire = Self::default();
 
+        // The wire message is flat: a kind, and the fields of all causes. Each cause sets only its own fields.
         let kind = match cause {
             AbortCause::Conflict { with } => {
                 wire.other = Some(with.into());
@@ -72,6 +76,7 @@ impl TryFrom<v1::AbortCause> for AbortCause {
         let group = GroupId(wire.group);
         let other = || wire.other.map(TransactionId::from).ok_or_else(|| Malformed::missing("abort_cause.other"));
 
+        // The kind says which of the other fields have a meaning.
         Ok(match Kind::try_from(wire.kind).map_err(|_| unknown())? {
             Kind::Unspecified => return Err(unknown()),
             Kind::Conflict => AbortCause::Conflict { with: other()? },
@@ -148,6 +153,7 @@ pub fn pending_from_wire(wire: v1::PendingTransaction) -> Result<(GroupId, Trans
         }
     };
 
+    // The wire has no 128-bit integer, so the fingerprint travels as 16 big-endian bytes.
     let wrong_length = |_| Malformed(format!("fingerprint has {} bytes, not 16", wire.fingerprint.len()));
     let fingerprint = wire.fingerprint[..].try_into().map_err(wrong_length)?;
 

@@ -1,4 +1,7 @@
 //! Conversions of types that all services share: levels, receipts, tokens, conditions and writes.
+//!
+//! Most conversions are `From` or `TryFrom`. A free function such as [`mode`] converts a field whose Rust type says too
+//! little: the number of an enum, or an optional message. Conversions from the wire fail with [`Malformed`].
 
 use super::leaderless::{clock_from_wire, clock_to_wire};
 use super::{Malformed, v1};
@@ -189,6 +192,7 @@ fn basis_to_wire(basis: StalenessBasis) -> v1::StalenessBasis {
     }
 }
 
+/// Converts a staleness basis. One that this release does not know proves nothing.
 pub(super) fn basis_from_wire(wire: i32) -> StalenessBasis {
     match v1::StalenessBasis::try_from(wire) {
         Ok(v1::StalenessBasis::Lease) => StalenessBasis::Lease,
@@ -289,6 +293,7 @@ impl TryFrom<v1::IdempotencyKey> for IdempotencyKey {
             client: ClientId(wire.client),
             sequence: Sequence(wire.sequence),
             issued_at_ms: wire.issued_at_ms,
+            // Internally, a low-water mark of 0 means that the client does not track its writes.
             low_water: Sequence(if wire.tracked { wire.low_water.max(1) } else { 0 }),
         };
         check_idempotency(&key)?;
@@ -355,6 +360,7 @@ impl From<WriteOp> for v1::Write {
                 v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl_to_wire(ttl), expires_at_ms: 0 })
             }
             Mutation::PutUntil { value, expires_at_ms } => {
+                // On the wire, 0 would mean that the value never expires.
                 v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: 0, expires_at_ms: expires_at_ms.max(1) })
             }
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),

@@ -45,6 +45,7 @@ impl KeyspaceSpec {
             return Err(invalid_value("mode", reason));
         }
 
+        // A copy with only the changeable options differs if any other option is set.
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
             replication_factor: self.replication_factor,
@@ -73,6 +74,7 @@ impl KeyspaceSpec {
             spec.primary_zone.clone_from(&current.primary_zone);
         }
 
+        // `raft` and `paxos` always need a majority, so they inherit no `min_in_sync`.
         let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
         if current.default_level != defaults.default_level {
             spec.default_level.get_or_insert_with(|| current.default_level.to_string());
@@ -94,6 +96,7 @@ impl KeyspaceSpec {
             return Err(invalid_value("replication_factor", reason));
         }
 
+        // The fixed options must also suit the new mode. For example, `raft` needs `fsync = always`.
         let options = KeyspaceOptions {
             mode: chosen.mode,
             replication_factor: chosen.replication_factor,
@@ -157,6 +160,7 @@ impl Keyspace {
             options.default_level = target.default_level;
         }
 
+        // Whatever has not applied yet is left to `continue_alter`.
         if *options != target || self.alteration.becoming.is_some() {
             self.alteration.becoming = Some(target);
         }

@@ -18,6 +18,7 @@ impl KeyspaceOptions {
         let mode = || format!("mode = {}", self.mode);
         let only_leaderless = "only leaderless keyspaces have this option; omit it, or use mode = leaderless";
 
+        // Quorums are 0 in ordered modes, and between 1 and the replication factor in `leaderless`.
         for (option, quorum) in [("write_quorum", self.write_quorum), ("read_quorum", self.read_quorum)] {
             let setting = || format!("{option} = {quorum}");
             if self.mode.is_ordered() && quorum != 0 {
@@ -33,6 +34,7 @@ impl KeyspaceOptions {
             }
         }
 
+        // Every other option of the opposite kind of mode must have its default.
         if self.mode.is_ordered() && self.conflicts != Conflicts::default() {
             let conflicts = format!("conflicts = {}", self.conflicts);
             return Err(contradiction(mode(), conflicts, only_leaderless));
@@ -161,6 +163,7 @@ impl Keyspace {
         ops.iter().try_for_each(|op| self.check_write(op, quorum))
     }
 
+    /// Like [`Self::check_operation`], for a read.
     fn check_read(&self, read: &ReadRequest) -> Result<(), RequestError> {
         let options = &self.options;
         if options.mode.is_ordered() {

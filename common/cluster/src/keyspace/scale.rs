@@ -183,6 +183,7 @@ impl Keyspace {
                 begin_round(record, **slots);
             }
             MoveChange::Decide(seal) => {
+                // A seal of an earlier round belongs to a driver that has been replaced, or was given up.
                 if record.cancelled || seal.round != record.round || !seal.slots.is_subset(&record.remaining) {
                     return false;
                 }
@@ -219,6 +220,7 @@ impl Keyspace {
             groups.iter().partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
         scaling.retired.extend(retired);
 
+        // The scale has ended. Only one that was not cancelled makes the distribution even again.
         if scale.moves.is_empty() {
             self.options.groups = kept.len() as u32;
             scaling.uneven = scale.cancelled && (scaling.uneven || scale.slots_moved > 0);

@@ -36,6 +36,8 @@ impl ClusterMap {
     ) -> Result<KeyspaceId, MapError> {
         validate_name(name)?;
         options.validate()?;
+
+        // The name must be free. A keyspace that is unreadable or being dropped still occupies its name.
         if self.by_name.contains_key(name) {
             return Err(MapError::Exists(name.to_owned()));
         }
@@ -46,6 +48,7 @@ impl ClusterMap {
         self.check_room(options.groups as usize)?;
         self.check_primary_zone(&options)?;
 
+        // Placing the groups is the first change of the map.
         let keyspace = self.next_keyspace;
         let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
         let slots = propose_slots(&groups).and_then(SlotTable::new);
@@ -77,6 +80,7 @@ impl ClusterMap {
         let primary_zone = options.primary_zone.as_deref();
         let groups: Vec<GroupId> = (0..count as u64).map(|offset| self.next_group.advanced_by(offset)).collect();
 
+        // Place all groups before changing the map. Each placement raises the loads that the next one sees.
         let mut loads = self.loads(unfit);
         let nodes = self.machines_without(&unfit.drained);
         let too_few = || MapError::TooFewNodes { replication_factor, nodes };
@@ -145,6 +149,7 @@ impl ClusterMap {
             loads.insert(*id, load);
         }
 
+        // Retired groups are about to be removed, so their replicas do not count.
         for (id, group) in &self.groups {
             if !self.is_retired(*id) {
                 count_replicas(&mut loads, &group.replicas);

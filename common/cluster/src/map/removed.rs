@@ -92,6 +92,7 @@ impl ClusterMap {
     /// in doubt.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
+        // Only the last range that starts at or before the group can contain it.
         let Some((first, length)) = self.drained.range(..=group).next_back() else { return false };
         let offset = group.number().saturating_sub(first.number());
         offset < *length && first.advanced_by(offset) == group

@@ -65,6 +65,7 @@ impl ClusterMap {
             return Err(MapError::Altering(keyspace.name));
         }
 
+        // Plan the moves to the final set of groups. A scale keeps the oldest groups, and adds or omits the newest.
         let kept: Vec<GroupId> = self.active_groups_of(id).take(request.groups as usize).collect();
         let added = self.add_empty_groups(&keyspace, request.groups as usize - kept.len(), &request.unfit)?;
         let groups = [&kept[..], &added].concat();
@@ -84,6 +85,7 @@ impl ClusterMap {
             return Ok(Vec::new());
         }
 
+        // Check the limits of the cluster and of the keyspace.
         let check_room = |what, present: usize, limit: usize, advice| {
             if present + count <= limit { Ok(()) } else { Err(MapError::Full { what, present, limit, advice }) }
         };
@@ -93,6 +95,7 @@ impl ClusterMap {
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
         check_room("active and retired groups in this keyspace", present, MAX_GROUPS_WITH_RETIRED, advice)?;
 
+        // The new groups receive data at once, so their replicas need live nodes.
         let replication_factor = keyspace.options.replication_factor;
         let nodes = self.machines_without(&(&unfit.dead | &unfit.drained));
         if nodes < replication_factor as usize {

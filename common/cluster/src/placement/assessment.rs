@@ -82,6 +82,7 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
             assessment.outside_primary_zone.push(*id);
         }
 
+        // Count what the draining nodes still hold of this group.
         for (node, remaining) in &mut assessment.draining {
             if group.involves(*node) {
                 remaining.replicas += 1;
@@ -126,6 +127,8 @@ fn is_narrow(cluster_state: &ClusterState, group: &GroupEntry, zones: usize) -> 
     used.len() + (replicas.len() - named.len()) < zones.min(replicas.len())
 }
 
+/// Whether one zone has several replicas, and at least half of all.
+///
 /// A group with a surplus replica does not count, because a replacement often shares the zone of the old replica.
 fn is_concentrated(cluster_state: &ClusterState, group: &GroupEntry) -> bool {
     let replicas = &group.configuration.replicas;

@@ -53,6 +53,7 @@ impl Balancer {
     pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.weights.observe(now, cluster_state);
 
+        // A node that joins or fails restarts the wait of `rebalance_after`.
         let nodes = cluster_state.nodes.iter().filter(|(_, node)| node.alive && !node.draining);
         let fit_nodes: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
         if fit_nodes != self.fit_nodes {
@@ -60,6 +61,7 @@ impl Balancer {
             self.unbalanced_since = None;
         }
 
+        // A relocation continues only while its group has exactly one extra replica, and needs no repair.
         self.relocations.retain(|id, shift| {
             cluster_state.groups.get(id).is_some_and(|group| {
                 let replicas = &group.configuration.replicas;
@@ -82,6 +84,7 @@ impl Balancer {
         busy: &BTreeSet<GroupId>,
         max_starts: usize,
     ) -> Vec<Shift> {
+        // Wait until the imbalance has lasted, so that a restart of a node moves no data.
         let mut next = self.best_relocation(cluster_state);
         self.unbalanced = next.is_some() || !self.relocations.is_empty();
         if !self.unbalanced || !self.is_healthy(cluster_state) {
@@ -94,6 +97,7 @@ impl Balancer {
             return Vec::new();
         }
 
+        // A node receives only one replica at a time.
         let groups = cluster_state.groups.values();
         let mut receiving: BTreeSet<NodeId> = groups.flat_map(|group| learners(cluster_state, group)).collect();
         let mut started = Vec::new();
@@ -130,6 +134,7 @@ impl Balancer {
             return None;
         }
 
+        // Sum the weights on each node, without the replicas that relocations are replacing.
         let mut totals = Totals::default();
         for (id, group) in &cluster_state.groups {
             let replaced = self.relocations.get(id).map(|shift| shift.from);
@@ -138,6 +143,7 @@ impl Balancer {
             }
         }
 
+        // Each group proposes its best relocation, and the best of these wins.
         let loads = cluster_state.loads();
         let lightest = totals.lightest(self.fit_nodes.iter().copied())?;
         cluster_state
@@ -173,6 +179,7 @@ impl Balancer {
                 continue;
             }
 
+            // Rank each possible destination. One with more crowding is excluded, whatever its gain in balance.
             for to in self.fit_nodes.iter().copied().filter(|to| !shares_machine(loads, &others, *to)) {
                 let gain = totals.gain(weight, from, to);
                 let is_useless = gain.is_none() && crowding_before == 0;
@@ -215,6 +222,7 @@ impl Balancer {
     /// Finds the primary transfer that most improves the balance of primaries. No transfer enters or leaves a
     /// primary zone.
     pub(crate) fn best_transfer(&self, cluster_state: &ClusterState) -> Option<Shift> {
+        // Sum the weights of the primaries on each node, and list the possible transfers.
         let mut totals = Totals::default();
         let mut shifts = Vec::new();
         for (id, group) in &cluster_state.groups {
@@ -228,6 +236,7 @@ impl Balancer {
             }
         }
 
+        // The gains depend on the complete sums, so the ranking needs a second pass.
         let ranked = shifts.into_iter().filter_map(|shift| {
             let gain = totals.gain(self.weights.of_primary(shift.group), shift.from, shift.to)?;
             Some((gain, Reverse(shift.group), shift))

@@ -43,6 +43,7 @@ pub fn place(
         return None;
     }
 
+    // Choose one node at a time, because each choice changes which zones and machines are free.
     let mut chosen: Vec<NodeId> = Vec::with_capacity(count);
     for _ in 0..count {
         let node = best_node(group, primary_zone, loads, &chosen, |node| !chosen.contains(&node))?;
@@ -82,6 +83,7 @@ pub(crate) fn best_node(
 ) -> Option<NodeId> {
     let candidates = loads.iter().filter(|(node, _)| is_eligible(**node) && !shares_machine(loads, beside, **node));
     let best = candidates.min_by_key(|(node, load)| {
+        // The tuple lists the preferences in their order. For each of them, lower is better.
         let crowding = crowding(primary_zone, loads, beside, **node);
         (load.unfit, crowding, load.replicas, load.primaries, rendezvous_hash(group, **node))
     });

@@ -15,6 +15,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Upper limit of [`PlacementTimeouts::rebuilds`].
+const REBUILDS_MAX: usize = 10_000;
+/// Upper limit of each time in [`PlacementTimeouts`]: 3,650 days.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+
 /// Nodes, groups and settings at one revision of the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
@@ -130,6 +135,7 @@ impl PlacementTimeouts {
     /// # Errors
     /// Returns a message that names the invalid setting and suggests a valid value.
     pub fn validate(&self) -> Result<(), String> {
+        // Lower limits. The other times may be 0.
         if self.rebuild_after < Duration::from_secs(1) {
             return Err(
                 "rebuild_after: below 1s, a node's replicas would be rebuilt whenever it restarts; use 1s or more"
@@ -140,7 +146,9 @@ impl PlacementTimeouts {
         if self.rebuilds == 0 {
             return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
         }
-        if self.rebuilds > 10_000 {
+
+        // Upper limits.
+        if self.rebuilds > REBUILDS_MAX {
             return Err("rebuilds: use at most 10000".into());
         }
 
@@ -150,7 +158,7 @@ impl PlacementTimeouts {
             ("failover_cooldown", self.failover_cooldown),
             ("rebalance_after", self.rebalance_after),
         ] {
-            if time > Duration::from_secs(3650 * 24 * 3600) {
+            if time > TIMEOUT_MAX {
                 return Err(format!("{setting}: use at most 3650 days"));
             }
         }

@@ -178,6 +178,7 @@ impl Placement {
             running.extend(rebuilds_of(cluster_state, group).map(|node| Rebuild { group: *id, node }));
         }
 
+        // A rebuild is complete once its learner is in sync.
         let in_sync = |rebuild: &&Rebuild| {
             let entry = cluster_state.groups.get(&rebuild.group);
             entry.is_some_and(|entry| entry.configuration.is_in_sync(rebuild.node))
@@ -226,6 +227,7 @@ impl Placement {
         }
     }
 
+    /// Whether `failover_cooldown` has passed since the last failover of any group.
     fn is_cooled_down(&self, now: Mono, turn: &Turn) -> bool {
         let cooldown = turn.cluster_state.settings.failover_cooldown;
         self.last_failover.is_none_or(|time| now.since(time) >= cooldown)
@@ -252,6 +254,7 @@ impl Placement {
     fn return_to_primary_zones(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
         let cluster_state = turn.cluster_state;
         for (id, group) in &cluster_state.groups {
+            // The cooldown starts again in every step in which the zone has no suitable member.
             let Some(from) = cluster_state.misplaced_primary(group) else { continue };
             let Some(to) = turn.successor_in_primary_zone(*id, group) else {
                 self.last_disturbance.insert(*id, now);
@@ -267,6 +270,7 @@ impl Placement {
         }
     }
 
+    /// Requests a transfer, and starts its timeout and the interval until the next one.
     fn request_transfer(
         &mut self,
         now: Mono,

@@ -30,7 +30,9 @@ pub(crate) struct Turn<'a> {
     lost: BTreeSet<NodeId>,
     /// Nodes that must give up all their replicas, because they are lost or draining.
     leaving: BTreeSet<NodeId>,
+    /// The relocations in progress. The balancer owns them.
     relocations: BTreeMap<GroupId, Shift>,
+    /// The load of each node, including the rebuilds that this step has started.
     loads: BTreeMap<NodeId, Load>,
     /// Groups that this step already changes. Further changes to them wait for the next step.
     pub(crate) changed_groups: BTreeSet<GroupId>,
@@ -101,6 +103,7 @@ impl<'a> Turn<'a> {
         let members = group.configuration.in_sync.iter().map(|member| member.node);
         let (living, dead): (Vec<_>, Vec<_>) = members.partition(|node| self.cluster_state.is_alive(*node));
 
+        // The dead members may have acknowledged writes among themselves, or every live member may have missed a write.
         let dead_form_quorum = dead.len() >= quorum;
         let living_overlap_every_quorum = living.len() + quorum > group.wanted;
         if dead_form_quorum || !living_overlap_every_quorum { dead } else { Vec::new() }
@@ -125,6 +128,8 @@ impl<'a> Turn<'a> {
     pub(crate) fn blocked_by_outage(&self) -> Option<RebuildBlocked> {
         let holds_replicas = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
         let nodes = self.cluster_state.nodes.iter();
+
+        // Count the live nodes, and the dead nodes that still hold replicas and that no operator has drained.
         let counted =
             nodes.filter(|(id, node)| node.alive || (!node.draining && holds_replicas(id))).map(|(id, _)| *id);
 
@@ -139,11 +144,15 @@ impl<'a> Turn<'a> {
     /// no suitable node is left.
     pub(crate) fn rebuild(&mut self, mut max_starts: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
+
+        // A node receives only one replica at a time.
         let mut receiving: BTreeSet<NodeId> =
             cluster_state.groups.values().flat_map(|group| learners(cluster_state, group)).collect();
 
         let mut without_node = Vec::new();
         for (living, id) in self.groups_to_rebuild() {
+            // Find the best node as if none were busy. This also runs at the limit, to report the groups without a
+            // node.
             let group = &cluster_state.groups[&id];
             let staying: Vec<NodeId> = self.staying_replicas(group).collect();
             let primary_zone = group.primary_zone.as_deref();
@@ -170,6 +179,7 @@ impl<'a> Turn<'a> {
                 continue;
             };
 
+            // Record the start, so that the remaining groups of this step take it into account.
             max_starts -= 1;
             receiving.insert(node);
             if let Some(load) = self.loads.get_mut(&node) {
@@ -212,12 +222,17 @@ impl<'a> Turn<'a> {
     /// all writes.
     fn needs_replica(&self, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
-        let voters: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
-        let can_commit = !group.is_voting() || self.tolerated_failures(&voters).is_some();
+        let members: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
+
+        // A learner copies its data from the primary or, in a leaderless group, from the members.
+        let can_commit = !group.is_voting() || self.tolerated_failures(&members).is_some();
         let has_working_primary =
             can_commit && configuration.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
-        let has_source = has_working_primary
-            || (group.is_leaderless() && !voters.is_empty() && self.irreplaceable_dead_members(group).is_empty());
+        let members_have_all_writes =
+            group.is_leaderless() && !members.is_empty() && self.irreplaceable_dead_members(group).is_empty();
+        let has_source = has_working_primary || members_have_all_writes;
+
+        // Replicas that share a machine count as one.
         has_source && self.cluster_state.machines(self.staying_replicas(group)) < group.wanted
     }
 
@@ -242,13 +257,16 @@ impl<'a> Turn<'a> {
     /// been replaced by a relocation. Another member must be able to take over.
     pub(crate) fn primary_that_must_go(&self) -> Option<Shift> {
         self.cluster_state.groups.iter().find_map(|(id, group)| {
+            // Only a live primary can hand over its role.
             let from = group.configuration.primary.filter(|primary| self.cluster_state.is_alive(*primary))?;
-            let stays = !self.cluster_state.is_draining(from) && group.configuration.replicas.contains(&from);
-            let replaced = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
-            if (stays && !self.relocations.get(id).is_some_and(replaced)) || self.changed_groups.contains(id) {
+            let is_removed = self.cluster_state.is_draining(from) || !group.configuration.replicas.contains(&from);
+            let replaces_primary = |shift: &Shift| shift.from == from && group.configuration.is_in_sync(shift.to);
+            let must_go = is_removed || self.relocations.get(id).is_some_and(replaces_primary);
+            if !must_go || self.changed_groups.contains(id) {
                 return None;
             }
 
+            // Prefer a successor in the primary zone, and then the node with the fewest primaries.
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
             let to = self
                 .other_staying_members(group, from)

@@ -70,6 +70,7 @@ impl Weights {
             return;
         }
 
+        // While a group exchanges a replica, its measured load is too low. Use its last sustained load instead.
         self.last_surplus.retain(|_, seen_at| now.since(*seen_at) < LOAD_RECOVERS_AFTER);
         for (id, group) in &cluster_state.groups {
             let mut usage = cluster_state.measured.groups.get(id).copied().unwrap_or_default();
@@ -82,12 +83,14 @@ impl Weights {
                 usage.rate = before.rate;
             }
 
+            // Keep the lowest value of each measurement.
             let lowest = self.lowest.entry(*id).or_insert(usage);
             lowest.bytes = lowest.bytes.min(usage.bytes);
             lowest.rate.requests = lowest.rate.requests.min(usage.rate.requests);
             lowest.rate.bytes = lowest.rate.bytes.min(usage.rate.bytes);
         }
 
+        // End the period.
         let period_start = *self.period_start.get_or_insert(now);
         if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
@@ -96,11 +99,13 @@ impl Weights {
         }
     }
 
+    /// The weight of one replica of the group.
     pub(crate) fn of_replica(&self, group: GroupId) -> Weight {
         let usage = self.relative.get(&group).copied().unwrap_or_default();
         weight(usage.bytes, usage.load)
     }
 
+    /// The weight of the group's primary role. It moves no data, so only the load counts.
     pub(crate) fn of_primary(&self, group: GroupId) -> Weight {
         weight(0, self.relative.get(&group).map_or(0, |usage| usage.load))
     }

@@ -91,6 +91,7 @@ impl EtcdConfig {
         self.endpoints.iter().any(|endpoint| endpoint.starts_with(ENCRYPTED))
     }
 
+    /// Checks that there are endpoints, that each is a URL, and that all have the same scheme.
     fn validate_endpoints(&self) -> Result<(), ConfigError> {
         if self.endpoints.is_empty() {
             return Err(invalid("etcd.endpoints", "no endpoint; set one, for example http://127.0.0.1:2379"));
@@ -111,12 +112,14 @@ impl EtcdConfig {
         Ok(())
     }
 
+    /// Checks that the settings for TLS fit the scheme of the endpoints, and each other.
     fn validate_certificates(&self) -> Result<(), ConfigError> {
         if self.is_encrypted() && self.ca_file.is_none() {
             let reason = "missing; https:// endpoints need the CA certificate that signed etcd's certificates";
             return Err(invalid("etcd.ca_file", reason));
         }
 
+        // Such a setting with `http://` suggests that the operator expects encryption, so it is an error.
         let named = [
             ("etcd.ca_file", self.ca_file.is_some()),
             ("etcd.certificate_file", self.certificate_file.is_some()),
@@ -130,6 +133,7 @@ impl EtcdConfig {
             return Err(invalid(*key, reason));
         }
 
+        // A client certificate is optional, but needs both files.
         match (&self.certificate_file, &self.key_file) {
             (Some(_), None) => Err(invalid("etcd.key_file", "missing; etcd.certificate_file needs its private key")),
             (None, Some(_)) => Err(invalid("etcd.certificate_file", "missing; etcd.key_file needs its certificate")),

@@ -58,6 +58,7 @@ impl Connection {
         }
     }
 
+    /// Requests a new token, unless another request has done so since the counter was `seen_renewals`.
     async fn renew_token(&self, seen_renewals: u64) -> Result<(), Error> {
         let mut renewals = self.renewals.lock().await;
         if *renewals == seen_renewals {
@@ -156,6 +157,7 @@ impl Members {
         let count = self.connections.len();
         let first = cursor.endpoint();
 
+        // Try each endpoint at most once, starting with the preferred one.
         let asking = async {
             let mut reason = String::new();
             for endpoint in (first..first + count).map(|endpoint| endpoint % count) {
@@ -189,6 +191,7 @@ impl Members {
         let senders: Vec<u64> = lists.iter().filter_map(|list| Some(list.header()?.member_id())).collect();
         let Some(list) = lists.first() else { return Vec::new() };
 
+        // A silent member counts as unreachable only if there are enough endpoints to have asked it.
         let members: Vec<_> = list.members().iter().filter(|member| !member.is_learner()).collect();
         let has_asked_all = endpoints >= members.len();
         let mut voters = Vec::new();

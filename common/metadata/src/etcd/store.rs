@@ -56,6 +56,7 @@ impl EtcdMetadata {
         self.members.config()
     }
 
+    /// Converts a key of the cluster to a key of etcd, by adding the configured prefix.
     fn prefixed(&self, key: &str) -> Vec<u8> {
         [self.config().prefix.as_bytes(), key.as_bytes()].concat()
     }
@@ -144,6 +145,7 @@ impl Metadata for EtcdMetadata {
         check_txn(&compare, &ops)?;
         let leases = leases_of(&ops);
 
+        // Convert the transaction to etcd's types.
         let compare: Vec<_> = compare
             .into_iter()
             .map(|comparison| {
@@ -158,6 +160,7 @@ impl Metadata for EtcdMetadata {
         let ops: Result<Vec<TxnOp>, MetadataError> = ops.into_iter().map(|op| self.op_as_etcd(op)).collect();
         let txn = Txn::new().when(compare).and_then(nested(ops?));
 
+        // Send it. From here on, an error can leave the outcome unknown.
         let commit = |client: Client| {
             let txn = txn.clone();
             async move { client.kv_client().txn(txn).await }
@@ -202,6 +205,7 @@ impl Metadata for EtcdMetadata {
         // etcd interprets revision 0 as "from now on".
         let from = from.max(Revision(1));
 
+        // Wait for the first response, because etcd reports a refused watch only there.
         let create = |client: Client| {
             let options = WatchOptions::new().with_prefix().with_start_revision(revision_as_etcd(from));
             let key = key.clone();

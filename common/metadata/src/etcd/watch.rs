@@ -59,6 +59,7 @@ struct Watch {
     /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
     /// end the watch.
     changes: EtcdWatch,
+    /// The events that have arrived and that the caller has not taken yet.
     ready: VecDeque<WatchEvent>,
     /// The error that ends the stream. It is reported after all events in `ready`.
     final_error: Option<WatchError>,
@@ -66,6 +67,7 @@ struct Watch {
 }
 
 impl Watch {
+    /// Returns the next event, or the final error. It also returns the watch, as `unfold` requires.
     async fn next(mut self) -> Option<(Result<WatchEvent, WatchError>, Self)> {
         loop {
             if let Some(event) = self.ready.pop_front() {

@@ -77,8 +77,10 @@ impl GuardedMetadata {
     /// Whether the nodes at these addresses are a majority, together with this process if it is a node.
     fn is_majority(&self, vouchers: &BTreeSet<String>) -> bool {
         let (own, others) = self.node_addresses();
-        let votes = others.iter().filter(|other| vouchers.contains(*other));
-        2 * votes.chain(&own).count() > others.iter().chain(&own).count()
+        // A node votes for its own copy.
+        let voters = others.iter().chain(&own).count();
+        let votes = others.iter().filter(|other| vouchers.contains(*other)).chain(&own).count();
+        2 * votes > voters
     }
 
     /// Whether another process answers at this node's address. A second process with the same node id would make the

@@ -102,6 +102,7 @@ impl Relay {
     /// Probes the direct connection forever, and selects it whenever it works.
     pub(super) async fn probe(&self) {
         loop {
+            // Any answer proves that the connection works, even if the key is absent.
             let result = match timeout(CALL_TIMEOUT, self.direct.get(&self.root)).await {
                 Ok(found) => found.map(drop).map_err(|error| error.to_string()),
                 Err(elapsed) => Err(elapsed.to_string()),
@@ -125,6 +126,7 @@ impl Relay {
         };
 
         match (self.route(), peer) {
+            // In these two cases, the route stays the same.
             (Route::Lost, None) => false,
             (Route::Through(current), Some(peer)) if current.address == peer.address => false,
             (_, Some(peer)) => {
@@ -250,6 +252,7 @@ impl Metadata for Relay {
             Route::Direct | Route::Lost => self.direct.watch(prefix, from).await?,
         };
 
+        // End the stream with an error when the route changes, so that the caller opens a new watch.
         let changes = changes.take_until(async move { drop(routes.changed().await) });
         let end = WatchError::Unavailable("the route to the metadata store has changed, or is silent".to_owned());
         Ok(changes.chain(stream::iter([Err(end)])).boxed())

@@ -52,6 +52,7 @@ impl ClusterStore {
             });
         }
 
+        // Wait until a majority has saved the table, and the other nodes are no majority in any of their own copies.
         while let Some(smallest) = lacking.values().copied().min() {
             let saved = nodes.len() - lacking.len();
             let can_start_alone = 2 * lacking.len() > smallest;
@@ -70,6 +71,7 @@ impl ClusterStore {
 impl GuardedMetadata {
     /// Returns only when the node at `address` has saved the token table of this revision, or a later one.
     async fn wait_until_saved(&self, address: &str, revision: Revision) {
+        // A node that cannot be asked never counts. The caller's deadline ends the wait.
         let Some(mut peer) = self.relay().peers.get().and_then(|peers| peers.connect(address)) else {
             return std::future::pending().await;
         };

@@ -43,6 +43,7 @@ impl MetadataPeerService {
         Self { metadata, closing, leases: Mutex::default() }
     }
 
+    /// Grants a lease in the store, and remembers it so that the caller may renew it.
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         let lease = self.store().grant_lease(ttl).await?;
         let mut leases = self.leases.lock();
@@ -59,6 +60,7 @@ impl MetadataPeerService {
         Ok(())
     }
 
+    /// Checks that the key is none of the [`PROTECTED_KEYS`].
     fn check_writable(&self, key: &str) -> Result<(), MetadataError> {
         match key.strip_prefix(&self.metadata.relay().root) {
             Some(name) if PROTECTED_KEYS.contains(&name) => Err(MetadataError::Invalid(
@@ -68,6 +70,7 @@ impl MetadataPeerService {
         }
     }
 
+    /// Checks that the key belongs to this node's cluster.
     fn check_in_cluster(&self, key: &str) -> Result<(), MetadataError> {
         let relay = self.metadata.relay();
         if !key.starts_with(&relay.root) {
@@ -102,6 +105,7 @@ impl MetadataPeerService {
         &*self.metadata.relay().direct
     }
 
+    /// Authorises a relayed call, and passes it to the store.
     async fn call(&self, call: Call) -> Result<Relayed, MetadataError> {
         self.authorise(&call)?;
 

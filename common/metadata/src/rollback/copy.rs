@@ -29,11 +29,13 @@ pub(super) struct StoreCopy {
 }
 
 impl StoreCopy {
+    /// Copies the relevant keys of a listing.
     pub(super) fn of(keys: &Keys, listing: &Listing) -> Self {
         let included = listing.entries.iter().filter(|entry| Self::includes(keys, entry));
         Self { revision: listing.revision, entries: included.map(|entry| (entry.key.clone(), entry.clone())).collect() }
     }
 
+    /// Whether a key belongs in a copy. Keys with a lease do not, nor do the keys that manage a rollback.
     fn includes(keys: &Keys, entry: &KeyValue) -> bool {
         entry.lease.is_none() && !entry.key.starts_with(&keys.rollback())
     }
@@ -200,6 +202,8 @@ impl StoreCopy {
             ));
         }
 
+        // The store's revision is high enough, but later writes can have raised it. Each key must also be as new as in
+        // the copy.
         let changed = self.entries().find(|known| {
             find(listing, &known.key).is_some_and(|found| {
                 let is_older = found.mod_revision < known.mod_revision;

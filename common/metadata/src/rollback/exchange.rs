@@ -82,6 +82,7 @@ impl GuardedMetadata {
         found.map_or(&memory.bound_instance, |found| &found.value).clone()
     }
 
+    /// Returns the stamp of this process's copy.
     pub(crate) fn stamp(&self) -> Stamp {
         let keys = &self.shared.keys;
         let memory = &mut *self.shared.memory.lock();
@@ -157,6 +158,7 @@ impl GuardedMetadata {
         self.shared.copy_changed.subscribe()
     }
 
+    /// Notifies the receivers of [`Self::copy_changes`].
     pub(crate) fn announce_copy(&self) {
         self.shared.copy_changed.send_replace(());
     }
@@ -201,6 +203,7 @@ impl GuardedMetadata {
             return false;
         }
 
+        // The copy must be newer, and must not look like the state of a restored store.
         let order = |copy: &StoreCopy| (copy.version(keys), copy.revision_sum(keys));
         let is_newer = order(&copy) > order(&memory.copy);
         if !is_newer || self.shared.rollback_evidence(&memory, &copy.listing()).is_some() {

@@ -36,12 +36,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// repaired.
 #[derive(Debug)]
 pub(super) struct Rollback {
+    /// How the rollback was detected, for messages.
     pub(super) reason: String,
     /// The store belongs to another cluster. A repair is impossible.
     pub(super) is_other_cluster: bool,
     /// The record that marks the store as rolled back, and its revision. `None` if this process could not write that
     /// record. The process then uses only its own copy of the metadata.
     mark: Option<(Mark, Revision)>,
+    /// The metadata that callers read, unless the overlay has a newer value.
     copy: StoreCopy,
     /// Set when the rollback mark in the store may have changed. The next call then checks the store again.
     is_stale: AtomicBool,
@@ -49,6 +51,7 @@ pub(super) struct Rollback {
 
 /// What a caller's comparison means during a rollback.
 enum Comparison {
+    /// It does not hold, so the transaction fails without a call to the store.
     Fails,
     /// It holds, and its key is read-only, so the store need not check it.
     Holds,
@@ -57,6 +60,7 @@ enum Comparison {
 }
 
 impl Rollback {
+    /// Creates the rollback that the mark in the store describes.
     pub(super) fn of(saved: SavedCopy) -> Self {
         Self {
             reason: saved.mark.reason.clone(),
@@ -70,6 +74,7 @@ impl Rollback {
         Self { reason, is_other_cluster: false, mark: None, copy, is_stale: AtomicBool::new(false) }
     }
 
+    /// Creates the state for a store that holds another cluster of the same name. It is never marked.
     pub(super) fn other_cluster(keys: &Keys, copy: StoreCopy) -> Self {
         Self {
             is_other_cluster: true,
@@ -95,6 +100,7 @@ impl Rollback {
         self.is_stale.store(true, Ordering::Relaxed);
     }
 
+    /// Tells an operator what has happened, what cannot change, and what to do.
     pub(super) fn explain(&self) -> String {
         let reason = &self.reason;
         if self.is_other_cluster {
@@ -140,6 +146,7 @@ impl Rollback {
         let mut entries: BTreeMap<String, KeyValue> = saved.map(|entry| (entry.key.clone(), entry.clone())).collect();
         let mut revision = self.copy.revision;
 
+        // Without a mark, there is no overlay. With one, its entries replace those of the copy.
         if let Some((mark, _)) = &self.mark {
             let mut alive = Vec::new();
             for folder in keys.liveness_prefixes() {
@@ -172,6 +179,7 @@ impl Rollback {
             return Err(self.rolled_back_error());
         };
 
+        // Translate the comparisons. The transaction applies only while the mark is unchanged.
         let mut store_comparisons = vec![Compare::new(keys.mark(), *marked_at)];
         for comparison in compare {
             if keys.is_liveness(&comparison.key) {
@@ -190,6 +198,8 @@ impl Rollback {
         if writes_overlay {
             store_comparisons.push(Compare::new(keys.repairing(), Revision::ABSENT));
         }
+
+        // Check and translate the writes. One write to a frozen key rejects the whole transaction.
         for op in ops.iter().filter(|op| keys.is_group(key_of(op))) {
             self.check_members(store, keys, mark, op).await?;
         }
@@ -197,6 +207,8 @@ impl Rollback {
         let Some(ops) = ops.into_iter().map(|op| translate_op(keys, op)).collect() else {
             return Err(self.rolled_back_error());
         };
+
+        // A failure that the repair has caused must not look like a conflict with another caller.
         match store.txn(store_comparisons, ops).await? {
             TxnOutcome::Succeeded { revision } => {
                 Ok(TxnOutcome::Succeeded { revision: mark.visible_revision(revision) })
@@ -259,6 +271,7 @@ impl Rollback {
             return Ok(());
         }
 
+        // Every member must have reported its copy.
         let mut members: BTreeSet<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
         if members.is_empty() {
             // The group had no primary yet when the copy was made, so any replica may know a newer configuration.

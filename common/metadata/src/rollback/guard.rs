@@ -147,12 +147,14 @@ impl GuardedMetadata {
         !matches!(*self.shared.mode.lock(), Mode::Unchecked)
     }
 
+    /// Builds the state for both kinds of processes. `memory` is what the process has read from its disk.
     fn with(
         store: Arc<dyn Metadata>,
         cluster: &ClusterId,
         node: Option<(NodeId, PathBuf)>,
         memory: KnownState,
     ) -> Self {
+        // Only a node has a claim. The empty key matches no key of the store.
         let keys = Keys::of(cluster);
         let claimed = node.as_ref().map_or_else(String::new, |(node, _)| keys.claim(*node));
 
@@ -198,6 +200,7 @@ impl GuardState {
         }
     }
 
+    /// The revision of this process's copy. A current store is never below it.
     fn known_revision(&self) -> Revision {
         self.memory.lock().copy.revision
     }
@@ -248,6 +251,7 @@ impl GuardState {
             return Ok(found);
         }
 
+        // Note the known revision before the read. The watch can raise it while the read is in flight.
         let known = revision_of(self.memory.lock().copy.get(key));
         let found = self.store.get(key).await?;
         if revision_of(found.as_ref()) >= known {
@@ -271,6 +275,7 @@ impl GuardState {
             return Ok(outcome);
         }
 
+        // The additional comparison keeps the transaction out of a store that another process has marked.
         let known = self.known_revision();
         compare.push(self.mark_is_absent());
         let outcome = self.store.txn(compare, ops).await?;

@@ -18,12 +18,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Minimum pause between two writes of the copy. After a slow write, the pause is five times as long as that write.
+/// Minimum pause between two writes of the copy.
 const SAVE_PAUSE: Duration = Duration::from_millis(50);
+/// After a slow write of the copy, the pause is this many times as long as that write.
+const SAVE_PAUSE_FACTOR: u32 = 5;
 /// Pause before a failed write of the copy is repeated.
 const SAVE_RETRY: Duration = Duration::from_secs(3);
-/// Time from a change to the increment of the witness. After a slow increment, it is ten times as long as that took.
+/// Minimum time from a change to the increment of the witness.
 const WITNESS_PAUSE: Duration = Duration::from_millis(200);
+/// After a slow increment, that time is this many times as long as the increment.
+const WITNESS_PAUSE_FACTOR: u32 = 10;
 /// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
 /// the history of the store, so their number must not grow with the cluster.
 const WITNESSES_PER_CHANGE: usize = 5;
@@ -72,7 +76,7 @@ async fn run_save_loop(shared: &Arc<GuardState>) {
 
         let started = Instant::now();
         save_copy(shared).await;
-        sleep(SAVE_PAUSE.max(started.elapsed() * 5)).await;
+        sleep(SAVE_PAUSE.max(started.elapsed() * SAVE_PAUSE_FACTOR)).await;
     }
 }
 
@@ -85,6 +89,7 @@ async fn run_witness_loop(shared: &GuardState) {
         let seen = shared.memory.lock().copy.revision;
         sleep(pause + random_delay(shared)).await;
 
+        // Skip the increment if enough other nodes have witnessed the change during the pause.
         let is_recent = incremented_at.is_some_and(|time| time.elapsed() < WITNESS_AGE_MAX);
         if is_recent && is_cluster_size_witnessed(shared) && witnesses_after(shared, seen) >= WITNESSES_PER_CHANGE {
             // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
@@ -101,7 +106,7 @@ async fn run_witness_loop(shared: &GuardState) {
                 shared.witness_due.notify_one();
             }
         }
-        pause = WITNESS_PAUSE.max(started.elapsed() * 10);
+        pause = WITNESS_PAUSE.max(started.elapsed() * WITNESS_PAUSE_FACTOR);
     }
 }
 
@@ -139,6 +144,8 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
     let stored = shared.store.get(&key).await?;
+
+    // The new value must exceed every value that this node knows: in its memory, in its copy and in the store.
     let next = {
         let memory = shared.memory.lock();
         memory.witness.max(parse_counter(memory.copy.get(&key))).max(parse_counter(stored.as_ref())) + 1
@@ -177,6 +184,7 @@ fn save_copy_blocking(shared: &GuardState) {
         return;
     }
 
+    // Write a clone, so that the state is not locked during the I/O. A change meanwhile sets `is_unsaved` again.
     let _exclusive = shared.writing.lock();
     let memory = {
         let mut memory = shared.memory.lock();

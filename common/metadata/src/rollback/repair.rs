@@ -27,6 +27,7 @@ const MARGIN: u64 = 200;
 const MAX_RAISE: u64 = 1_000_000;
 /// Number of concurrent transactions while raising the revision.
 const RAISES_AT_A_TIME: u64 = 64;
+/// A transaction that writes keys back has at most this size, unless a single key is larger.
 const BYTES_IN_A_TRANSACTION: usize = 1024 * 1024;
 
 /// Result of a repair.
@@ -50,6 +51,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
         return Ok(Repair::default());
     };
 
+    // Check everything that can refuse the repair before the first write.
     let missing = missing_reports(keys, &listing, &saved);
     if !missing.is_empty() && !force {
         return Err(MetadataError::Invalid(format!(
@@ -60,6 +62,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
     }
     check_distance(listing.revision, target_revision(&saved, &saved.current(keys, &listing)))?;
 
+    // The lease blocks other changes. The repair stops if it loses the lease.
     let lease = store.grant_lease(LEASE).await?;
     let repaired = tokio::select! {
         repaired = write_back(store, keys, &saved, lease) => repaired,
@@ -95,11 +98,13 @@ async fn write_back(
     };
     let unchanged = [marked, Compare::new(keys.repairing(), revision)];
 
+    // The state to restore is the saved copy plus the changes during the rollback.
     let listing = store.list(&keys.root).await?;
     let current = saved.current(keys, &listing);
 
     raise_revision(store, keys, listing.revision, target_revision(saved, &current)).await?;
 
+    // Write it back. Processes do not see these keys while the mark exists.
     let ops = differences(keys, &listing, &current);
     let removed = ops.iter().filter(|op| matches!(op, Op::Delete { .. })).count() as u64;
     let written = ops.len() as u64 - removed;
@@ -138,6 +143,7 @@ fn target_revision(saved: &SavedCopy, current: &StoreCopy) -> Revision {
     Revision(current.highest_revision().0.max(saved.mark.shown) + MARGIN)
 }
 
+/// Fails if raising the revision from `reached` to `target` would need too many transactions.
 fn check_distance(reached: Revision, target: Revision) -> Result<(), MetadataError> {
     let missing = target.0.saturating_sub(reached.0);
     if missing <= MAX_RAISE {
@@ -211,6 +217,7 @@ fn batches(ops: Vec<Op>) -> Vec<Vec<Op>> {
     batches
 }
 
+/// Applies one transaction of the repair. `unchanged` holds while this repair still owns the store.
 async fn apply_if_unchanged(store: &dyn Metadata, unchanged: &[Compare], ops: Vec<Op>) -> Result<(), MetadataError> {
     match store.txn(unchanged.to_vec(), ops).await? {
         TxnOutcome::Succeeded { .. } => Ok(()),

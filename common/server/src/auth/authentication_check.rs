@@ -95,6 +95,7 @@ where
         request.headers_mut().remove(AUTHORIZATION);
         request.extensions_mut().insert(caller.clone());
 
+        // If the token can become invalid, the request body ends then.
         if let Some(cancellation) = caller.cancellation() {
             request = request
                 .map(|body| Body::new(AuthorizedBody::new(body, Side::Request, caller.clone(), cancellation.clone())));
@@ -187,6 +188,7 @@ impl HttpBody for AuthorizedBody {
             return Poll::Ready(frame);
         }
 
+        // No data is ready. Wake up also when the token becomes invalid, because a stream can be idle for long.
         let cancellation = &this.cancellation;
         let waiting = this.waiting.get_or_insert_with(|| Box::pin(cancellation.clone().cancelled_owned()));
         ready!(waiting.as_mut().poll(context));

@@ -109,6 +109,7 @@ impl Guard {
         use fulcrum_api::config::Validate;
         config.validate()?;
 
+        // Both files can list several secrets, so that operators can replace one without an outage.
         let root = match &config.root_token_file {
             Some(path) => files::root_hashes(path)?,
             None => Vec::new(),
@@ -201,6 +202,7 @@ impl Guard {
         known.unreadable = None;
         self.unreadable.set(0);
 
+        // Calls hold a reference to their `ActiveToken`. Reuse it if the record is the same, and end it otherwise.
         let mut before = std::mem::take(&mut known.tokens);
         for (id, record) in &table.tokens {
             if let Some(old) = before.remove(id) {
@@ -302,6 +304,7 @@ impl Guard {
             return Err(if self.root.is_empty() { Reason::Unknown } else { Reason::WrongSecret });
         }
 
+        // An unknown id is compared with a placeholder, which takes as long as a real hash.
         let known = self.known.read();
         let token = secret::id_of(id).and_then(|id| known.tokens.get(&id));
         let hash = token.map_or(SecretHash::PLACEHOLDER, |token| token.record.hash);

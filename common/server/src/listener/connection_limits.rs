@@ -120,6 +120,7 @@ impl ConnectionLimits {
         let help = "Memory that the calls of clients hold or have reserved.";
         metrics.gauge_read_by("fulcrum_request_memory_bytes", help, move || gauge(measured.used()));
 
+        // The limit on open files can allow fewer connections than the setting.
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
         Self { max, permits: Arc::new(Semaphore::new(max)), refused, pools, evicted, log_limiters: Arc::default() }

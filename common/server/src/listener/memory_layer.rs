@@ -92,6 +92,7 @@ where
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
         };
 
+        // The service takes diverted messages from the request's extensions.
         let method = Method::at(head.uri.path());
         let diverts_messages = method.is_some_and(|method| method.is_pipeline || method.is_long_lived);
         let messages = StreamMessages::new(account.clone(), diverts_messages);
@@ -113,6 +114,7 @@ where
         };
         let request = http::Request::from_parts(head, reader.into_body());
 
+        // The service runs in the scope of the account, and the response body charges its frames to it.
         let response = account.scope(self.inner.call(request));
         let charge =
             |response: http::Response<Body>| response.map(|body| Body::new(ChargedBody { body, messages, call }));
@@ -161,6 +163,7 @@ fn invalid(reason: String) -> Status {
 
 /// Length of the message at the start of `bytes`, with its prefix. Without a whole prefix, the message counts as empty.
 fn framed_length(bytes: &[u8]) -> usize {
+    // The prefix is a flag for compression, followed by the length as a big-endian `u32`.
     PREFIX_BYTES + bytes.get(1..PREFIX_BYTES).map_or(0, |mut length| length.get_u32() as usize)
 }
 
@@ -251,6 +254,7 @@ impl RequestReader {
             BytesMut::with_capacity(framed_length(&self.buffered).min(self.buffered.len()).min(UNRESERVED_BYTES));
         self.fill(&mut framed, PREFIX_BYTES).await?;
 
+        // Check the prefix before reserving any memory.
         let length = framed_length(&framed) - PREFIX_BYTES;
         let limit = if self.method.is_some() { MAX_MESSAGE_BYTES } else { UNAUTHENTICATED_MESSAGE_BYTES };
         if length > limit {

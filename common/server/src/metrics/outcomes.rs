@@ -58,6 +58,7 @@ pub(super) enum Cause {
 
 impl Cause {
     fn of(error: &RequestError) -> Self {
+        // Errors that the cluster causes.
         match error {
             RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
@@ -78,6 +79,7 @@ impl Cause {
             RequestError::DiskFull { .. } => Self::DiskFull,
             RequestError::PausedForBackup => Self::PausedForBackup,
 
+            // An abort counts as a conflict only if no timeout and no unavailable participant has caused it.
             RequestError::Aborted { cause: AbortCause::OutOfTime, .. } => Self::Deadline,
             RequestError::Aborted { cause: AbortCause::NotPrepared { .. } | AbortCause::Abandoned, .. } => {
                 Self::NotPrepared
@@ -85,6 +87,7 @@ impl Cause {
             RequestError::Aborted { .. } => Self::Aborted,
             RequestError::Compacted { .. } => Self::Compacted,
 
+            // Errors that the caller must handle.
             RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
             | RequestError::TooManySiblings

@@ -114,6 +114,7 @@ impl RequestMetrics {
     /// Counts each request of a sample, but observes duration and staleness only once. Returns whether this is the
     /// first sample with its keyspace, mode, level and operation.
     pub fn record(&self, sample: &RequestSample<'_>) -> bool {
+        // Find the series of this kind of request. The first such request creates them.
         let RequestSample { keyspace, level, operation, requests, took, .. } = *sample;
         let name = keyspace.name.as_str();
         let mode = keyspace.options.mode.name();
@@ -122,12 +123,15 @@ impl RequestMetrics {
         let key = RequestKey { keyspace: keyspace.id, mode, level, operation };
         let series = series_by_kind.entry(key).or_insert_with(|| self.create_series(sample));
 
+        // Latency and availability. An error that the caller has caused counts as an answer.
         let has_failed = sample.error.is_some_and(|error| FAILED_OUTCOMES.contains(&outcome(error)));
         series.latency.observe(took.as_secs_f64());
         series.longest_pause.observe(sample.groups, took, has_failed);
         if !has_failed && took <= self.latency_goal {
             series.within_goal.inc_by(requests);
         }
+
+        // Properties that only some requests have.
         if let (Some(counter), Some(true)) = (&series.cross_zone, sample.left_zone) {
             counter.inc_by(requests);
         }
@@ -136,6 +140,7 @@ impl RequestMetrics {
             series.staleness.get_or_insert_with(create).observe(bound);
         }
 
+        // The outcome. Errors are rare, so their series are not cached.
         if let Some(error) = sample.error {
             self.requests_total.with_label_values(&[name, mode, level, operation, outcome(error)]).inc_by(requests);
             self.errors_total.with_label_values(&[name, mode, cause(error)]).inc_by(requests);
@@ -145,6 +150,7 @@ impl RequestMetrics {
         series_by_kind.len() > kinds_before
     }
 
+    /// Looks up the series for the kind of request in `sample`.
     fn create_series(&self, sample: &RequestSample<'_>) -> Series {
         let RequestSample { keyspace, level, operation, .. } = *sample;
         let name = keyspace.name.as_str();

@@ -32,6 +32,7 @@ pub(super) struct Grant {
 /// All pools, and what each connection holds in them.
 #[derive(Debug)]
 pub(super) struct Ledger {
+    /// The current time, in ticks of 100 ms.
     tick: u64,
     pools: [PoolState; Pool::ALL.len()],
     /// The bytes that each pool has got back since the last search of its queues.
@@ -39,6 +40,7 @@ pub(super) struct Ledger {
     holdings: HashMap<HoldingKey, Holding, RandomState>,
 }
 
+/// Groups the charges of one connection in one pool that are due at the same tick.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct HoldingKey {
     connection_id: u64,
@@ -97,6 +99,7 @@ impl Ledger {
         Charge::new(reservation)
     }
 
+    /// Queues a demand. If the pool has room, it serves the waiters at once.
     pub(super) fn enqueue(&mut self, call: &Arc<Call>, demand: &Demand, sender: oneshot::Sender<Charge>) -> Vec<Grant> {
         let waiter = Waiter { call: call.clone(), demand: *demand, since_tick: self.tick, sender };
         let state = self.pool_mut(demand.pool);
@@ -104,6 +107,7 @@ impl Ledger {
         if state.has_room(demand.bytes) { self.serve_waiters(demand.pool) } else { Vec::new() }
     }
 
+    /// Changes the size of a charge without a check, and gives it a new due tick.
     pub(super) fn resize(&mut self, reservation: &mut Reservation, bytes: usize, awaits: Awaits) -> Vec<Grant> {
         let freed = reservation.bytes.saturating_sub(bytes);
         self.remove(reservation);
@@ -118,6 +122,7 @@ impl Ledger {
         self.after_release(reservation.pool, reservation.bytes)
     }
 
+    /// Counts a charge in its pool, its call and its connection. [`Self::remove`] is the inverse.
     fn add(&mut self, reservation: &Reservation) {
         let Reservation { ref call, pool, class, bytes, .. } = *reservation;
         self.pool_mut(pool).add(class, bytes);
@@ -145,12 +150,14 @@ impl Ledger {
         }
     }
 
+    /// Serves the waiters of a pool once it has got back [`FREED_BYTES`].
     fn after_release(&mut self, pool: Pool, bytes: usize) -> Vec<Grant> {
         let freed = &mut self.freed[pool as usize];
         *freed = freed.saturating_add(bytes);
         if *freed >= FREED_BYTES { self.serve_waiters(pool) } else { Vec::new() }
     }
 
+    /// Meets the demands of the waiters in their order, as long as they fit. Skips waiters that have given up.
     fn serve_waiters(&mut self, pool: Pool) -> Vec<Grant> {
         self.freed[pool as usize] = 0;
 
@@ -184,6 +191,7 @@ impl Ledger {
 
     /// Evicts the largest holders of a pool that is above its ceiling.
     fn evict_largest(&mut self, pool: Pool, evicted: &mut Vec<SocketAddr>) {
+        // Listing the holders is expensive, so only a pool above its limit does it.
         let state = self.pool(pool);
         let holders = if state.used() > state.limit() { self.holders(pool) } else { Vec::new() };
         evict(&holders, state.ceiling(), SMALL_BYTES, evicted);
@@ -201,6 +209,7 @@ impl Ledger {
         let mut holders = self.holders(pool);
         holders.retain(|holder| stalled.contains(&holder.connection.id));
 
+        // Stalled connections may keep a quarter of the pool.
         let tolerated = state.limit() / 4;
         let spared = 2 * starved_bytes;
         evict(&holders, tolerated, spared, evicted);

@@ -47,7 +47,9 @@ pub(super) enum Urgency {
 pub(super) struct Waiter {
     pub(super) call: Arc<Call>,
     pub(super) demand: Demand,
+    /// The tick at which the demand joined the queue.
     pub(super) since_tick: u64,
+    /// Delivers the granted bytes to the call.
     pub(super) sender: oneshot::Sender<Charge>,
 }
 
@@ -55,6 +57,7 @@ pub(super) struct Waiter {
 #[derive(Debug)]
 pub(super) struct PoolState {
     pool: Pool,
+    /// With `used`, in bytes. The module comment shows what happens above the limit.
     limit: usize,
     used: usize,
     used_by_class: Vec<usize>,
@@ -127,6 +130,7 @@ impl PoolState {
         self.limit / 4 * 3
     }
 
+    /// The most that the call with the overdraft may hold.
     fn overdraft_bytes(&self) -> usize {
         self.limit.max(OVERDRAFT_MIN)
     }
@@ -158,6 +162,7 @@ impl PoolState {
     pub(super) fn admits(&self, call: &Call, demand: &Demand, urgency: Urgency) -> bool {
         let used_after = self.used + demand.bytes;
         match urgency {
+            // A watch never pushes its pool above the ceiling, where it would cause evictions.
             Urgency::Immediate if self.pool == Pool::Watches && used_after > self.ceiling() => false,
             Urgency::Immediate => self.is_small_holder(call) || self.used < self.limit,
             Urgency::CanWait => {
@@ -187,6 +192,7 @@ impl PoolState {
             return true;
         }
 
+        // Otherwise only the overdraft helps.
         let has_overdraft = demand.may_overdraw && std::ptr::eq(self.overdraft.as_ptr(), call);
         has_overdraft && call.held(self.pool) < self.overdraft_bytes()
     }

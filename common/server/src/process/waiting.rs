@@ -54,6 +54,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
     let metrics = Metrics::new();
     let tls = Tls::open(&tls, &metrics)?;
 
+    // Shard-nodes are the fallback for etcd. Without the setting `nodes`, their addresses come from the last run.
     let file = if nodes.is_empty() { NodesFile::of(&cluster, &etcd) } else { None };
     let peers = Peers {
         dial: Dialer::of(tls.as_ref()).to_function(),
@@ -61,6 +62,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
         seeds: file.as_ref().map_or(nodes, NodesFile::read),
     };
 
+    // Follow the nodes in the background, and save their addresses for the next start.
     let endpoints = etcd.shown();
     tracing::info!(%cluster, etcd = %endpoints, "using etcd as the metadata store");
     let etcd: Arc<dyn Metadata> = Arc::new(EtcdMetadata::new(etcd)?);
@@ -72,6 +74,7 @@ pub async fn for_metadata(sources: Sources) -> Result<ClusterStore, ExitReason> 
     };
     tokio::spawn(guarded.clone().follow_peers(peers, store_addresses));
 
+    // A temporary server answers the probes. It frees the port for the real one when the wait ends.
     let reason = Arc::new(Mutex::new(format!("waiting for the cluster's metadata in etcd at {endpoints}")));
     let readiness = not_ready(reason.clone());
     let server = MetricsServer::start_if(probed, tls.as_ref(), metrics.registry().clone(), readiness).await?;
@@ -143,6 +146,7 @@ impl NodesFile {
         Some(Self { directory, name })
     }
 
+    /// Returns the addresses. A missing or unreadable file has none.
     fn read(&self) -> Vec<String> {
         let text = std::fs::read_to_string(self.directory.join(&self.name)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -171,6 +175,7 @@ impl NodesFile {
     }
 }
 
+/// A readiness check that always fails, with the current reason for the wait.
 fn not_ready(reason: Arc<Mutex<String>>) -> Readiness {
     Arc::new(move || Err(reason.lock().clone()))
 }

@@ -80,16 +80,18 @@ impl TlsConfig {
 
 impl Validate for TlsConfig {
     fn validate(&self) -> Result<(), ConfigError> {
+        // The three files are set together or not at all.
         let files = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
-        let given = files.iter().any(|(_, file)| file.is_some());
-        if given && let Some((missing, _)) = files.iter().find(|(_, file)| file.is_none()) {
+        let has_files = files.iter().any(|(_, file)| file.is_some());
+        if has_files && let Some((missing, _)) = files.iter().find(|(_, file)| file.is_none()) {
             let reason = "TLS needs tls.cert, tls.key and tls.ca; set this one too, or remove all three to disable TLS";
             return Err(invalid(*missing, reason));
         }
 
+        // Options without files show that the operator expects TLS.
         let has_options =
             self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default();
-        if has_options && !given {
+        if has_options && !has_files {
             let reason = "TLS options are set, but TLS is disabled; set tls.cert, tls.key and tls.ca to enable it";
             return Err(invalid("tls", reason));
         }

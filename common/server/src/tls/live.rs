@@ -25,11 +25,15 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// Minimum time between two warnings that the certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(60 * 60);
+const SECONDS_PER_HOUR: u64 = 60 * 60;
+const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
 
 /// TLS for all incoming and outgoing connections of one service.
 pub struct Tls {
     pub(super) config: TlsConfig,
+    /// The name that marks the certificates of the cluster's own processes.
     role: RoleName,
+    /// The rustls configurations that were built from the last valid files.
     material: RwLock<Arc<Material>>,
     /// When this process last warned that its certificate expires.
     warned_at: Mutex<Option<Instant>>,
@@ -51,6 +55,7 @@ impl Tls {
             return Ok(None);
         }
 
+        // Invalid files are an error at the start. Later, the previous files stay in use instead.
         let contents = read(config)?;
         if let Some(key) = &config.key {
             warn_if_open("tls.key", key);
@@ -67,6 +72,7 @@ impl Tls {
             dialling: LogRateLimiters::default(),
         });
 
+        // The task holds only a weak reference, so it ends with the `Tls`.
         tls.report_expiry();
         tokio::spawn(reload_files(Arc::downgrade(&tls), contents.fingerprint()));
         Ok(Some(tls))
@@ -76,10 +82,12 @@ impl Tls {
         self.material.read().clone()
     }
 
+    /// The current configuration for connections that arrive at `port`.
     pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
         self.material().server(port)
     }
 
+    /// The current configuration for outgoing connections.
     pub(super) fn client(&self) -> Arc<ClientConfig> {
         self.material().client.clone()
     }
@@ -104,6 +112,7 @@ impl Tls {
             return;
         }
 
+        // Every check of the files leads here, so limit the rate of the warning.
         let mut warned_at = self.warned_at.lock();
         let now = Instant::now();
         if warned_at.is_some_and(|before| now.saturating_duration_since(before) < WARN_EVERY) {
@@ -119,14 +128,15 @@ impl Tls {
             }
             seconds_left => {
                 tracing::warn!(
-                    days_left = seconds_left / 86_400,
-                    hours_left = seconds_left / 3_600,
+                    days_left = seconds_left / SECONDS_PER_DAY,
+                    hours_left = seconds_left / SECONDS_PER_HOUR,
                     "the certificate in tls.cert is about to expire; replace the file"
                 )
             }
         }
     }
 
+    /// Installs new files. If their certificate expires soon too, the next check warns at once.
     fn replace(&self, material: Material) {
         *self.material.write() = Arc::new(material);
         *self.warned_at.lock() = None;
@@ -134,6 +144,7 @@ impl Tls {
     }
 }
 
+/// Reads the certificate, the key and the authority. Blocks on the disk.
 fn read(config: &TlsConfig) -> Result<Contents, ConfigError> {
     match config {
         TlsConfig { cert: Some(cert), key: Some(key), ca: Some(ca), .. } => Contents::read(ca, Some((cert, key))),
@@ -163,6 +174,7 @@ impl Fingerprints {
         true
     }
 
+    /// Records that these contents are in use, and forgets all invalid ones.
     fn accept(&mut self, fingerprint: u128) {
         *self = Self { in_use: fingerprint, ..Self::default() };
     }
@@ -190,6 +202,7 @@ async fn reload_files(tls: Weak<Tls>, fingerprint: u128) {
 
 /// Installs changed files if they are valid. For unreadable files, the text of the error serves as the fingerprint.
 fn check_files(tls: &Tls, fingerprints: &mut Fingerprints, contents: Result<Contents, ConfigError>) {
+    // Unchanged files need no parsing. They also end a series of invalid contents.
     let (fingerprint, material) = match &contents {
         Ok(contents) if contents.fingerprint() == fingerprints.in_use => {
             return fingerprints.accept(fingerprints.in_use);
@@ -198,6 +211,7 @@ fn check_files(tls: &Tls, fingerprints: &mut Fingerprints, contents: Result<Cont
         Err(error) => (xxh3_128(error.to_string().as_bytes()), Err(error.clone())),
     };
 
+    // Install valid files. Report invalid ones only if they persist.
     match material {
         Ok(material) => {
             fingerprints.accept(fingerprint);

@@ -101,6 +101,7 @@ impl Material {
     }
 }
 
+/// Checks that a client who trusts `roots` would accept the certificate from a server. Ignores the host name.
 fn verify_as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
     let (own, intermediates) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     rustls::client::verify_server_cert_signed_by_trust_anchor(
@@ -133,6 +134,8 @@ fn check_own_certificate(
     }
 }
 
+/// Creates the configuration of one port. `clients` checks the certificates of clients. With `None`, the port requests
+/// none.
 fn server_config(
     identity: &CertificateAndKey,
     clients: Option<Arc<dyn ClientCertVerifier>>,
@@ -149,6 +152,7 @@ fn server_config(
 
     let mut config = builder.with_single_cert(chain, key).map_err(|error| mismatch(&error))?;
     config.alpn_protocols = vec![protocol.to_vec()];
+    // Turn session resumption off, so that each connection has a full handshake with the current certificates.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))

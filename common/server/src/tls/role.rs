@@ -99,6 +99,7 @@ impl RoleName {
         }
     }
 
+    /// Whether the certificate contains this name.
     pub(super) fn is_in(&self, certificate: &CertificateDer<'_>) -> bool {
         ParsedCertificate::try_from(certificate).is_ok_and(|parsed| verify_server_name(&parsed, &self.0).is_ok())
     }

@@ -182,6 +182,7 @@ pub(crate) fn connections(
 }
 
 impl Handshaker {
+    /// Returns the next connection that is ready for HTTP/2. Returns `None` when the listener has stopped.
     async fn next(&mut self) -> Option<Connection> {
         loop {
             tokio::select! {
@@ -200,6 +201,7 @@ impl Handshaker {
         }
     }
 
+    /// Starts a handshake in a task of its own. The client's certificate determines the role of the connection.
     fn spawn_handshake(&mut self, acceptor: Acceptor, stream: TcpStream, peer: SocketAddr, permit: ConnectionPermit) {
         self.make_room(&acceptor);
         let handshake = async move {
@@ -237,6 +239,7 @@ impl Connection {
         if self.permit.client.must_close(cx.waker()) { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
+    /// The socket for a write, unless the connection was evicted.
     fn writer(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut Socket>> {
         self.check_eviction(cx)?;
         Ok(Pin::new(&mut self.get_mut().socket.connection))

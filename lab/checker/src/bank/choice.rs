@@ -36,6 +36,7 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
         return Choice::Impossible;
     }
 
+    // A cheap check first: each account on its own must be able to reach its difference.
     let mut search = ChoiceSearch::new(difference, moves, budget);
     let mut unbalanced = (0..difference.len()).filter(|&account| difference[account] != 0);
     if unbalanced.any(|account| !search.is_reachable(account)) {
@@ -60,6 +61,7 @@ struct ChoiceSearch<'a> {
     undecided: Vec<bool>,
     /// For each transfer, whether it is in the current subset.
     included: Vec<bool>,
+    /// Number of remaining steps.
     budget: u64,
 }
 
@@ -103,6 +105,7 @@ impl<'a> ChoiceSearch<'a> {
 
     /// Includes or excludes one transfer after another, and backtracks when an account can no longer be balanced.
     fn run(&mut self) -> Choice {
+        // The decisions so far, as a stack: each transfer, and whether it is included.
         let mut decided: Vec<(usize, bool)> = Vec::new();
         while let Some(account) = self.most_constrained_account() {
             if self.budget == 0 {

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Op {
     /// Index in the history.
     pub(super) place: usize,
+    /// The time at which the client sent the operation.
     pub(super) invoked: u64,
     /// The time by which the operation must have taken effect. `None` for a write with an unknown outcome.
     pub(super) deadline: Option<u64>,
@@ -39,6 +40,7 @@ pub(super) struct KeyHistory {
 
 /// Two writes that have the same version: their indices in the history, and that version.
 pub(super) struct SharedVersion {
+    /// History index of one write.
     pub(super) first: usize,
     pub(super) second: usize,
     pub(super) version: Index,
@@ -49,9 +51,11 @@ pub(super) struct SharedVersion {
 pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<KeyHistory, SharedVersion> {
     let mut ops: Vec<Op> = places.iter().filter_map(|&place| to_op(place, &operations[place])).collect();
 
+    // Remove the writes with an unknown outcome that no operation depends on.
     let evidence = Evidence::of(&ops);
     ops.retain(|op| op.has_known_outcome() || evidence.can_matter(&op.action));
 
+    // Known versions fix the order of writes, and interchangeable writes need only one order.
     attribute_versions(&mut ops, &evidence);
     let ranked = rank_writes(&mut ops)?;
     merge_unseen_values(&mut ops, &evidence);
@@ -59,7 +63,9 @@ pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<KeyH
     Ok(KeyHistory { ops, ranked })
 }
 
+/// Converts the operation at history index `place`. Returns `None` if the operation says nothing about the order.
 fn to_op(place: usize, operation: &Operation) -> Option<Op> {
+    // What the call would write. A write without a value is a delete.
     let (condition, value) = match operation.call {
         Call::Get(_) => (None, None),
         Call::Put(value) => (None, Some(value)),
@@ -68,6 +74,7 @@ fn to_op(place: usize, operation: &Operation) -> Option<Op> {
     };
     let written = |version| Action::Write { condition, value, version, rank: None };
 
+    // Only linearizable reads are checked. A failed condition is a read too. A failed call has no effect.
     let action = match (&operation.call, operation.outcome) {
         (Call::Get(_), Outcome::Read(seen)) => {
             if operation.read_level() != Some(Level::Linearizable) {
@@ -81,6 +88,7 @@ fn to_op(place: usize, operation: &Operation) -> Option<Op> {
         (_, Outcome::Unknown) => written(None),
     };
 
+    // A write with an unknown outcome can take effect after its client has given up.
     let deadline = match operation.outcome {
         Outcome::Unknown => None,
         _ => Some(operation.returned.unwrap_or(u64::MAX)),
@@ -107,6 +115,8 @@ impl Evidence {
     /// writes, because removing such a write from a valid order leaves the order valid.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::collect(ops.iter().filter(|op| op.has_known_outcome()));
+
+        // A write that matters can have a condition, which makes further writes matter. Repeat until nothing is added.
         loop {
             let counts = |op: &&Op| op.has_known_outcome() || evidence.can_matter(&op.action);
             let more = Evidence::collect(ops.iter().filter(counts));
@@ -117,6 +127,7 @@ impl Evidence {
         }
     }
 
+    /// Collects the evidence of exactly these operations.
     fn collect<'a>(ops: impl Iterator<Item = &'a Op>) -> Self {
         let mut evidence = Evidence::default();
         let mut required = Vec::new();
@@ -145,6 +156,7 @@ impl Evidence {
         evidence
     }
 
+    /// Records what a read has `seen`, or what follows from the condition that the key has `refused`.
     fn observe(&mut self, seen: Option<ObservedValue>, refused: Option<Condition>) {
         if let Some(Condition::ValueIs(value)) = refused {
             self.values.insert(value);
@@ -181,6 +193,7 @@ impl Evidence {
 /// Infers missing versions of writes from reads. If a read returned a value that only one write of unknown version can
 /// have produced, that write gets the version of the read.
 fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
+    // Collect the versions that writes have reported, and the puts without a version by their values.
     let mut reported: BTreeSet<Index> = BTreeSet::new();
     let mut unversioned_writes: BTreeMap<ValueId, Vec<usize>> = BTreeMap::new();
     for (i, op) in ops.iter().enumerate() {
@@ -193,6 +206,7 @@ fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
         }
     }
 
+    // A version that was read but never reported belongs to one of those puts.
     for (read_version, value) in &evidence.versions {
         if reported.contains(read_version) {
             continue;
@@ -218,6 +232,7 @@ fn rank_writes(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
         .collect();
     order.sort_unstable();
 
+    // Each write creates a version of its own, so equal versions are a violation.
     for pair in order.windows(2) {
         let (version, first) = pair[0];
         let (next_version, second) = pair[1];
@@ -226,6 +241,7 @@ fn rank_writes(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
         }
     }
 
+    // The rank of a write is its position in this order.
     for (place, (_, i)) in order.iter().enumerate() {
         if let Action::Write { rank, .. } = &mut ops[*i].action {
             *rank = u32::try_from(place).ok();

@@ -59,6 +59,7 @@ impl State {
         match *action {
             Action::Observe { seen, refused } => self.observe(seen, refused, ranked),
             Action::Write { condition, value, version, rank } => {
+                // Ranked writes must take effect in the order of their versions.
                 if rank.is_some_and(|rank| rank != self.rank) {
                     return Transition::Illegal;
                 }
@@ -70,7 +71,9 @@ impl State {
         }
     }
 
+    /// Applies an operation that has seen the state `seen`, or whose condition `refused` did not hold.
     fn observe(self, seen: Option<ObservedValue>, refused: Option<Condition>, ranked: &[Index]) -> Transition {
+        // The observation must match the register. It can determine an unknown version.
         let known = match seen {
             None => Some(self),
             Some(ObservedValue::Absent) if self.value.is_none() => Some(self),
@@ -89,6 +92,7 @@ impl State {
         }
     }
 
+    /// Applies a write. A delete has no `value`, and leaves no current version.
     fn write(self, value: Option<ValueId>, version: Option<Index>) -> Transition {
         if version.is_some_and(|v| v <= self.max_version) {
             return Transition::Illegal;

@@ -65,6 +65,7 @@ pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
     let mut configurations = vec![Configuration::default()];
 
     for event in events(&prepared.ops) {
+        // A start only opens the operation. The search decides about it as late as possible, at its end.
         let op = match event {
             Event::Begin(op) => {
                 searcher.open.push(op);
@@ -78,6 +79,7 @@ pub(super) fn search(prepared: &KeyHistory, budget: u64) -> SearchResult {
             return SearchResult::Exhausted { place };
         };
 
+        // Without a configuration, no order exists. An open read whose version was overwritten explains that best.
         searcher.close(op, &next);
         if next.is_empty() {
             let culprit = searcher.impossible_op.unwrap_or(op);
@@ -113,6 +115,7 @@ fn events(ops: &[Op]) -> impl Iterator<Item = Event> {
     events.into_iter().map(|(_, event)| event)
 }
 
+/// Returns the distinct register states of the configurations.
 fn states(configurations: Vec<Configuration>) -> Vec<State> {
     let mut states: Vec<State> = configurations.into_iter().map(|c| c.state).collect();
     states.sort_unstable();
@@ -120,12 +123,14 @@ fn states(configurations: Vec<Configuration>) -> Vec<State> {
     states
 }
 
+/// The state of a search that all configurations share.
 struct Searcher<'a> {
     prepared: &'a KeyHistory,
     /// Operations that have started and not ended.
     open: Vec<u32>,
     /// An open operation that became impossible in some configuration during the last call of `extend_until_applied`.
     impossible_op: Option<u32>,
+    /// How many more configurations the search may extend.
     budget: u64,
 }
 
@@ -139,17 +144,21 @@ impl Searcher<'_> {
         self.impossible_op = None;
 
         while let Some(mut configuration) = stack.pop() {
+            // Apply the reads that are possible now. Drop the configuration if it is too late for another read.
             self.apply_observations(&mut configuration);
             if let Some(op) = self.impossible_op_in(&configuration) {
                 self.impossible_op = Some(op);
                 continue;
             }
+
+            // The target has ended, so the result no longer lists it among the open operations.
             if self.has_taken_effect(&configuration, target) {
                 configuration.applied.retain(|&op| op != target);
                 reached.push(configuration);
                 continue;
             }
 
+            // Otherwise try each operation that can come next. Several orders can lead to the same configuration.
             self.budget = self.budget.checked_sub(1)?;
             if !visited.is_empty() && visited.contains(&configuration) {
                 continue;
@@ -175,6 +184,7 @@ impl Searcher<'_> {
         &self.prepared.ops[op as usize]
     }
 
+    /// Returns what `op` would do to a register in `state`.
     fn step(&self, state: State, op: u32) -> Transition {
         state.step(&self.op(op).action, &self.prepared.ranked)
     }
@@ -275,11 +285,13 @@ impl Searcher<'_> {
         next
     }
 
+    /// Returns the history indices of the open operations.
     fn open_places(&self) -> Vec<usize> {
         self.open.iter().map(|&op| self.op(op).place).collect()
     }
 }
 
+/// Inserts `op` into a set that is stored as a sorted vector.
 fn insert(sorted: &mut Vec<u32>, op: u32) {
     if let Err(index) = sorted.binary_search(&op) {
         sorted.insert(index, op);
@@ -308,6 +320,7 @@ fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Config
     kept
 }
 
+/// Whether `better` dominates `other`. Both must have the same register state.
 fn dominates(better: &Configuration, other: &Configuration, ops: &[Op]) -> bool {
     let observes = |op: &u32| matches!(ops[*op as usize].action, Action::Observe { .. });
     let in_both = |op: &u32| other.applied.binary_search(op).is_ok();

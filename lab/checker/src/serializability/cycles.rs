@@ -139,6 +139,7 @@ impl<'a> CycleSearch<'a> {
         }
     }
 
+    /// Returns a cycle within the component of `members`. Tries the kinds of cycles from the simplest one.
     fn simplest_cycle(&mut self, components: &Components, members: &[usize], kinds: u8) -> Option<Vec<Edge>> {
         let rw_edges: Vec<Edge> = members
             .iter()
@@ -177,6 +178,7 @@ impl<'a> CycleSearch<'a> {
             is_allowed.then_some(PathNode::plain(edge.to))
         };
 
+        // Close each rw edge with the shortest path back to its start. An opposite edge needs no search.
         let mut best: Option<Vec<Edge>> = None;
         for rw in rw_edges {
             let opposite = rw.reversed();
@@ -233,6 +235,8 @@ impl<'a> CycleSearch<'a> {
         self.current_search += 1;
         let mut queue = VecDeque::from([from]);
 
+        // The search is breadth-first, so the first path that reaches `to` is a shortest one. It spends the budget, but
+        // only its callers stop when none is left.
         while let Some(source) = queue.pop_front() {
             for edge in self.graph.out(source.node) {
                 self.budget = self.budget.saturating_sub(1);
@@ -279,6 +283,7 @@ impl<'a> CycleSearch<'a> {
         self.visits[node.index()].search == self.current_search
     }
 
+    /// Records that the current search has reached `target` from `source`, over the edge with this index.
     fn visit(&mut self, source: PathNode, edge: usize, target: PathNode) {
         self.visits[target.index()] = Visit { search: self.current_search, edge, source_follows_rw: source.follows_rw };
     }
@@ -406,6 +411,8 @@ fn report_real_time_violations(
 /// that must precede the component.
 fn latest_begins(graph: &Graph, transactions: &[Transaction], components: &Components) -> Vec<u64> {
     let mut latest = vec![0; components.count];
+
+    // Components are numbered in reverse topological order. Each one passes its time on to its successors.
     for (component, members) in components.members().iter().enumerate().rev() {
         let begins = members.iter().filter_map(|&node| transactions.get(node)).map(|t| t.invoked);
         let newest = begins.max().unwrap_or(0).max(latest[component]);

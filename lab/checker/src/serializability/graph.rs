@@ -68,6 +68,7 @@ pub(super) struct Graph {
 }
 
 impl Graph {
+    /// Builds the graph from the version order of each key.
     pub(super) fn of(transactions: usize, orders: &[Order<'_>]) -> Self {
         let mut edges = Vec::new();
         for (key, order) in orders.iter().enumerate() {
@@ -80,6 +81,8 @@ impl Graph {
 
     fn from_edges(transactions: usize, nodes: usize, mut edges: Vec<Edge>) -> Self {
         edges.sort_unstable_by_key(Edge::sort_key);
+
+        // Count the edges of each node, and then sum the counts to get the start of each node.
         let mut starts = vec![0; nodes + 1];
         for edge in &edges {
             starts[edge.from + 1] += 1;
@@ -165,6 +168,8 @@ impl Components {
         const UNASSIGNED: usize = usize::MAX;
         let nodes = graph.nodes();
         let mut components = Components { by_node: vec![UNASSIGNED; nodes], count: 0 };
+        // `index` numbers the nodes in the order of their visits. `low_link` is the lowest index that a node is known
+        // to reach on `stack`, which holds the visited nodes without a component. `path` replaces the call stack.
         let mut index = vec![UNASSIGNED; nodes];
         let mut low_link = vec![0; nodes];
         let mut stack = Vec::new();

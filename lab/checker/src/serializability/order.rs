@@ -30,12 +30,15 @@ pub(super) struct Order<'a> {
 /// The reads and appends of all committed transactions on one key.
 #[derive(Debug, Default)]
 struct Uses<'a> {
+    /// Each reader, with the list that it read.
     reads: Vec<(usize, &'a [Element])>,
+    /// Each writer, with the elements that it appended. There is at least one.
     appends: Vec<(usize, &'a [Element])>,
 }
 
 /// Returns the order of each key, by key number.
 pub(super) fn orders<'a>(views: &'a Views<'a>, findings: &mut Findings) -> Vec<Order<'a>> {
+    // Regroup the reads and appends of the committed transactions by key.
     let mut uses: Vec<Uses<'a>> = Vec::new();
     uses.resize_with(views.keys.len(), Uses::default);
     for (place, touches) in views.touches.iter().enumerate() {
@@ -52,6 +55,7 @@ pub(super) fn orders<'a>(views: &'a Views<'a>, findings: &mut Findings) -> Vec<O
         }
     }
 
+    // An ambiguous key has an element with several writers. It gets no order, and so causes no dependencies.
     let mut orders = Vec::with_capacity(uses.len());
     for (key, uses) in uses.iter().enumerate() {
         if views.ambiguous.contains(&key) {
@@ -71,6 +75,7 @@ struct KeyChecker<'a, 'f> {
 }
 
 impl<'a> KeyChecker<'a, '_> {
+    /// Derives the order from the longest list. Without any read, all appends are unobserved.
     fn order(&mut self, uses: &Uses<'a>) -> Order<'a> {
         let lists = self.valid_lists(&uses.reads);
         // Use the first of the longest lists, so that explanations name the earliest reader.
@@ -82,6 +87,7 @@ impl<'a> KeyChecker<'a, '_> {
             };
         };
 
+        // Every other list must be a prefix of the longest one. Its length is then the version that it read.
         let mut reads = Vec::with_capacity(lists.len());
         for (reader, list) in &lists {
             if elements.starts_with(list) {
@@ -91,6 +97,7 @@ impl<'a> KeyChecker<'a, '_> {
             }
         }
 
+        // Compare the order with what the writers have appended.
         let writers: Vec<usize> = elements.iter().map(|e| self.views.writers[&(self.key, *e)]).collect();
         self.report_intermediate_reads(uses, &elements, &writers, &reads);
         let unobserved = self.check_appends(uses, &elements);
@@ -130,6 +137,7 @@ impl<'a> KeyChecker<'a, '_> {
         let mut seen = HashSet::with_capacity(list.len());
         let mut possible = Vec::with_capacity(list.len());
         for &element in list {
+            // The anomaly of an impossible element, and its writer if it has one.
             let wrong = match self.views.writers.get(&(self.key, element)) {
                 None => Some((Anomaly::UnwrittenValue, None)),
                 Some(&writer) if !self.views.committed[writer] => Some((Anomaly::AbortedRead, Some(writer))),
@@ -137,6 +145,7 @@ impl<'a> KeyChecker<'a, '_> {
                 Some(_) => None,
             };
 
+            // Many lists can contain the same impossible element. One report is enough.
             match wrong {
                 None => possible.push(element),
                 Some((anomaly, writer)) if reported.insert(element) => {
@@ -149,6 +158,7 @@ impl<'a> KeyChecker<'a, '_> {
         if possible.len() == list.len() { Cow::Borrowed(list) } else { Cow::Owned(possible) }
     }
 
+    /// Reports an element that `reader` cannot have read.
     fn report_impossible(&mut self, anomaly: Anomaly, element: Element, reader: usize, writer: Option<usize>) {
         let why = match (anomaly, writer) {
             (Anomaly::AbortedRead, Some(writer)) => {
@@ -162,6 +172,7 @@ impl<'a> KeyChecker<'a, '_> {
         self.report(anomaly, [reader].into_iter().chain(writer).collect(), why);
     }
 
+    /// Reports a list that is not a prefix of the longest one. The explanation omits the part that both have in common.
     fn report_incompatible(&mut self, longest_reader: usize, longest: &[Element], reader: usize, list: &[Element]) {
         let same = longest.iter().zip(list).take_while(|(a, b)| a == b).count();
         let why = format!(
@@ -205,7 +216,9 @@ impl<'a> KeyChecker<'a, '_> {
         let positions: HashMap<Element, usize> = elements.iter().enumerate().map(|(index, e)| (*e, index)).collect();
         let mut unobserved = Vec::new();
         for &(writer, appended) in &uses.appends {
+            // The writer's first element that the list lacks.
             let mut missing = None;
+            // Of the writer's elements so far, the one that is last in the list, with its position.
             let mut newest: Option<(usize, Element)> = None;
             for &element in appended {
                 let Some(&place) = positions.get(&element) else {
@@ -213,6 +226,7 @@ impl<'a> KeyChecker<'a, '_> {
                     continue;
                 };
 
+                // A visible element requires that the writer's earlier elements are visible too, and precede it.
                 if let Some(lost) = missing {
                     let why = format!(
                         "no list contains {lost}, although #{writer} appended it before {element}, which is visible"

@@ -40,6 +40,7 @@ pub(super) struct Views<'a> {
 }
 
 impl<'a> Views<'a> {
+    /// Indexes a history, and adds the transactions that contradict themselves to `findings`.
     pub(super) fn of(transactions: &'a [Transaction], findings: &mut Findings) -> Self {
         let mut numbers: HashMap<&TransactionKey, usize> = HashMap::new();
         let mut views = Views {
@@ -50,6 +51,7 @@ impl<'a> Views<'a> {
             ambiguous: HashSet::new(),
         };
 
+        // Keys get their numbers in the order of their first use.
         for (place, transaction) in transactions.iter().enumerate() {
             let touches = touches(&transaction.steps, |key| {
                 let number = *numbers.entry(key).or_insert(views.keys.len());
@@ -63,6 +65,7 @@ impl<'a> Views<'a> {
             views.touches.push(touches);
         }
 
+        // These passes need the writers of all elements.
         views.find_committed(transactions);
         views.check_internal_consistency(findings);
         views
@@ -101,6 +104,7 @@ impl<'a> Views<'a> {
                     continue;
                 }
 
+                // The writers of the new elements took effect, so their own reads must be processed too.
                 let new_elements = list.strip_prefix(*known).unwrap_or(list);
                 for element in new_elements {
                     let Some(&writer) = self.writers.get(&(touch.key, *element)) else {

@@ -91,10 +91,12 @@ impl BackupService {
         let mut pause = RECUT_PAUSE;
 
         loop {
+            // An attempt returns `None` only because of a slot move, whose steps are short.
             if let Some(result) = self.cut_once(id, &request.keyspaces).await? {
                 return Ok(result);
             }
 
+            // Let the move proceed, and try again under a new id of the same kind.
             tracing::debug!(cut = %id, "slots changed their owner during the cut");
             tokio::time::sleep(pause).await;
             if Instant::now() >= until || is_cancelled() {
@@ -110,10 +112,12 @@ impl BackupService {
 
     /// Makes one cut with the newest map. Returns `None` if a slot move made the cut useless.
     pub(super) async fn cut_once(&self, id: CutId, named: &[String]) -> Result<Option<(Cut, v1::Cut)>, Status> {
+        // The routing table must know the groups of the newest map.
         let map = self.newest_map().await?;
         let until = Instant::now() + READ_TIMEOUT;
         self.table.catch_up(map.version(), until).await.map_err(to_status)?;
 
+        // Select the groups.
         let wanted = requested_names(&map, named)?;
         let saved = ordered_groups_of(&map, &wanted);
         if wanted.is_empty() {
@@ -121,6 +125,8 @@ impl BackupService {
         }
 
         let participants = self.probe_participants(&map, id, &saved).await?;
+
+        // Pause and resume them. A scale may have removed one of them meanwhile.
         let cut = match make_cut(&self.groups, id, participants).await {
             Err(CutError::Rejected { at: participant, .. }) if self.table.view().map.is_removed(participant.group) => {
                 return Ok(None);
@@ -170,6 +176,7 @@ impl BackupService {
             (*participant, ask_group(&*self.groups, *participant, keep, STEP_TIMEOUT).await)
         });
 
+        // Only a silent group with saved keys fails the backup.
         let mut participants = BTreeSet::new();
         for (participant, answer) in join_all(probes).await {
             match answer {
@@ -216,6 +223,7 @@ impl BackupService {
 
         let mut keyspaces = Vec::new();
         for (old, new) in old.into_iter().zip(new) {
+            // A leaderless keyspace takes no part in the cut, so the map alone names its groups.
             if !old.options.mode.is_ordered() {
                 let groups = before.participants_of(old.id).map(|participant| participant.group);
                 keyspaces.push(map::keyspace_to_wire(old, groups));

@@ -1,4 +1,7 @@
 //! Decides which groups of a status response accept writes, and sums the groups of each keyspace.
+//!
+//! The console calls this module once per poll. A replica is *silent* if its peers have not heard from it for a while.
+//! A group is *paused* while it accepts no writes.
 
 use crate::console::model::{Certificate, Group, GroupState, Keyspace, Node, Quorums, Replica};
 use fulcrum_api::wire::types::millis;
@@ -58,10 +61,12 @@ fn first_seen_times(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, 
     ids.map(|id| (id, known.get(&id).copied().unwrap_or(now_ms))).collect()
 }
 
+/// Describes a group for the page.
 fn describe_group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
     let silent_from_ms = if wire.is_leaderless() { PEER_SILENT_MS } else { millis(options.timing.lease / 2) };
     let (state, blocked_by) = state(wire, options);
     let replica = |replica: &wire::Replica| Replica {
+        // These numbers differ in every poll. The page gets only the flag `silent`.
         status: wire::Replica { silent_ms: 0, staleness_us: None, traffic: None, ..*replica },
         silent: replica.silent_ms >= silent_from_ms,
     };
@@ -92,6 +97,7 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
     let tolerated = if options.mode.is_voting() { group.in_sync.len().saturating_sub(1) / 2 } else { 0 };
 
+    // The first cause that applies is the state, beginning with the most severe one.
     let state = if group.needs_forced_start {
         GroupState::NeedsForcedStart
     } else if !group.ready && !group.missing_voters.is_empty() {
@@ -124,6 +130,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
         by_keyspace.entry(&group.keyspace).or_default().push(group);
     }
 
+    // This function does not know the scale and the hot slots of a keyspace, and leaves them empty.
     let mut keyspaces = Vec::new();
     for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
         let options = &keyspace.options;
@@ -150,6 +157,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
     keyspaces
 }
 
+/// The levels that a keyspace of this mode can serve.
 fn levels_of(mode: Mode) -> &'static [&'static str] {
     match mode {
         Mode::Leaderless => LEADERLESS_LEVELS,

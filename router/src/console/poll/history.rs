@@ -39,6 +39,7 @@ impl History {
             self.failovers.insert(id, (at_ms, *failover));
         }
 
+        // Forget the oldest failovers beyond the limit.
         if self.failovers.len() > FAILOVERS_KEPT {
             let mut newest: Vec<_> = std::mem::take(&mut self.failovers).into_iter().collect();
             newest.sort_by_key(|(_, (at_ms, _))| Reverse(*at_ms));
@@ -66,6 +67,7 @@ impl History {
         certificates
     }
 
+    /// Adds to a certificate the time of its failover, the node whose report is missing, and the command for a replay.
     fn describe_certificate(&self, wire: &WireCertificate) -> Certificate {
         let mut certificate = Certificate { status: wire.clone(), at_ms: None, waits_for: None, command: None };
         if let Some((at_ms, failover)) = self.failovers.get(&(wire.group, wire.new_epoch)) {
@@ -104,6 +106,7 @@ fn describe_failover(map: &ClusterMap, at_ms: u64, wire: &v1::Failover) -> Optio
     })
 }
 
+/// The primary that the failover has replaced. On the wire, 0 stands for none.
 fn old_primary(failover: &v1::Failover) -> Option<u64> {
     (failover.old_primary != 0).then_some(failover.old_primary)
 }

@@ -68,8 +68,10 @@ impl TrafficMeter {
     }
 }
 
+/// Computes the traffic from the reading `now` and the readings at the starts of the windows.
 fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffic {
     let seconds = windows.last_poll.seconds;
+    // Some figures concern the whole router.
     let mut traffic = Traffic {
         seconds,
         slowest_node: slowest_node(windows.short.start, now),
@@ -113,6 +115,7 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         });
     }
 
+    // Count the errors of the long window by keyspace and cause.
     for (key @ (name, cause), total) in &now.errors {
         let errors = total.saturating_sub(windows.long.start.errors.get(key).copied().unwrap_or(0));
         let outcomes = traffic.outcomes.entry(name.clone()).or_default();
@@ -131,11 +134,13 @@ fn per_second(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
 
+/// The share of the requests that succeeded. `None` without requests.
 fn answered_share(requests: &RequestCounters) -> Option<f64> {
     let all = requests.ok + requests.failed;
     (all > 0).then(|| requests.ok as f64 / all as f64)
 }
 
+/// The highest staleness bound of the reads, in milliseconds. `None` if no read has reported its staleness.
 fn stale_ms(requests: &RequestCounters) -> Option<f64> {
     let bound = requests.staleness.highest()?;
     Some(if bound.is_finite() { (bound * 1e3).round() } else { UNBOUNDED_MS })
@@ -153,6 +158,7 @@ fn rejections(start: Rejections, now: Rejections) -> Rejections {
 fn slowest_node(start: &Counters, now: &Counters) -> Option<u64> {
     let mut new_waits = Vec::new();
     for (node, total) in &now.commit_waits {
+        // A node that is new in this window has no waits yet.
         let before = start.commit_waits.get(node).unwrap_or(total);
         new_waits.push((*node, total.saturating_sub(*before)));
     }

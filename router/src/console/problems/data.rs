@@ -34,6 +34,7 @@ fn awaits_report(view: &View<'_>, loss: &Certificate) -> bool {
     !loss.extent_known && (is_recent || is_old_primary_down)
 }
 
+/// One problem for the open losses of a keyspace. `None` if there are none.
 fn lost_writes(certificates: &[&Certificate]) -> Option<Problem> {
     let newest = certificates.first()?;
     let lost = certificates.iter().map(|loss| loss.acknowledged_lost).sum();
@@ -47,6 +48,7 @@ fn lost_writes(certificates: &[&Certificate]) -> Option<Problem> {
     Some(problem.command(format!("fulcrum failover replay {}", groups.join(" "))))
 }
 
+/// One problem for the failovers of a keyspace whose old primaries have not reported. `None` if there are none.
 fn unknown_loss(certificates: &[&Certificate]) -> Option<Problem> {
     let what = format!("{} may have lost acknowledged writes.", certificates.first()?.keyspace);
     let old = names('n', certificates.iter().filter_map(|loss| loss.waits_for));

@@ -70,6 +70,7 @@ fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
+    // Tell the operator what the groups are waiting for. A group in epoch 0 has never had a primary.
     let needs_store = groups.iter().any(|group| matches!(group.mode(), Mode::Sync | Mode::Async));
     let effect = if groups.iter().any(|group| group.epoch > 0 && group.live_in_sync() == 0) {
         "Writes and linearizable reads wait until an in-sync replica is back."
@@ -107,6 +108,7 @@ fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
 
 /// Groups that accept writes with fewer live in-sync replicas than their replication factor.
 pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
+    // One line describes all these groups, by the numbers of the worst one.
     let groups = groups_where(view, |group| group.writable && group.live_in_sync() < group.wanted)?;
     let worst = groups.iter().min_by_key(|group| group.live_in_sync())?;
     let live = worst.live_in_sync();
@@ -115,6 +117,7 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     let least = if are_all_alike { "" } else { "as few as " };
     let what = format!("{} {least}{live} of {wanted} replicas in sync.", groups_have(&groups));
 
+    // Only a leaderless group with more replicas than its write quorum certainly survives another failure.
     let has_spare = |group: &&Group| group.is_leaderless() && group.live_in_sync() > group.write_quorum as usize;
     let effect = if groups.iter().all(has_spare) {
         "Writes continue, with fewer copies."
@@ -129,6 +132,7 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     view.snapshot.nodes.iter().filter(|node| node.reachable).filter_map(|node| lag_of(view, node.id)).collect()
 }
 
+/// The lag of one node in ordered groups, if it is a problem.
 fn lag_of(view: &View<'_>, node: u64) -> Option<Problem> {
     let groups = groups_where(view, |group| !group.is_leaderless() && lag_ms(group, node) > LAG_MS)?;
     let seconds = groups.iter().map(|group| lag_ms(group, node)).max()? / 1000;
@@ -139,6 +143,7 @@ fn lag_of(view: &View<'_>, node: u64) -> Option<Problem> {
     Some(problem.about_groups(&groups).about_node(node))
 }
 
+/// The lag of the group's replica on `node`. 0 if it has none there.
 fn lag_ms(group: &Group, node: u64) -> u64 {
     group.replica(node).map_or(0, |replica| replica.lag_ms)
 }
@@ -148,6 +153,7 @@ pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
     view.snapshot.nodes.iter().filter_map(|node| backlog_of(view, node.id)).collect()
 }
 
+/// The writes that one node lacks in leaderless groups, if they are a problem.
 fn backlog_of(view: &View<'_>, node: u64) -> Option<Problem> {
     let groups = groups_where(view, |group| group.is_leaderless() && lag_ms(group, node) > BACKLOG_MS)?;
     let replicas = groups.iter().filter_map(|group| group.replica(node));

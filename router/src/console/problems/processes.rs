@@ -1,4 +1,7 @@
 //! Problems of the nodes, of the metadata store, and of the router that serves the console.
+//!
+//! Each function checks one subject in a [`View`], and words its [`Problem`]s for the page: what is wrong, and the
+//! effect on clients.
 
 use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
@@ -17,6 +20,7 @@ const EXPIRY_CRITICAL_DAYS: u64 = 2;
 const HANDSHAKES_MAX: u64 = 6;
 const CALLS_MAX: u64 = 60;
 
+/// The problems of single nodes: no answer, a stalled disk, or an invalid abort.
 pub(super) fn nodes(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in &view.snapshot.nodes {
@@ -63,6 +67,7 @@ pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
         }
     }
 
+    // The text names the fullest disk's share.
     let percent = (least_free * 100.0).floor();
     let what = match &nodes[..] {
         [] => return None,
@@ -79,6 +84,7 @@ fn invalid_aborts(node: &Node) -> Problem {
     Problem::new("invalid-aborts", Critical, what, effect).command("fulcrum txn show ID")
 }
 
+/// An outage or a rollback of the metadata store, unreadable keyspaces, and nodes that cannot reach the store.
 pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !view.snapshot.cluster.metadata {
@@ -124,6 +130,7 @@ fn disconnected(view: &View<'_>) -> Option<Problem> {
     Some(Problem { nodes, ..problem })
 }
 
+/// The problems of this router itself. The console does not see those of other routers.
 pub(super) fn router(view: &View<'_>) -> Vec<Problem> {
     let traffic = &view.snapshot.traffic;
     let mut problems: Vec<Problem> = expiring_certificate(view).into_iter().collect();
@@ -145,6 +152,7 @@ pub(super) fn router(view: &View<'_>) -> Vec<Problem> {
     problems
 }
 
+/// The connections, handshakes and calls that this router has rejected. A few handshakes and calls are normal.
 fn rejections(counts: Rejections) -> Vec<Problem> {
     let what = |count, noun| format!("This router rejected {} in the last minute.", counted(count, noun));
     let mut problems = Vec::new();

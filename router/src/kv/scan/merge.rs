@@ -55,6 +55,7 @@ pub(super) enum Rank {
     Reverse(Reverse<Bytes>),
 }
 
+/// Returns the place of a key or boundary in the order of a scan.
 pub(super) fn rank(direction: Direction, key: &Bytes) -> Rank {
     match direction {
         _ if key.is_empty() => Rank::Beginning,
@@ -97,14 +98,17 @@ impl Page {
 struct Buffer {
     slots: SlotSet,
     rows: VecDeque<Row>,
+    /// Size of `rows`.
     bytes: usize,
     /// The responses from which `rows` come. One row keeps its whole response in memory.
     responses: VecDeque<BufferedResponse>,
     /// Start of the next read. `None` if the group has no more rows.
     next: Option<Bytes>,
+    /// Whether the group has answered a read since it got these slots.
     was_read: bool,
 }
 
+/// The size of a response, and the number of its rows that are still in the buffer.
 struct BufferedResponse {
     rows_left: usize,
     bytes: usize,
@@ -115,6 +119,7 @@ impl Buffer {
         Self { slots, rows: VecDeque::new(), bytes: 0, responses: VecDeque::new(), next: Some(start), was_read: false }
     }
 
+    /// Takes the first row. The last row of a response releases that response.
     fn pop(&mut self) -> Option<Row> {
         let row = self.rows.pop_front()?;
         self.bytes -= row_bytes(&row);
@@ -203,6 +208,7 @@ impl Merge {
         self.rows_left == 0 || self.is_exhausted()
     }
 
+    /// The memory of all responses that still have a row in a buffer.
     fn buffered_bytes(&self) -> usize {
         let responses = self.buffers.values().flat_map(|buffer| &buffer.responses);
         responses.map(|response| response.bytes).sum()
@@ -298,6 +304,7 @@ impl Merge {
             }
         }
 
+        // Take the first row of all buffers, until the page is full or no row lies before the frontier.
         while let Some(Reverse((_, index))) = heads.pop() {
             let buffer = &mut *buffers[index];
             let Some(row) = buffer.rows.front() else { continue };
@@ -318,6 +325,7 @@ impl Merge {
             }
         }
 
+        // All rows before the frontier are in the page.
         if let Some(frontier) = frontier {
             self.position = frontier;
         }

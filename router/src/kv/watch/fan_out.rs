@@ -117,6 +117,7 @@ impl FanOut {
         self.is_filter_outdated |= member.stage == Stage::Joining;
     }
 
+    /// Removes a watch. The next poll no longer asks for its keys.
     pub(super) fn leave(&mut self, subscriber: &Subscriber) {
         self.members.remove(subscriber);
         self.is_filter_outdated = true;
@@ -164,6 +165,7 @@ impl FanOut {
             return Err(RequestError::Compacted { group, after: self.head.position, kept_after });
         };
 
+        // An entry of a slot move concerns every member, whatever it selects.
         self.wake_selecting_members(page);
         if page.ownership.is_some() {
             for (subscriber, member) in self.members.all() {
@@ -181,6 +183,7 @@ impl FanOut {
 
     /// Wakes the members that select a key of the next page. Those that select too much become bulk watches.
     fn wake_selecting_members(&mut self, page: &WatchPage) {
+        // Members are indexed by the hash of their selection. Sum the size of the changes for each hash.
         let mut bytes_by_hash = BTreeMap::<u32, usize>::new();
         for change in &page.changes {
             for hash in self.polled_keys.hashes_of(&change.key) {
@@ -188,6 +191,7 @@ impl FanOut {
             }
         }
 
+        // The members then have unread changes after the old head.
         for (hash, bytes) in bytes_by_hash {
             let delays_others = bytes >= BULK_BYTES && page.is_behind() && !self.id.is_bulk;
             for (subscriber, member) in self.members.with_hash(hash) {
@@ -237,6 +241,7 @@ impl FanOut {
         max_bytes: usize,
         reserve: impl FnOnce(usize) -> bool,
     ) -> Lookup {
+        // Collect the changes, and reserve their memory before the member's cursors change.
         let start = match self.start_of_read(subscriber, cursor) {
             Ok(start) => start,
             Err(lookup) => return *lookup,
@@ -273,11 +278,13 @@ impl FanOut {
         let start = std::cmp::max_by_key(cursor, unread_after, |cursor| rank(*cursor));
         let is_ahead = (cursor.position.epoch, rank(cursor)) > (self.head.position.epoch, rank(self.head));
 
+        // Decide by the state of the subscription first, and then by the stage of the member.
         let lookup = match (&self.failure, member.stage) {
             // The pages can contain lost changes.
             (Some(error @ RequestError::HistoryLost { .. }), _) => Lookup::Failed(error.clone()),
             (Some(error), _) if !covers_cursor || cursor == self.head => Lookup::Failed(error.clone()),
             (_, Stage::Joining) => Lookup::Joining,
+            // A bulk watch first skips what the pages prove to be empty, and then changes its subscription.
             (_, Stage::Bulk) if covers_cursor && start != cursor => Lookup::Behind(start),
             (_, Stage::Bulk) => Lookup::Bulk,
             (_, Stage::Polled) if covers_cursor => return Ok(start),

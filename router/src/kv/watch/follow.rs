@@ -31,6 +31,8 @@ impl Watch {
 
     /// Applies `update` to the whole token. If it returns groups to start, sends the token to the client.
     async fn update_token(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
+        // Reserve the memory and a place in the queue first, because both can wait. The rest runs under the token's
+        // lock.
         let groups = self.output.frontier().token.groups.len().max(self.memberships.groups().len());
         // This fails only if the connection is closing.
         let reserved = self.reserve_response(groups * TOKEN_GROUP_BYTES).await.unwrap_or_default();

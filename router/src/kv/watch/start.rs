@@ -66,6 +66,8 @@ pub(super) fn resumed(
     if let Some(group) = missing.find(|group| has_never_moved(group) || token.groups.is_empty()) {
         return Err(invalid(format!("has no position for group {group}")));
     }
+
+    // A watch of one partition key needs no other group, unless a move may have brought its slot from there.
     if selected != SlotSet::ALL && owners.iter().all(has_never_moved) {
         token.groups.retain(|group, _| owners.contains(group));
     }
@@ -98,6 +100,7 @@ fn is_of_other_history(token: &WatchToken, map: &ClusterMap, keyspace: &Keyspace
     !token.groups.is_empty() && !token.groups.keys().any(is_known)
 }
 
+/// Limits the work that a token from a client can cause.
 fn check_size(token: &WatchToken) -> Result<(), RequestError> {
     if token.groups.len() > SlotSet::ALL.len() {
         return Err(invalid("names more groups than a keyspace has slots".into()));
@@ -172,6 +175,7 @@ impl NewWatch<'_> {
     /// Returns the token of a watch that follows so many groups.
     pub(super) async fn token(self, keyspace: KeyspaceId, groups: usize) -> StartResult {
         let Watches { reads, starts, .. } = &*self.service.watches;
+        // Watches of several groups select all slots, so they can share the reads. A watch of one group reads alone.
         let (keyspace, mut token) = if groups > 1 {
             // Shared reads must not wait for the memory of one client.
             let read = reads.run(keyspace, groups, || Account::default().scope(self.read_positions()));
@@ -180,6 +184,7 @@ impl NewWatch<'_> {
             reads.run(keyspace, groups, || self.read_positions()).await?
         };
 
+        // Current values are loaded from the first key on.
         if self.include_current {
             let selected = selected_slots(&keyspace, self.selection);
             for (group, position) in &mut token.groups {
@@ -201,6 +206,7 @@ impl NewWatch<'_> {
                 positions => positions?,
             };
 
+            // Combine the positions.
             let mut token = WatchToken::default();
             for GroupStart { group, position, map_version } in positions {
                 token.groups.insert(group, position);
@@ -228,6 +234,7 @@ impl NewWatch<'_> {
         until: Instant,
     ) -> Result<GroupStart, RequestError> {
         let level = if keyspace.options.mode.may_lose_writes() { FRESH } else { Level::Linearizable };
+        // Without a cursor, the query only reports the last applied entry.
         let query = ChangesQuery { after: None, selection: Selection::All, max_bytes: 1, wait: Duration::ZERO };
         let slots = keyspace.slots.set_of(group);
         let mut read = ReadRequest::new(level, Query::Changes(query));

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 /// Size of the cache of all subscriptions.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
+/// Identifies one of the two subscriptions to a group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct SubscriptionId {
     pub(super) group: GroupId,
@@ -169,6 +170,7 @@ impl Subscriptions {
         }
     }
 
+    /// Ends a subscription that has no watches. Returns whether it did.
     fn remove_if_unused(&self, subscription: &Subscription) -> bool {
         let mut running = self.running.lock();
         if !subscription.fan_out.lock().is_empty() {

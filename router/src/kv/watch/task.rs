@@ -204,6 +204,7 @@ impl WatchTask {
         self.idle_groups += 1;
     }
 
+    /// Stops reading from the subscription of an active group, until [`Self::resume`].
     fn pause(&mut self, group: GroupId) {
         self.active.entry(group).and_modify(|state| state.is_paused = true);
     }
@@ -233,6 +234,7 @@ impl WatchTask {
         let cursor = watcher.position.cursor;
         let lookup = watcher.read_subscription().await?;
 
+        // The lookup compares the watch's cursor with the changes that the subscription holds.
         match lookup {
             Lookup::Page(page) if must_send(&page, cursor, reason) => {
                 if let Some(ownership_entry) = watcher.deliver(page).await {
@@ -268,11 +270,14 @@ impl WatchTask {
         let interval = self.watch.service.watches.watched_groups.progress_interval();
         let has_many_watches = interval > PROGRESS_MIN;
 
+        // Visit the idle groups first, and then the active ones.
         let mut reason = ReadReason::Keepalive;
         let mut groups = self.watch.memberships.groups();
         groups.retain(|group| !self.active.contains_key(group));
         groups.extend(self.active.keys());
         for group in groups {
+            // An idle group needs no message of its own once the client has got one, or while memory is short. Its
+            // cursor then only skips the changes of other keys.
             let stays_idle = !self.active.contains_key(&group) && (reason == ReadReason::Token || !self.may_activate());
             if stays_idle {
                 let has_advanced = self.watch.memberships.with(group, FanOut::skip) == Some(true);
@@ -285,6 +290,7 @@ impl WatchTask {
             }
         }
 
+        // One message reports all cursors that have advanced without a message.
         let is_token_due = std::mem::take(&mut self.is_token_due);
         if is_token_due && has_many_watches {
             self.watch.send_token().await;
@@ -315,6 +321,7 @@ impl WatchTask {
         Ok(())
     }
 
+    /// Resumes the groups of a finished step. A step that has polled its group lets the watch join the subscription.
     fn end_step(&mut self, outcome: StepOutcome) {
         match outcome {
             StepOutcome::Continue(groups) => self.resume(groups),
@@ -353,6 +360,7 @@ impl GroupWatcher<'_> {
             return Ok(Lookup::Behind(self.position.cursor));
         }
 
+        // Usually, the memory is available at once.
         let mut reserved = None;
         let lookup = self.look_up(WATCH_PAGE_BYTES, |bytes| {
             reserved = Account::current().try_reserve_response(bytes);
@@ -364,6 +372,7 @@ impl GroupWatcher<'_> {
             lookup => return Ok(lookup),
         };
 
+        // Wait for the memory, and then read no more than it covers.
         self.reserved = self.watch.reserve_response(bytes).await?;
         Ok(self.look_up(bytes, |_| true))
     }

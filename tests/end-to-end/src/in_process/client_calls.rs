@@ -42,7 +42,8 @@ async fn types_follow_through_all_calls(client: &Client) {
     assert_eq!(carts.batch_get([key(9), key(0)]).await.unwrap(), [Some(rows[1].clone()), None]);
 
     // A transaction with typed values can run in a task of its own.
-    let (client, in_task) = (client.clone(), carts.clone());
+    let client = client.clone();
+    let in_task = carts.clone();
     let merge = async move {
         let carts = &in_task;
         let merged = client.transaction(|t| async move {

@@ -51,6 +51,7 @@ impl<'a> CutCopier<'a> {
         rate: Option<u64>,
         deadline: Duration,
     ) -> Self {
+        // The progress counts groups. A leaderless keyspace is saved as one.
         let parts_of = |keyspace: &KeyspaceInfo| {
             if keyspace.options.mode.is_ordered() {
                 cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count()
@@ -83,10 +84,12 @@ impl<'a> CutCopier<'a> {
 
         // A drop can explain a failure. It also matters after a successful scan, which finds its keyspace by name and
         // may therefore have read a new one.
-        if (is_ordered && saved.is_ok()) || !is_dropped(client, keyspace).await {
+        let is_surely_valid = is_ordered && saved.is_ok();
+        if is_surely_valid || !is_dropped(client, keyspace).await {
             return saved.map(Some);
         }
 
+        // The backup must not contain a part of a dropped keyspace.
         let directory = self.directory.clone();
         let groups = keyspace.groups.clone();
         let removed = self.background.write(move || remove_groups(&directory, &groups)).await;
@@ -184,6 +187,7 @@ fn write_pages(
     mut writer: GroupWriter,
     mut pages: mpsc::Receiver<NextPage>,
 ) -> io::Result<GroupEntry> {
+    // Records store no versions. The manifest keeps the highest one, so that a restore can continue above it.
     let mut highest_version = 0;
     loop {
         let Some(page) = pages.blocking_recv() else {
@@ -200,6 +204,7 @@ fn write_pages(
         }
     }
 
+    // Describe the group for the manifest. `finish` closes its last file.
     Ok(GroupEntry {
         id: group.group.0,
         epoch: group.position.epoch.0,
@@ -214,8 +219,10 @@ fn write_pages(
 
 /// Limits the read rate in bytes per second.
 struct ReadThrottle {
+    /// `None` means no limit.
     rate: Option<u64>,
     began: fulcrum_types::Mono,
+    /// Bytes read since `began`.
     bytes: u64,
 }
 

@@ -52,12 +52,14 @@ impl Schema {
         let mut files = FileDescriptorSet::decode(DESCRIPTORS).expect("the build script writes valid descriptors").file;
         files.retain(|file| file.package() == PACKAGE);
 
+        // Describe the fields of each message.
         let mut descriptors = Descriptors::default();
         for file in &files {
             descriptors.add(&format!(".{PACKAGE}"), &file.message_type);
         }
         let messages = descriptors.by_name.values().map(|message| descriptors.fields_of(message)).collect();
 
+        // Find the request message of each method.
         let mut methods = HashMap::new();
         for service in files.iter().flat_map(|file| &file.service) {
             for method in &service.method {
@@ -88,6 +90,7 @@ struct Descriptors<'a> {
 }
 
 impl<'a> Descriptors<'a> {
+    /// Adds the messages and their nested messages under their full names, such as `.fulcrum.v1.Receipt`.
     fn add(&mut self, scope: &str, messages: &'a [DescriptorProto]) {
         for message in messages {
             let name = format!("{scope}.{}", message.name());
@@ -100,6 +103,7 @@ impl<'a> Descriptors<'a> {
         self.by_name.keys().position(|known| known == name)
     }
 
+    /// Returns the fields of a message, indexed by field number. Unused numbers count as unknown fields.
     fn fields_of(&self, message: &DescriptorProto) -> Vec<Field> {
         let highest_number = message.field.iter().map(FieldDescriptorProto::number).max().unwrap_or(0);
         let mut fields = vec![Field::default(); highest_number as usize + 1];

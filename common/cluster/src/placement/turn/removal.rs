@@ -61,10 +61,12 @@ impl Turn<'_> {
     /// [may have the only copies](Self::irreplaceable_dead_members) never qualify.
     fn surplus_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let configuration = &group.configuration;
-        if configuration.replicas.len() <= group.wanted || (configuration.primary.is_none() && !group.is_leaderless()) {
+        let lacks_primary = configuration.primary.is_none() && !group.is_leaderless();
+        if configuration.replicas.len() <= group.wanted || lacks_primary {
             return None;
         }
 
+        // Find the candidates. The primary is never one, because it must first transfer its role.
         let needed = self.irreplaceable_dead_members(group);
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
         let is_removable = |node: &NodeId| {
@@ -73,6 +75,7 @@ impl Turn<'_> {
         };
         let candidates = configuration.replicas.iter().copied().filter(is_removable);
 
+        // Choose the candidate that the group misses least.
         let zones = zone_counts(configuration.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
         candidates.max_by_key(|&node| {
             let replicas_in_zone = self.cluster_state.zone(node).map_or(0, |zone| zones[zone]);
@@ -122,6 +125,7 @@ impl Turn<'_> {
             return false;
         }
 
+        // Compare the tolerance with and without the voter. Extra voters do not raise the requirement.
         let mut voters: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
         voters.retain(|voter| configuration.replicas.contains(voter));
         let usual_tolerance = group.wanted.saturating_sub(1) / 2;

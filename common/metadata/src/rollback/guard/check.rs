@@ -148,12 +148,14 @@ impl GuardState {
             return;
         }
 
+        // Only a change of the cluster's own state is worth a write to the disk.
         let is_cluster_state = |entry: &&KeyValue| self.keys.is_cluster_state(&entry.key);
         let previous = memory.copy.entries().filter(is_cluster_state);
         if copy.entries().filter(is_cluster_state).ne(previous) {
             self.note_change(memory);
         }
 
+        // The store has been repaired since the old copy was made.
         if found.repairs > known.repairs
             && let Some((node, _)) = &self.node
         {
