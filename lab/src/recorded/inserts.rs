@@ -6,9 +6,12 @@
 use super::{Failures, LoadContext, between, now};
 use crate::lock;
 use anyhow::{Result, ensure};
-use fulcrum_client::{Certificate, Keyspace};
+use bytes::Bytes;
+use fulcrum_client::{Certificate, Error, Keyspace, Range};
 use fulcrum_types::{Level, LogPosition, Receipt};
+use futures::TryStreamExt;
 use futures::future::try_join_all;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,6 +24,8 @@ pub struct Insert {
     pub key: String,
     /// The receipt of the write.
     pub receipt: Receipt,
+    /// When the response arrived.
+    pub ended: u64,
 }
 
 impl Insert {
@@ -49,17 +54,48 @@ pub struct InsertRecords {
     pub slowest: Duration,
 }
 
+impl InsertRecords {
+    /// The longest time between two acknowledgements, of which the second lies in `period`.
+    #[must_use]
+    pub fn longest_pause(&self, period: std::ops::Range<u64>) -> Duration {
+        let pairs = self.acknowledged.windows(2).filter(|pair| period.contains(&pair[1].ended));
+        pairs.map(|pair| between(pair[0].ended, pair[1].ended)).max().unwrap_or_default()
+    }
+}
+
+/// How an [`Inserter`] writes.
+#[derive(Clone, Debug)]
+pub struct InsertOptions {
+    /// The value of all keys. A key with another value counts as lost.
+    pub value: Bytes,
+    /// Whether a leaderless write omits the read of its context.
+    pub is_blind: bool,
+}
+
 /// Writes new keys to one keyspace. Several writers can share it.
 pub struct Inserter {
     keyspace: Keyspace,
+    options: InsertOptions,
     records: Mutex<InsertRecords>,
 }
 
 impl Inserter {
-    /// Creates an inserter without records.
+    /// Creates an inserter that writes values of 1 byte.
     #[must_use]
     pub fn new(keyspace: Keyspace) -> Arc<Self> {
-        Arc::new(Self { keyspace, records: Mutex::default() })
+        Self::with_options(keyspace, InsertOptions { value: Bytes::from_static(b"1"), is_blind: false })
+    }
+
+    /// Like [`Self::new`], with other writes.
+    #[must_use]
+    pub fn with_options(keyspace: Keyspace, options: InsertOptions) -> Arc<Self> {
+        Arc::new(Self { keyspace, options, records: Mutex::default() })
+    }
+
+    /// The keyspace, with the session and the level of all requests.
+    #[must_use]
+    pub fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
     }
 
     /// Locks the records.
@@ -71,23 +107,29 @@ impl Inserter {
     pub async fn run(self: Arc<Self>, context: Arc<LoadContext>, writer: u64, pause: Duration) {
         let mut number = 0_u64;
         while !context.is_over() {
-            self.insert(format!("key/{writer}/{number}")).await;
+            // The records have the failure.
+            let _ = self.insert(format!("key/{writer}/{number}")).await;
             number += 1;
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Writes one key, which must be new.
-    pub async fn insert(&self, key: String) {
+    /// Writes and records one key, which must be new.
+    ///
+    /// # Errors
+    /// The write has failed.
+    pub async fn insert(&self, key: String) -> Result<(), Error> {
+        let put = self.keyspace.put(&key, self.options.value.clone());
+        let put = if self.options.is_blind { put.blind() } else { put };
         let began = now();
-        let response = self.keyspace.put(&key, "1").await;
+        let response = put.send().await;
 
         let mut records = self.records();
-        records.slowest = records.slowest.max(between(began, now()));
-        match response {
-            Ok(written) => records.acknowledged.push(Insert { key, receipt: written.receipt }),
-            Err(error) => records.failures.note(format!("put of {key}"), &error),
-        }
+        let ended = now();
+        records.slowest = records.slowest.max(between(began, ended));
+        let written = response.inspect_err(|error| records.failures.note(format!("put of {key}"), error))?;
+        records.acknowledged.push(Insert { key, receipt: written.receipt, ended });
+        Ok(())
     }
 
     /// Reads all acknowledged keys at the default level of the keyspace. Returns the writes whose keys are missing.
@@ -104,11 +146,101 @@ impl Inserter {
                 if read.receipt.mode.is_ordered() {
                     ensure!(read.receipt.achieved == Level::Linearizable, "a final read was not linearizable");
                 }
-                if read.value.is_none() {
+                if read.value.is_none_or(|found| found.value != self.options.value) {
                     lost.push(insert.clone());
                 }
             }
         }
         Ok(lost)
+    }
+
+    /// Like [`Self::find_lost`], with a scan of the whole keyspace at any level. Below `linearizable`, the keyspace
+    /// needs the session of the writes.
+    ///
+    /// # Errors
+    /// The scan has failed.
+    pub async fn find_lost_by_scan(&self) -> Result<Vec<Insert>, Error> {
+        let mut lost = self.records().acknowledged.clone();
+        let rows: Vec<_> = self.keyspace.scan(Range::all()).rows().try_collect().await?;
+        let own_rows = rows.into_iter().filter(|row| row.value.value == self.options.value);
+        let stored: BTreeSet<Bytes> = own_rows.map(|row| row.key).collect();
+
+        lost.retain(|insert| !stored.contains(insert.key.as_bytes()));
+        Ok(lost)
+    }
+}
+
+/// The keys that a watch has reported.
+pub struct WatchedKeys {
+    prefix: String,
+    keys: Vec<Bytes>,
+}
+
+impl WatchedKeys {
+    /// Creates the record of a watch of this prefix.
+    #[must_use]
+    pub fn new(prefix: String) -> Self {
+        Self { prefix, keys: Vec::new() }
+    }
+
+    /// Records a change. The key is copied, so that it does not keep the buffer of a whole response alive.
+    pub fn add(&mut self, key: &[u8]) {
+        self.keys.push(Bytes::copy_from_slice(key));
+    }
+
+    /// Compares the changes with the keys of all acknowledged writes to the keyspace.
+    ///
+    /// # Errors
+    /// The watch has not reported each key with its prefix exactly once, or it has reported another key.
+    pub fn check(&self, acknowledged: &BTreeSet<String>) -> Result<()> {
+        let expected = acknowledged.iter().filter(|key| key.starts_with(&self.prefix));
+        let expected = Vec::from_iter(expected.map(String::as_bytes));
+        let mut reported = Vec::from_iter(self.keys.iter().map(Bytes::as_ref));
+        reported.sort_unstable();
+
+        ensure!(
+            reported == expected,
+            "the {} events of a watch of {} differ from the {} acknowledged writes",
+            reported.len(),
+            self.prefix,
+            expected.len()
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{KEYSPACES, Lab, LabOptions};
+
+    #[test]
+    fn a_missing_repeated_or_foreign_event_fails() {
+        let passes = |events: &[&str]| {
+            let mut watch = WatchedKeys::new("a/".into());
+            events.iter().for_each(|key| watch.add(key.as_bytes()));
+            watch.check(&["a/1", "a/2", "b/3"].map(String::from).into()).is_ok()
+        };
+        assert!(passes(&["a/2", "a/1"]));
+        assert!(!passes(&["a/1"]));
+        assert!(!passes(&["a/1", "a/2", "a/2"]));
+        assert!(!passes(&["a/1", "a/2", "b/3"]));
+    }
+
+    #[tokio::test]
+    async fn a_missing_key_and_a_key_with_another_value_are_lost() {
+        let lab = Lab::start(LabOptions { nodes: 3, groups: 1, ..LabOptions::default() }).await.unwrap();
+        let keyspace = lab.client().keyspace(KEYSPACES[0].0).within(Duration::from_secs(60));
+        let inserter = Inserter::new(keyspace.clone());
+        for key in ["deleted", "kept", "replaced"] {
+            inserter.insert(key.to_owned()).await.unwrap();
+        }
+        keyspace.delete("deleted").await.unwrap();
+        keyspace.put("replaced", "2").await.unwrap();
+
+        for lost in [inserter.find_lost().await.unwrap(), inserter.find_lost_by_scan().await.unwrap()] {
+            assert_eq!(Vec::from_iter(lost.iter().map(|insert| &insert.key)), ["deleted", "replaced"]);
+        }
+        lab.stop().await;
     }
 }

@@ -1,12 +1,12 @@
 //! Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it.
 //!
-//! Each [`Part`] has its own [`site`]. [`phases`] performs the maintenance, [`clients`] sends the steady load, and
-//! [`ledger`] checks that nothing is lost. [`timeline`] runs the day itself, and [`plot`] draws it. [`ratios`] and
+//! Each [`Part`] has its own [`site`]. [`phases`] performs the maintenance, [`clients`] sends the checked load, and
+//! [`observations`] has its latencies. [`timeline`] runs the day itself, and [`plot`] draws it. [`ratios`] and
 //! [`floods`] compare work beside a light keyspace with the same work alone.
 
 mod clients;
 mod floods;
-mod ledger;
+mod observations;
 mod phases;
 mod plot;
 mod ratios;

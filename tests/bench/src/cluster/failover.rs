@@ -12,16 +12,16 @@ use crate::Plan;
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, annotate};
 use anyhow::{Result, ensure};
-use bytes::Bytes;
-use fulcrum_client::{Client, Keyspace, KeyspaceSpec, Level, Mode, Range};
+use fulcrum_client::{Client, KeyspaceSpec, Level, Mode};
+use fulcrum_lab::recorded::inserts::{InsertOptions, Inserter};
+use fulcrum_lab::recorded::{LoadContext, now};
 use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::process::Signal;
-use futures::TryStreamExt;
 use futures::future::join_all;
-use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 const REPLICAS: u32 = 3;
 const VICTIM: Member = Member::Node(1);
@@ -110,7 +110,8 @@ struct Outcome {
 
 /// Summarises the outcomes of the mode at `place` in [`MODES`].
 fn row(fault: Fault, place: usize, trials: &[Vec<Outcome>]) -> Row {
-    let (mode, outcomes) = (MODES[place], trials.iter().map(|trial| &trial[place]));
+    let mode = MODES[place];
+    let outcomes = trials.iter().map(|trial| &trial[place]);
     let pauses: Vec<f64> = outcomes.clone().map(|outcome| outcome.pause_ms).collect();
     let longest = pauses.iter().copied().fold(0.0, f64::max);
     let at_return = median(outcomes.clone().map(|outcome| outcome.return_ms).collect());
@@ -121,24 +122,41 @@ fn row(fault: Fault, place: usize, trials: &[Vec<Outcome>]) -> Row {
 }
 
 async fn trial(processes: &mut Processes, client: &Client, fault: Fault) -> Result<Vec<Outcome>> {
-    let mut writers = Vec::new();
+    let mut inserters = Vec::new();
     for mode in MODES {
-        writers.push(Writer::new(client, mode).await?);
+        inserters.push(create_inserter(client, mode).await?);
     }
-    let (begun, ended) = tokio::select! {
-        times = disturb(processes, client, fault, &writers) => times?,
-        _ = join_all(writers.iter().map(Writer::write_forever)) => unreachable!("writers never end"),
+
+    let context = Arc::new(LoadContext::new(0));
+    let writers = inserters.iter().map(|inserter| inserter.clone().run(context.clone(), 0, WRITE_PAUSE));
+    let during = tokio::select! {
+        during = disturb(processes, client, fault, &inserters) => during?,
+        _ = join_all(writers) => unreachable!("the load is never stopped"),
     };
+
     let mut outcomes = Vec::new();
-    for writer in &writers {
-        let lost = writer.lost().await?;
-        ensure!(lost == 0 || writer.mode == Mode::Async, "{}: {} lost {lost} writes", fault.name(), writer.mode);
-        let (pause_ms, return_ms) =
-            (writer.longest_pause_ms(begun..ended), writer.longest_pause_ms(ended..Instant::now()));
+    for (inserter, mode) in inserters.iter().zip(MODES) {
+        let lost = inserter.find_lost_by_scan().await.map_err(annotate)?.len();
+        ensure!(lost == 0 || mode == Mode::Async, "{}: {mode} lost {lost} writes", fault.name());
+
+        let longest_pause_ms = |period| inserter.records().longest_pause(period).as_secs_f64() * 1e3;
+        let pause_ms = longest_pause_ms(during.clone());
+        let return_ms = longest_pause_ms(during.end..now());
         outcomes.push(Outcome { pause_ms, return_ms, lost });
-        client.admin().force_drop_keyspace(writer.keyspace.name()).await?;
+        client.admin().force_drop_keyspace(inserter.keyspace().name()).await?;
     }
     Ok(outcomes)
+}
+
+/// Creates a new keyspace, because a group delays a failover that follows soon after another.
+async fn create_inserter(client: &Client, mode: Mode) -> Result<Arc<Inserter>> {
+    let primary_zone = mode.is_ordered().then(|| zone_name(A));
+    let spec = KeyspaceSpec { primary_zone, ..scenario::spec(mode, REPLICAS, 1) };
+    let keyspace = scenario::keyspace_with(client, &format!("{mode}-{}", fastrand::u32(..)), spec).await?;
+
+    let level = if mode.is_strict() { Level::Linearizable } else { Level::Session };
+    let options = InsertOptions { value: scenario::value(), is_blind: !mode.is_ordered() };
+    Ok(Inserter::with_options(keyspace.at(level), options))
 }
 
 /// Begins and ends the fault, and waits for the recovery. Returns when the fault began and ended.
@@ -146,16 +164,16 @@ async fn disturb(
     processes: &mut Processes,
     client: &Client,
     fault: Fault,
-    writers: &[Writer],
-) -> Result<(Instant, Instant)> {
+    inserters: &[Arc<Inserter>],
+) -> Result<Range<u64>> {
     // The random part keeps the fault out of step with the heartbeats.
     sleep(Duration::from_millis(fastrand::u64(1_000..1_200))).await;
     let groups = client.admin().status(None).await?.groups;
     ensure!(groups.iter().all(|group| group.primary.is_none_or(|node| node == 1)), "a primary is not on node 1");
-    let begun = Instant::now();
+    let begun = now();
     fault.begin(processes)?;
-    all_write_again(writers).await?;
-    let ended = Instant::now();
+    all_write_again(inserters).await?;
+    let ended = now();
     fault.end(processes)?;
     until_ready("the returned node", async || {
         sleep(Duration::from_millis(200)).await;
@@ -165,65 +183,19 @@ async fn disturb(
         Ok(())
     })
     .await?;
-    all_write_again(writers).await?;
-    Ok((begun, ended))
+    all_write_again(inserters).await?;
+    Ok(begun..ended)
 }
 
-/// Waits until each writer has two more acknowledgements. The second one belongs to a write that was sent after now.
-async fn all_write_again(writers: &[Writer]) -> Result<()> {
-    let counts: Vec<usize> = writers.iter().map(Writer::count).collect();
+/// Waits until each inserter has two more acknowledgements. The second one belongs to a write that was sent after now.
+async fn all_write_again(inserters: &[Arc<Inserter>]) -> Result<()> {
+    let count = |inserter: &Arc<Inserter>| inserter.records().acknowledged.len();
+    let counts: Vec<usize> = inserters.iter().map(count).collect();
     until_ready("a keyspace", async || {
-        let waiting = writers.iter().zip(&counts).find(|(writer, before)| writer.count() < **before + 2);
-        waiting.map_or(Ok(()), |(writer, _)| Err(anyhow::anyhow!("{} accepts no writes", writer.mode)))
+        for (inserter, before) in inserters.iter().zip(&counts) {
+            ensure!(count(inserter) >= before + 2, "{} accepts no writes", inserter.keyspace().name());
+        }
+        Ok(())
     })
     .await
-}
-
-/// Writes new keys to one keyspace, one at a time.
-struct Writer {
-    keyspace: Keyspace,
-    mode: Mode,
-    /// The key and the time of each acknowledgement.
-    acknowledged: RefCell<Vec<(Bytes, Instant)>>,
-}
-
-impl Writer {
-    /// Creates a new keyspace, because a group delays a failover that follows soon after another.
-    async fn new(client: &Client, mode: Mode) -> Result<Self> {
-        let primary_zone = mode.is_ordered().then(|| zone_name(A));
-        let spec = KeyspaceSpec { primary_zone, ..scenario::spec(mode, REPLICAS, 1) };
-        let keyspace = scenario::keyspace_with(client, &format!("{mode}-{}", fastrand::u32(..)), spec).await?;
-        Ok(Self { keyspace, mode, acknowledged: RefCell::default() })
-    }
-
-    async fn write_forever(&self) {
-        for number in 0..u64::MAX {
-            let key = Bytes::from(scenario::key(number));
-            let put = self.keyspace.put(&key, scenario::value());
-            let put = if self.mode.is_ordered() { put } else { put.blind() };
-            if put.send().await.is_ok() {
-                self.acknowledged.borrow_mut().push((key, Instant::now()));
-            }
-            sleep(WRITE_PAUSE).await;
-        }
-    }
-
-    fn count(&self) -> usize {
-        self.acknowledged.borrow().len()
-    }
-
-    /// Returns the longest time between two acknowledgements, of which the second lies in `period`.
-    fn longest_pause_ms(&self, period: std::ops::Range<Instant>) -> f64 {
-        let acknowledged = self.acknowledged.borrow();
-        let pairs = acknowledged.windows(2).filter(|pair| period.contains(&pair[1].1));
-        pairs.map(|pair| pair[1].1 - pair[0].1).max().unwrap_or_default().as_secs_f64() * 1e3
-    }
-
-    /// Returns the number of acknowledged keys that the keyspace lacks.
-    async fn lost(&self) -> Result<usize> {
-        let level = if self.mode.is_strict() { Level::Linearizable } else { Level::Session };
-        let keys = self.keyspace.clone().at(level).scan(Range::all()).rows().map_ok(|row| row.key);
-        let found: BTreeSet<Bytes> = keys.try_collect().await.map_err(annotate)?;
-        Ok(self.acknowledged.borrow().iter().filter(|(key, _)| !found.contains(key)).count())
-    }
 }

@@ -109,7 +109,8 @@ async fn write_to_primary_alone(world: &World, primary: NodeId, writers: &Writer
     let keys = (0..).map(|number| format!("alone/{round}/{number}"));
     world.cluster.silence_node(primary);
     for key in keys.filter(|key| keyspace.group_of(key.as_bytes()) == first).take(3) {
-        writers.inserter.insert(key).await;
+        // The records have a failure, and only acknowledged writes can be lost.
+        let _ = writers.inserter.insert(key).await;
     }
 }
 

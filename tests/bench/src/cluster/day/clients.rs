@@ -1,19 +1,22 @@
 //! The applications of the day. They use the default deadline, and repeat no request themselves.
 //!
 //! Writes begin at fixed times, even if earlier ones have not ended. A stall therefore shows in all requests that it
-//! would delay.
+//! would delay. The requests and their checks come from [`fulcrum_lab::recorded`].
 
-use super::ledger::{Ledger, RequestKind, Sample};
+use super::observations::{Observations, RequestKind, Sample};
 use super::site::Site;
 use super::worker::Worker;
-use crate::scenario::{VALUE_BYTES, annotate, balance};
+use crate::scenario::{VALUE_BYTES, annotate};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Keyspace, Lock, Mode, Range, Row, Session, WatchEvent, WatchEvents};
+use fulcrum_client::{Client, Config, Keyspace, Lock, Mode, Session, WatchEvent, WatchEvents};
+use fulcrum_lab::recorded::bank::{Account, Bank, OPENING_BALANCE, TransactionLimits, Transfer};
+use fulcrum_lab::recorded::inserts::{InsertOptions, Inserter, WatchedKeys};
 use fulcrum_lab::ycsb::random_text;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -27,8 +30,10 @@ const PERIOD: Duration = Duration::from_millis(200);
 const TOPICS: usize = 97;
 /// A prefix that spans all groups. It has a quarter of the watches, and a tenth of the writes.
 const SHARED_TOPIC: &str = "shared/";
+/// Number of accounts in each of the bank's two keyspaces.
 const ACCOUNTS: usize = 50;
-const ACCOUNT_PREFIX: &str = "account/";
+/// The defaults of the client library.
+const TRANSACTION_LIMITS: TransactionLimits = TransactionLimits { deadline: Duration::from_secs(5), attempts: None };
 /// Number of watches or locks that are opened or released at a time.
 const CONCURRENCY: usize = 64;
 const EVENTS_WITHIN: Duration = Duration::from_secs(10);
@@ -42,12 +47,12 @@ pub(super) struct Workload {
     pub(super) locks: usize,
 }
 
-/// A ledger that two threads use.
+/// Observations that two threads use.
 #[derive(Clone, Default)]
-pub(super) struct SharedLedger(Arc<Mutex<Ledger>>);
+pub(super) struct SharedObservations(Arc<Mutex<Observations>>);
 
-impl SharedLedger {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Ledger> {
+impl SharedObservations {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Observations> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -64,7 +69,7 @@ impl SharedLedger {
 
 /// The running applications.
 pub(super) struct Clients {
-    pub(super) ledger: SharedLedger,
+    pub(super) observations: SharedObservations,
     stop: oneshot::Sender<()>,
     worker: Worker<()>,
 }
@@ -73,12 +78,13 @@ impl Clients {
     /// Returns when the applications hold their watches and locks, and have begun to send requests.
     pub(super) async fn start(site: &Site<'_>, workload: Workload) -> Result<Self> {
         let configs = (0..workload.connections).map(|number| site.application(number)).collect::<Result<_>>()?;
-        let ledger = SharedLedger::default();
-        let shared = ledger.clone();
+        let bank = open_bank(&site.client, &workload.modes).await?;
+        let observations = SharedObservations::default();
+        let shared = observations.clone();
         let (stop, stopped) = oneshot::channel();
         let (start, started) = oneshot::channel();
         let worker = Worker::start(async move || {
-            let applications = Applications::connect(configs, workload.modes, shared).await?;
+            let applications = Applications::connect(configs, workload.modes, bank, shared).await?;
             concurrently((0..workload.watches).map(|number| applications.watch(number))).await?;
             let locks = concurrently((0..workload.locks).map(|number| applications.acquire(number))).await?;
             // Without a receiver, this task is being cancelled.
@@ -90,7 +96,7 @@ impl Clients {
             worker.result().await?;
             bail!("the clients have not started");
         }
-        Ok(Self { ledger, stop, worker })
+        Ok(Self { observations, stop, worker })
     }
 
     /// Ends the load. Fails if a request has failed, or if a write, lock or event is lost.
@@ -100,69 +106,97 @@ impl Clients {
     }
 }
 
+/// Opens accounts in the first two strict keyspaces. Returns `None` if there are fewer.
+async fn open_bank(client: &Client, modes: &[Mode]) -> Result<Option<Arc<Bank>>> {
+    let strict = Vec::from_iter(modes.iter().filter(|mode| mode.is_strict()));
+    let [debit, credit, ..] = strict[..] else { return Ok(None) };
+
+    let mut accounts = Vec::new();
+    for keyspace in [debit.name(), credit.name()] {
+        let id = client.admin().show_keyspace(keyspace).await?.id;
+        let account = |number| Account { keyspace: keyspace.to_owned(), id, key: format!("account/{number}").into() };
+        accounts.extend((0..ACCOUNTS).map(account));
+    }
+    Bank::open_with_limits(client, Arc::default(), accounts, TRANSACTION_LIMITS).await.map(Some)
+}
+
 struct Applications {
-    clients: Vec<(Client, Session)>,
+    clients: Vec<Client>,
     modes: Vec<Mode>,
     /// The value of all puts. Earlier applications have written other values to the same keys.
     value: Bytes,
-    transfers: Cell<i64>,
-    ledger: SharedLedger,
+    /// The inserters of each mode: one for each client, with that client's session.
+    inserters: BTreeMap<Mode, Vec<Arc<Inserter>>>,
+    watches: RefCell<Vec<(Mode, Rc<RefCell<WatchedKeys>>)>>,
+    bank: Option<Arc<Bank>>,
+    observations: SharedObservations,
 }
 
 impl Applications {
-    async fn connect(configs: Vec<Config>, modes: Vec<Mode>, ledger: SharedLedger) -> Result<Rc<Self>> {
+    async fn connect(
+        configs: Vec<Config>,
+        modes: Vec<Mode>,
+        bank: Option<Arc<Bank>>,
+        observations: SharedObservations,
+    ) -> Result<Rc<Self>> {
         let clients = try_join_all(configs.into_iter().map(Client::connect)).await?;
         // The first write of a client also opens its stream and fetches its id.
         for mode in &modes {
             let greet = async |client: &Client| client.keyspace(mode.name()).delete("absent").send().await;
             try_join_all(clients.iter().map(greet)).await?;
         }
-        let clients = clients.into_iter().map(|client| (client, Session::new())).collect();
+
         let value = random_text(&mut fastrand::Rng::new(), VALUE_BYTES);
-        Ok(Rc::new(Self { clients, modes, value, transfers: Cell::new(0), ledger }))
+        let mut inserters = BTreeMap::<_, Vec<_>>::new();
+        for client in &clients {
+            let session = Session::new();
+            for &mode in &modes {
+                let keyspace = client.keyspace(mode.name()).in_session(&session);
+                let options = InsertOptions { value: value.clone(), is_blind: false };
+                inserters.entry(mode).or_default().push(Inserter::with_options(keyspace, options));
+            }
+        }
+        Ok(Rc::new(Self { clients, modes, value, inserters, watches: RefCell::default(), bank, observations }))
     }
 
-    fn keyspace(&self, mode: Mode, turn: usize) -> Keyspace {
-        let (client, session) = &self.clients[turn % self.clients.len()];
-        client.keyspace(mode.name()).in_session(session)
+    fn inserter(&self, mode: Mode, turn: usize) -> &Inserter {
+        &self.inserters[&mode][turn % self.clients.len()]
     }
 
-    /// Spreads numbers over the suitable keyspaces. Returns a keyspace, and a number that counts within it.
-    fn spread(&self, number: usize, is_suitable: fn(Mode) -> bool) -> (Keyspace, usize) {
+    fn keyspace(&self, mode: Mode, turn: usize) -> &Keyspace {
+        self.inserter(mode, turn).keyspace()
+    }
+
+    /// Spreads numbers over the suitable modes. Returns a mode, and a number that counts within it.
+    fn spread(&self, number: usize, is_suitable: fn(Mode) -> bool) -> (Mode, usize) {
         let modes = Vec::from_iter(self.modes.iter().copied().filter(|mode| is_suitable(*mode)));
-        let turn = number / modes.len();
-        (self.keyspace(modes[number % modes.len()], turn), turn)
-    }
-
-    /// Returns the keyspaces that the transfers debit and credit.
-    fn banks(&self) -> Option<(Mode, Mode)> {
-        let mut strict = self.modes.iter().copied().filter(|mode| mode.is_strict());
-        strict.next().zip(strict.next())
+        (modes[number % modes.len()], number / modes.len())
     }
 
     async fn watch(&self, number: usize) -> Result<()> {
-        let (keyspace, turn) = self.spread(number, Mode::is_ordered);
+        let (mode, turn) = self.spread(number, Mode::is_ordered);
         let prefix = topic(turn, 4);
-        let failed = format!("a watch of {prefix} in {} failed", keyspace.name());
-        let mut events = keyspace.watch().prefix(&prefix).with_current().events();
+        let failed = format!("a watch of {prefix} in {mode} failed");
+        let mut events = self.keyspace(mode, turn).watch().prefix(&prefix).with_current().events();
         let open = async {
             while events.try_next().await?.context("the stream has ended")? != WatchEvent::CurrentComplete {}
             anyhow::Ok(())
         };
         timeout(EVENTS_WITHIN, open).await.context(failed.clone())?.context(failed.clone())?;
 
-        let ledger = self.ledger.clone();
-        let watch = ledger.lock().add_watch(keyspace.name(), prefix);
+        let observations = self.observations.clone();
+        let watched = Rc::new(RefCell::new(WatchedKeys::new(prefix)));
+        self.watches.borrow_mut().push((mode, watched.clone()));
         spawn_local(async move {
-            let result = follow(events, watch, &ledger).await.context(failed);
-            ledger.lock().add_result(result);
+            let result = follow(events, &watched, &observations).await.context(failed);
+            observations.lock().add_result(result);
         });
         Ok(())
     }
 
     async fn acquire(&self, number: usize) -> Result<Lock> {
-        let (keyspace, turn) = self.spread(number, Mode::is_strict);
-        keyspace.lock(format!("lock/{turn}")).try_lock().await?.context("a new lock is not free")
+        let (mode, turn) = self.spread(number, Mode::is_strict);
+        self.keyspace(mode, turn).lock(format!("lock/{turn}")).try_lock().await?.context("a new lock is not free")
     }
 
     async fn send_until(self: &Rc<Self>, mut stopped: oneshot::Receiver<()>) {
@@ -181,7 +215,7 @@ impl Applications {
                     Some(mode) => Box::pin(applications.put_and_get(*mode, turn)).await.context(mode.name()),
                     None => Box::pin(applications.transfer(turn)).await.context("a transfer failed"),
                 };
-                applications.ledger.lock().add_result(result);
+                applications.observations.lock().add_result(result);
             });
         }
         requests.join_all().await;
@@ -189,77 +223,82 @@ impl Applications {
 
     async fn timed<T>(&self, kind: RequestKind, request: impl Future<Output = T>) -> T {
         let begun = Instant::now();
-        self.ledger.lock().begin_request(begun);
+        self.observations.lock().begin_request(begun);
         let result = request.await;
-        self.ledger.lock().end_request(Sample { kind, begun, latency: begun.elapsed() });
+        self.observations.lock().end_request(Sample { kind, begun, latency: begun.elapsed() });
         result
     }
 
     async fn put_and_get(&self, mode: Mode, turn: usize) -> Result<()> {
-        let keyspace = self.keyspace(mode, turn);
+        let inserter = self.inserter(mode, turn);
         let key = format!("{}{turn}", topic(turn, 10));
         let read_at = Instant::now() + PERIOD / 2;
-        let put = self.timed(RequestKind::Put, keyspace.put(&key, self.value.clone()).send()).await;
+        let put = self.timed(RequestKind::Put, inserter.insert(key.clone())).await;
         put.map_err(annotate).context("a put failed")?;
-        self.ledger.lock().add_write(mode.name(), key.clone().into());
 
         sleep_until(read_at).await;
-        let got = self.timed(RequestKind::Get, keyspace.get(&key).send()).await;
+        let got = self.timed(RequestKind::Get, inserter.keyspace().get(&key).send()).await;
         let found = got.map_err(annotate).context("a get failed")?.value;
         ensure!(found.is_some_and(|found| found.value == self.value), "a get has missed the put of {key}");
         Ok(())
     }
 
+    /// Moves 1 from one keyspace to the other. The accounts take turns, so that transfers do not conflict.
     async fn transfer(&self, turn: usize) -> Result<()> {
-        let Some((debit, credit)) = self.banks() else { return Ok(()) };
-        let account = &format!("{ACCOUNT_PREFIX}{}", turn % ACCOUNTS);
-        let (client, _) = &self.clients[turn % self.clients.len()];
-        let transactions = client.transactions();
-        let transfer = transactions.run(async |t| -> Result<()> {
-            let found = t.get_many([(debit.name(), account), (credit.name(), account)]).await?;
-            t.put(debit.name(), account, (balance(found[0].as_deref().or(Some(b"0")))? - 1).to_string());
-            t.put(credit.name(), account, (balance(found[1].as_deref().or(Some(b"0")))? + 1).to_string());
-            Ok(())
-        });
-        self.timed(RequestKind::Transaction, transfer).await?;
-        self.transfers.update(|transfers| transfers + 1);
-        Ok(())
+        let Some(bank) = &self.bank else { return Ok(()) };
+        let mut transfer = Transfer { from: turn % ACCOUNTS, to: ACCOUNTS + turn % ACCOUNTS, amount: 1 };
+        // The direction changes whenever the paying accounts have lost their opening balance.
+        if (turn / ACCOUNTS / OPENING_BALANCE as usize) % 2 == 1 {
+            std::mem::swap(&mut transfer.from, &mut transfer.to);
+        }
+
+        let client = &self.clients[turn % self.clients.len()];
+        self.timed(RequestKind::Transaction, bank.execute(client, 0, transfer)).await.map_err(annotate)
     }
 
     async fn audit(&self, locks: Vec<Lock>) -> Result<()> {
         let locks = concurrently(locks.into_iter().map(release)).await.map(drop);
-        let results = [locks, self.check_events().await, self.check_writes().await, self.check_balances().await];
-        let mut ledger = self.ledger.lock();
-        results.into_iter().for_each(|result| ledger.add_result(result));
-        ledger.check_results()
+        let results = [locks, self.await_events().await, self.check_writes().await, self.check_balances().await];
+        let mut observations = self.observations.lock();
+        results.into_iter().for_each(|result| observations.add_result(result));
+        observations.check_results()
     }
 
-    async fn check_events(&self) -> Result<()> {
+    /// Waits until each watch has reported exactly the acknowledged writes.
+    async fn await_events(&self) -> Result<()> {
         let until = Instant::now() + EVENTS_WITHIN;
-        while self.ledger.lock().check_events().is_err() && Instant::now() < until {
+        while self.check_events().is_err() && Instant::now() < until {
             sleep(PERIOD).await;
         }
-        self.ledger.lock().check_events()
+        self.check_events()
+    }
+
+    fn check_events(&self) -> Result<()> {
+        for (mode, inserters) in &self.inserters {
+            let mut acknowledged = BTreeSet::new();
+            for inserter in inserters {
+                acknowledged.extend(inserter.records().acknowledged.iter().map(|insert| insert.key.clone()));
+            }
+            for (_, watched) in self.watches.borrow().iter().filter(|(watched_mode, _)| watched_mode == mode) {
+                watched.borrow().check(&acknowledged).context(mode.name())?;
+            }
+        }
+        Ok(())
     }
 
     async fn check_writes(&self) -> Result<()> {
-        for &mode in &self.modes {
-            // In the weaker modes, only the session that has written a key is certain to read it.
-            let scans = (0..self.clients.len()).map(|turn| rows(self.keyspace(mode, turn), Range::all()));
-            let rows = try_join_all(scans).await?.into_iter().flatten();
-            let stored = rows.filter(|row| row.value.value == self.value).map(|row| row.key).collect();
-            self.ledger.lock().check_writes(mode.name(), &stored)?;
+        for (mode, inserters) in &self.inserters {
+            let scans = inserters.iter().map(|inserter| inserter.find_lost_by_scan());
+            let lost = try_join_all(scans).await.map_err(annotate)?.concat();
+            ensure!(lost.is_empty(), "{mode} has lost {} writes, such as {}", lost.len(), lost[0].key);
         }
         Ok(())
     }
 
     async fn check_balances(&self) -> Result<()> {
-        let Some((debit, credit)) = self.banks() else { return Ok(()) };
-        for (mode, expected) in [(debit, -self.transfers.get()), (credit, self.transfers.get())] {
-            let accounts = rows(self.keyspace(mode, 0), Range::prefix(ACCOUNT_PREFIX)).await?;
-            let sum = accounts.iter().map(|row| balance(Some(&row.value.value))).sum::<Result<i64>>()?;
-            ensure!(sum == expected, "the balances in {} sum to {sum}, expected {expected}", mode.name());
-        }
+        let Some(bank) = &self.bank else { return Ok(()) };
+        let check = bank.judge(&self.clients[0]).await?;
+        ensure!(check.holds(), "the balances differ from the transfers: {}", check.shown.join("; "));
         Ok(())
     }
 }
@@ -269,10 +308,15 @@ fn topic(turn: usize, shared_every: usize) -> String {
     if turn.is_multiple_of(shared_every) { SHARED_TOPIC.to_owned() } else { format!("{{{}}}/", turn % TOPICS) }
 }
 
-async fn follow(mut events: WatchEvents, watch: usize, ledger: &SharedLedger) -> Result<()> {
+async fn follow(
+    mut events: WatchEvents,
+    watched: &RefCell<WatchedKeys>,
+    observations: &SharedObservations,
+) -> Result<()> {
     while let Some(event) = events.try_next().await.map_err(annotate)? {
         if let WatchEvent::Change { change, .. } = event {
-            ledger.lock().add_event(watch, &change.key);
+            watched.borrow_mut().add(&change.key);
+            observations.lock().count_event();
         }
     }
     bail!("the stream has ended")
@@ -281,10 +325,6 @@ async fn follow(mut events: WatchEvents, watch: usize, ledger: &SharedLedger) ->
 async fn release(lock: Lock) -> Result<()> {
     ensure!(!lock.is_lost() && lock.release().await?, "a lock was lost");
     Ok(())
-}
-
-async fn rows(keyspace: Keyspace, range: Range) -> Result<Vec<Row>> {
-    keyspace.scan(range).rows().try_collect().await.map_err(annotate)
 }
 
 async fn concurrently<T>(tasks: impl Iterator<Item = impl Future<Output = Result<T>>>) -> Result<Vec<T>> {

@@ -1,6 +1,6 @@
 //! Draws a day as SVG: the rate of the work above, and the clients' latency below.
 
-use super::ledger::{Sample, summary};
+use super::observations::{Sample, summary};
 use crate::load::Load;
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Compares the rate of each phase beside a light keyspace with its rate in an idle cluster.
 
 use super::clients::{Clients, Workload};
-use super::ledger::{RequestKind, Sample, summary};
+use super::observations::{RequestKind, Sample, summary};
 use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
 use super::site::{REPLICAS, Site};
 use super::{DayOptions, Report, name_of};
@@ -49,12 +49,12 @@ impl<'a> LightKeyspace<'a> {
     pub(super) async fn beside<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let workload = Workload { modes: vec![self.mode], connections: 1, watches: 0, locks: 0 };
         let clients = Clients::start(self.site, workload).await?;
-        let ledger = clients.ledger.clone();
+        let observations = clients.observations.clone();
         let begun = Instant::now();
         let result = work.await?;
         let period = begun..Instant::now();
         clients.finish().await?;
-        self.samples.extend(ledger.samples(&period).await);
+        self.samples.extend(observations.samples(&period).await);
         Ok(result)
     }
 

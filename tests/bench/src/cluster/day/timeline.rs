@@ -1,7 +1,7 @@
 //! Runs all phases in turn, beside clients with transactions, watches and locks.
 
 use super::clients::{Clients, Workload};
-use super::ledger::{RequestKind, Sample, summary};
+use super::observations::{RequestKind, Sample, summary};
 use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
 use super::plot::{self, PhaseRecord};
 use super::site::{NODES, REPLICAS, Site, bytes_on};
@@ -35,17 +35,17 @@ pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, repor
     let DayOptions { watches, locks, .. } = *options;
     let clients =
         Clients::start(site, Workload { modes: MODES.into(), connections: CONNECTIONS, watches, locks }).await?;
-    let ledger = clients.ledger.clone();
+    let observations = clients.observations.clone();
 
     let begun = Instant::now();
     sleep(5 * plan.round).await;
-    report.add(latency_row("quiet", &ledger.samples(&(begun..Instant::now())).await))?;
+    report.add(latency_row("quiet", &observations.samples(&(begun..Instant::now())).await))?;
     let mut records = Vec::new();
     let phases = async {
         for &phase in &options.phases {
             let (record, done) = run_phase(&mut operator, phase).await?;
             report.add(work_row(phase, done))?;
-            report.add(latency_row(&record.name, &ledger.samples(&record.period).await))?;
+            report.add(latency_row(&record.name, &observations.samples(&record.period).await))?;
             records.push(record);
             sleep(plan.round).await;
         }
@@ -55,10 +55,10 @@ pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, repor
     let day = begun..Instant::now();
     let audited = clients.finish().await;
 
-    let samples = ledger.samples(&day).await;
+    let samples = observations.samples(&day).await;
     std::fs::write(options.out.join("day.svg"), plot::draw(&day, &records, &samples))?;
     let mut row = latency_row("whole day", &samples);
-    row.detail += &format!(", {} events at {watches} watches, {locks} locks", ledger.lock().events());
+    row.detail += &format!(", {} events at {watches} watches, {locks} locks", observations.lock().events());
     report.add(row)?;
     performed.and(audited)?;
     operator.check().await
