@@ -5,8 +5,16 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::Scope;
+use std::time::Duration;
 
+use anyhow::Result;
 use serde::Deserialize;
+
+use crate::process;
+use crate::report::measured;
 
 /// The crates whose tests have no time limits, by folder.
 const COMPUTING: [&str; 5] =
@@ -16,6 +24,8 @@ const END_TO_END: &str = "tests/end-to-end";
 /// Tests that compare latencies. Another cluster would distort them.
 const ALONE: &str = "processes::hostile";
 const THREADS_PER_CORE: usize = 2;
+/// Number of computing programs that run at a time. A single one leaves cores idle while its longest test runs.
+const BACKGROUND_PROGRAMS: usize = 2;
 
 /// A line of `cargo test --no-run --message-format json` that describes a program.
 #[derive(Deserialize)]
@@ -32,6 +42,9 @@ struct Profile {
 
 /// A command, and its name in the report.
 pub(crate) type Job = (String, Command);
+
+/// The exit code and output of a job in the background, and its duration.
+pub(crate) type Outcome = (Result<(u8, String)>, Duration);
 
 /// The commands that run all tests except doctests.
 #[derive(Default)]
@@ -71,6 +84,35 @@ impl Suite {
         }
         suite
     }
+}
+
+/// Starts jobs in their order, [`BACKGROUND_PROGRAMS`] at a time. Returns the name of each, and a receiver for its end.
+pub(crate) fn start_in_background<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    jobs: Vec<Job>,
+) -> Vec<(String, Receiver<Outcome>)> {
+    let mut queue = Vec::new();
+    let mut outcomes = Vec::new();
+    for (name, command) in jobs {
+        let (finished, outcome) = channel();
+        queue.push((command, finished));
+        outcomes.push((name, outcome));
+    }
+
+    let queue = Arc::new(Mutex::new(queue.into_iter()));
+    for _ in 0..BACKGROUND_PROGRAMS {
+        let queue = queue.clone();
+        let next_job = move || queue.lock().ok()?.next();
+        scope.spawn(move || {
+            while let Some((command, finished)) = next_job() {
+                // The receiver is gone after an interruption.
+                if finished.send(measured(|| process::run_silently(command))).is_err() {
+                    return;
+                }
+            }
+        });
+    }
+    outcomes
 }
 
 /// Returns a command that runs a program at the lowest priority, so that it does not delay tests with time limits.

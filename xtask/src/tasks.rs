@@ -1,7 +1,6 @@
 //! The commands `test`, `verify`, `tidy`, `workflows` and `fix`, and the commands that run another program of the workspace.
 
 use std::process::Command;
-use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -9,8 +8,8 @@ use anyhow::{Result, bail};
 use fulcrum_test_support::process::on_path;
 
 use crate::etcd::{self, Etcd};
-use crate::report::{Report, measured};
-use crate::suite::{Job, Suite, in_idle_time};
+use crate::report::Report;
+use crate::suite::{Job, Suite, in_idle_time, start_in_background};
 use crate::workspace::{cargo, root, target};
 use crate::{dependencies, mutants, process, site, tidy};
 
@@ -59,22 +58,17 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     };
     timed.push(("doctests".to_owned(), mutants::cargo(&copy, &[&ALL_TESTS[..], &["--doc"]].concat())));
     computing.extend(simulations(seeds));
-    let (names, commands): (Vec<_>, Vec<_>) = computing.into_iter().unzip();
-    let (finished, results) = mpsc::channel();
     thread::scope(|scope| {
-        scope.spawn(move || {
-            let mut runs = commands.into_iter().map(|command| measured(|| process::run_silently(command)));
-            runs.try_for_each(|run| finished.send(run)).is_ok()
-        });
+        let background = start_in_background(scope, computing);
         for (name, mut command) in timed {
             if left_out.is_some() {
                 command.env(etcd::VARIABLE, etcd::WITHOUT);
             }
             report.step(&name, || process::run_observed(&mut command, |line| totals.add(line)))?;
         }
-        names.iter().try_for_each(|name| {
+        background.iter().try_for_each(|(name, outcome)| {
             report.measured_step(name, || {
-                let (result, took) = results.recv().unwrap_or_else(|error| (Err(error.into()), Duration::ZERO));
+                let (result, took) = outcome.recv().unwrap_or_else(|error| (Err(error.into()), Duration::ZERO));
                 let code = result.map(|(code, output)| {
                     print!("{output}");
                     output.lines().for_each(|line| totals.add(line));

@@ -81,12 +81,12 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     let mut xtask = Xtask::new(&["test"]).env("FAKE_CARGO_EXIT", "101").env("FAKE_CARGO_OUTPUT", result);
     let output = xtask.output();
     assert_eq!(output.status.code(), Some(101));
-    // The simulations run beside the other tests, so the order between the two varies.
+    // The simulations run beside each other and beside the other tests, so the order of the calls varies.
     let calls = xtask.calls();
-    let (tests, simulations): (Vec<_>, Vec<_>) =
+    let (tests, mut simulations): (Vec<_>, Vec<_>) =
         calls[1..].iter().partition(|call| call.contains("--test-threads") || call.ends_with("--doc"));
     assert_eq!(tests.len(), 2, "{calls:?}");
-    let programs = [
+    let mut programs = [
         "--seeds 100",
         "--mode raft --seeds 100",
         "--mode paxos --seeds 100",
@@ -97,6 +97,8 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
         "--seeds 10",
         "--quick",
     ];
+    simulations.sort_unstable();
+    programs.sort_unstable();
     assert_eq!(simulations, programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
