@@ -39,24 +39,14 @@ mod tests {
     use fulcrum_cluster::limits::MAX_BATCH_OPS;
     use fulcrum_metadata::EmbeddedMetadata;
     use fulcrum_os::SystemClock;
+    use fulcrum_test_support::async_http;
     use std::net::SocketAddr;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
     use tokio_stream::StreamExt;
     use tonic::Status;
     use tonic::transport::Channel;
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
-
-    async fn get(address: SocketAddr, path: &str) -> String {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
-    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_coordinator_serves_requests_reports_its_health_and_stops() {
@@ -82,8 +72,9 @@ mod tests {
         assert_eq!(error_from_status(&nameless).code(), "INVALID");
 
         let at = running.metrics_address().unwrap();
-        assert!(get(at, "/metrics").await.contains("\nfulcrum_coordinator_calls_in_flight 0\n"));
-        assert!(get(at, "/readyz").await.starts_with("HTTP/1.1 200"));
+        let metrics = async_http::get(at, "/metrics").await.unwrap().text().await.unwrap();
+        assert!(metrics.contains("\nfulcrum_coordinator_calls_in_flight 0\n"));
+        assert_eq!(async_http::get(at, "/readyz").await.unwrap().status, 200);
         tokio::task::spawn_blocking(move || running.shutdown()).await.unwrap();
         assert!(TransactionsClient::connect(url).await.is_err(), "the coordinator still accepts connections");
     }

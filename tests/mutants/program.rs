@@ -38,28 +38,31 @@ fn main() -> ExitCode {
     // The storage engine has a simulation of its own.
     let bugs = planted::ALL.iter().filter(|bug| bug.part != "storage");
     let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
-    let (mut killed, mut survived, mut hidden) = (0, 0, 0);
-    println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
+
+    // A search can take minutes, so each result is printed at once.
+    let mut killed = 0;
+    let mut survived = 0;
+    let mut hidden = 0;
     for bug in bugs {
         if let (true, Some(why)) = (arguments.quick, bug.missed) {
             hidden += 1;
-            println!("{:<36} found only by other tests: {why}", bug.name);
+            println!("{}: found only by other tests: {why}", bug.name);
             continue;
         }
         match hunt(bug, &arguments, threads.unwrap_or(2)) {
             (Some(report), tried) => {
                 killed += 1;
                 let by = report.failure.map_or("", |f| f.property);
-                println!("{:<36} {by:<38} {tried:>6} {:>8}", bug.name, report.seed);
+                println!("{}: found by {by}, with seed {} ({tried} tried)", bug.name, report.seed);
             }
             (None, tried) if bug.missed.is_some() => {
                 hidden += 1;
                 let why = bug.missed.unwrap_or_default();
-                println!("{:<36} found only by other tests ({tried} seeds): {why}", bug.name);
+                println!("{}: found only by other tests ({tried} seeds): {why}", bug.name);
             }
             (None, tried) => {
                 survived += 1;
-                println!("{:<36} {:<38} {tried:>6} {:>8}", bug.name, "NOT FOUND", "-");
+                println!("{}: NOT FOUND ({tried} seeds)", bug.name);
             }
         }
     }
@@ -73,7 +76,8 @@ fn hunt(bug: &Bug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>
     let first = bug.seed.filter(|_| arguments.quick);
     let fresh = arguments.start..arguments.start + arguments.seeds;
     let seeds: Vec<u64> = first.into_iter().chain(fresh).collect();
-    let (mut found, mut tried) = (None, 0);
+    let mut found = None;
+    let mut tried = 0;
     let mode = if bug.part.starts_with("leaderless") { Some("leaderless") } else { bug.mode };
     let choice = PlanOptions {
         mode: mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),

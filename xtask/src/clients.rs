@@ -164,8 +164,8 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     shell.run(&mut report, &builds(args, has_go))?;
     shell.run(&mut report, &tests(args, has_go))?;
     if args.has_any(&[Part::Survival]) {
-        let (base_port, programs) = (Some(args.base_port), Some(programs));
-        let cluster = UpArgs { routers: Some(2), base_port, programs, ..UpArgs::default() };
+        let base_port = Some(args.base_port);
+        let cluster = UpArgs { routers: Some(2), base_port, programs: Some(programs), ..UpArgs::default() };
         let at_least = Duration::from_secs(args.survive_for);
         report.step("survival", || survival::run(&shell, cluster, at_least, has_go).map(|()| 0))?;
     }
@@ -179,7 +179,8 @@ pub(crate) fn packages() -> Result<[PathBuf; 2]> {
     if let Some(missing) = install_tools(&args, &out)? {
         bail!(missing);
     }
-    let (mut report, has_go) = (Report::new("clients"), false);
+    let mut report = Report::new("clients");
+    let has_go = false;
     Shell::new(out.clone(), &workspace::target())?.run(&mut report, &builds(&args, has_go))?;
     ensure!(report.finish() == 0, "cannot build the client packages; see the output above");
     let names = [format!("wheel/fulcrum_client-{VERSION}-py3-none-any.whl"), format!("fulcrum-client-{VERSION}.tgz")];
@@ -195,7 +196,8 @@ const NEED_BUF: [Part; 3] = [Part::Go, Part::Documents, Part::Protos];
 fn install_tools(args: &ClientsArgs, out: &Path) -> Result<Option<String>> {
     let (python, typescript, buf) = thread::scope(|scope| {
         let node = |parts: &[Part], pinned: &str, folder: PathBuf| {
-            let (is_needed, pinned) = (args.has_any(parts), root().join(pinned));
+            let is_needed = args.has_any(parts);
+            let pinned = root().join(pinned);
             scope.spawn(move || if is_needed { npm::ensure(&pinned, &folder) } else { Ok(None) })
         };
         let typescript = node(&NEED_TYPESCRIPT, TYPESCRIPT, root().join(TYPESCRIPT));

@@ -18,6 +18,7 @@ use fulcrum_test_support::process::Signal;
 use fulcrum_test_support::wait::until;
 
 use crate::etcd;
+use crate::report::plain_table;
 use crate::workspace::{self, remove_folder, root};
 use plan::Plan;
 
@@ -238,7 +239,8 @@ fn status(folder: &Path) -> Result<u8> {
     };
 
     let mut all_ready = true;
-    println!("{:<12} {:>8}  {:<22} {:<38} state", "process", "pid", "address", "metrics");
+    let mut table = plain_table();
+    table.set_header(["process", "pid", "address", "metrics", "state"]);
     for member in cluster.members() {
         let readiness = if cluster.is_running(member) {
             cluster.config(member).ready()
@@ -251,8 +253,9 @@ fn status(folder: &Path) -> Result<u8> {
         let address = cluster.config(member).address();
         let metrics = format!("http://{}/metrics", cluster.config(member).metrics());
         let state = readiness.err().unwrap_or_else(|| "ready".to_owned());
-        println!("{member:<12} {pid:>8}  {address:<22} {metrics:<38} {state}");
+        table.add_row([member.to_string(), pid, address.to_owned(), metrics, state]);
     }
+    println!("{}", table.trim_fmt());
     println!("logs and data: {}", folder.display());
     Ok(if all_ready { 0 } else { 1 })
 }

@@ -5,6 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use comfy_table::presets::NOTHING;
+use comfy_table::{Cell, CellAlignment, Table};
 
 use crate::process;
 
@@ -54,23 +56,24 @@ impl Report {
     }
 
     fn table(&self) -> String {
-        let width = self.steps.iter().map(|step| step.name.len()).max().unwrap_or(0);
-        let failed = self.steps.iter().filter(|step| step.code != 0).count();
-        // Steps can overlap, so the total is not their sum.
-        let total = self.started.elapsed();
-        let mut text = String::new();
+        let mut table = plain_table();
         for step in &self.steps {
-            text += &format!("  {:width$}  {:6}  {:>8}\n", step.name, verdict(step.code), seconds(step.took));
+            let took = Cell::new(seconds(step.took)).set_alignment(CellAlignment::Right);
+            table.add_row([Cell::new(&step.name), Cell::new(verdict(step.code)), took]);
         }
-        text += &format!(
-            "{}: {} of {} steps passed in {}",
-            self.command,
-            self.steps.len() - failed,
-            self.steps.len(),
-            seconds(total)
-        );
-        text
+
+        let passed = self.steps.iter().filter(|step| step.code == 0).count();
+        // Steps can overlap, so the total is not their sum.
+        let total = seconds(self.started.elapsed());
+        format!("{}\n{}: {passed} of {} steps passed in {total}", table.trim_fmt(), self.command, self.steps.len())
     }
+}
+
+/// Creates a table without borders.
+pub(crate) fn plain_table() -> Table {
+    let mut table = Table::new();
+    table.load_style(NOTHING);
+    table
 }
 
 fn verdict(code: u8) -> &'static str {

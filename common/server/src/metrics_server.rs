@@ -95,17 +95,15 @@ fn text(status: StatusCode, body: impl IntoResponse) -> Response {
 mod tests {
     use super::*;
     use crate::metrics::Metrics;
+    use fulcrum_test_support::async_http::{self, Request};
     use std::sync::atomic::{AtomicBool, Ordering};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 
-    async fn ask(address: SocketAddr, request: &str) -> String {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let head = format!("{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        String::from_utf8_lossy(&answer).into_owned()
+    /// Returns the status code and the body.
+    async fn get(address: SocketAddr, path: &str) -> (u16, String) {
+        let response = async_http::get(address, path).await.unwrap();
+        (response.status, response.text().await.unwrap())
     }
 
     async fn server(ready: Readiness) -> (MetricsServer, Metrics) {
@@ -121,8 +119,8 @@ mod tests {
         let (server, metrics) = server(Arc::new(|| Ok(()))).await;
         let counter: prometheus::IntCounterVec = metrics.add("fulcrum_tests_total", "Tests run.", &["kind"]);
         counter.with_label_values(&["unit"]).inc_by(3);
-        let answer = ask(server.address(), "GET /metrics").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let (status, answer) = get(server.address(), "/metrics").await;
+        assert_eq!(status, 200, "{answer}");
         assert!(answer.contains("# HELP fulcrum_tests_total Tests run."), "{answer}");
         assert!(answer.contains("fulcrum_tests_total{kind=\"unit\"} 3"), "{answer}");
     }
@@ -134,22 +132,25 @@ mod tests {
         let ready: Readiness =
             Arc::new(move || seen.load(Ordering::SeqCst).then_some(()).ok_or("no cluster map yet".to_owned()));
         let (server, _) = server(ready).await;
-        assert!(ask(server.address(), "GET /healthz").await.starts_with("HTTP/1.1 200"));
-        let answer = ask(server.address(), "GET /readyz").await;
-        assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("no cluster map yet"), "{answer}");
+        assert_eq!(get(server.address(), "/healthz").await.0, 200);
+        let (status, answer) = get(server.address(), "/readyz").await;
+        assert!(status == 503 && answer.contains("no cluster map yet"), "{answer}");
         up.store(true, Ordering::SeqCst);
-        assert!(ask(server.address(), "GET /readyz").await.starts_with("HTTP/1.1 200"));
+        assert_eq!(get(server.address(), "/readyz").await.0, 200);
     }
 
     #[tokio::test]
     async fn malformed_requests_do_not_stop_the_server() {
         let (server, _) = server(Arc::new(|| Ok(()))).await;
-        assert!(ask(server.address(), "GET /else").await.starts_with("HTTP/1.1 404"));
-        assert!(ask(server.address(), "POST /metrics").await.starts_with("HTTP/1.1 405"));
+        assert_eq!(get(server.address(), "/else").await.0, 404);
+        assert_eq!(async_http::send(server.address(), Request::post("/metrics"), "").await.unwrap().status, 405);
         for noise in ["\u{0}\u{1}\u{2}", "GET", "GET /metrics SPDY/9"] {
-            ask(server.address(), noise).await;
+            let mut stream = TcpStream::connect(server.address()).await.unwrap();
+            let head = format!("{noise} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+            stream.write_all(head.as_bytes()).await.unwrap();
+            stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
-        assert!(ask(server.address(), "GET /healthz").await.starts_with("HTTP/1.1 200"));
+        assert_eq!(get(server.address(), "/healthz").await.0, 200);
     }
 
     #[tokio::test]
@@ -159,21 +160,21 @@ mod tests {
         for _ in 0..LIMITS.connections {
             idle.push(TcpStream::connect(server.address()).await.unwrap());
         }
-        let waiting = tokio::spawn(ask(server.address(), "GET /healthz"));
+        let waiting = tokio::spawn(get(server.address(), "/healthz"));
         drop(idle);
-        let answer = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let (status, answer) = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
+        assert_eq!(status, 200, "{answer}");
     }
 
     #[tokio::test]
     async fn the_port_is_free_after_the_server_has_stopped() {
         let (first, metrics) = server(Arc::new(|| Err("waiting".to_owned()))).await;
         let at = first.address();
-        assert!(ask(at, "GET /readyz").await.contains("waiting"));
+        assert!(get(at, "/readyz").await.1.contains("waiting"));
         first.stop().await;
         let second = MetricsServer::start_if(Some(at), None, metrics.registry().clone(), Arc::new(|| Ok(()))).await;
         let second = second.unwrap().unwrap();
-        assert!(ask(second.address(), "GET /readyz").await.starts_with("HTTP/1.1 200"));
+        assert_eq!(get(second.address(), "/readyz").await.0, 200);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use super::access::KEY_HEADER;
 use super::*;
 use axum::body::{Body, to_bytes};
 use axum::http::request::{Builder, Request};
-use fulcrum_test_support::eventually;
+use fulcrum_test_support::{async_http, eventually};
 use fulcrum_types::{Level, NodeId};
 use tokio::time::Instant;
 use tonic::codegen::Service;
@@ -241,25 +241,27 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
 
 #[tokio::test]
 async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let lab = start().await.lab;
     let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
-    let headers = format!("host: {HOST}\r\norigin: {ORIGIN}\r\n{KEY_HEADER}: {}", page.key.text());
+    let send = async |request: Builder, body: &str| {
+        let request = request.header("host", HOST).header("origin", ORIGIN).header(KEY_HEADER, page.key.text());
+        let response = async_http::send(page.console.address(), request, body).await.unwrap();
+        assert_ne!(response.header("content-security-policy"), "");
+        response
+    };
+
+    for path in ["/lab/main.js", "/dom.js"] {
+        assert!(send(Request::get(path), "").await.header("content-type").contains("text/javascript"), "{path}");
+    }
+    assert_eq!(send(Request::post("/lab/zones/a"), r#"{"up":true}"#).await.status, 200);
     for (request, body, expected) in [
-        ("GET /", "", "lab/main.js"),
-        ("GET /lab/main.js", "", "text/javascript"),
-        ("GET /dom.js", "", "text/javascript"),
-        ("GET /lab/heal", "", "WRONG_METHOD"),
-        ("POST /lab/other", "", "no such control"),
-        ("POST /lab/zones/a", r#"{"up":true}"#, "200 OK"),
-        ("POST /lab/write", &" ".repeat(64 * 1024 + 1), "INVALID_BODY"),
+        (Request::get("/"), "", "lab/main.js"),
+        (Request::get("/lab/heal"), "", "WRONG_METHOD"),
+        (Request::post("/lab/other"), "", "no such control"),
+        (Request::post("/lab/write"), &" ".repeat(64 * 1024 + 1), "INVALID_BODY"),
     ] {
-        let mut stream = tokio::net::TcpStream::connect(page.console.address()).await.unwrap();
-        let message = format!("{request} HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(message.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        assert!(response.contains(expected) && response.contains("content-security-policy"), "{request}: {response}");
+        let text = send(request, body).await.text().await.unwrap();
+        assert!(text.contains(expected), "{expected} in {text}");
     }
     drop(page);
     lab.stop().await;

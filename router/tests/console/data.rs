@@ -1,6 +1,6 @@
 //! The console shows what happens in the cluster.
 
-use crate::support::{self, Page, TIMEOUT, find, get};
+use crate::support::{self, Page, TIMEOUT, find, get, json};
 use fulcrum_router::console::Extension;
 use fulcrum_test_support::eventually;
 use fulcrum_types::NodeId;
@@ -68,8 +68,8 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     let console = support::console(&cluster, |_| {}).await;
     let read = async |path: &str| {
         let response = get(&console, path).await;
-        assert!(response.headers.contains("content-type: application/json"));
-        (response.status == 200).then_some(response.json().await)
+        assert_eq!(response.header("content-type"), "application/json");
+        (response.status == 200).then_some(json(response).await)
     };
 
     let path = "/api/keys?keyspace=orders&prefix=YQ%3D%3D&limit=2";
@@ -95,7 +95,7 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     assert_eq!(get(&console, "/api/value?keyspace=other&key=YQ").await.status, 404);
     let invalid = get(&console, "/api/value?keyspace=orders&key=YQ&level=strong").await;
     assert_eq!(invalid.status, 400);
-    assert_eq!(invalid.json().await["error"]["action"], "fix_request");
+    assert_eq!(json(invalid).await["error"]["action"], "fix_request");
 }
 
 /// An extension whose state is the number of polls.
@@ -122,7 +122,7 @@ async fn pages_share_their_polls_and_without_a_page_there_are_none() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         counter.0.load(Ordering::Relaxed) - before
     };
-    assert_eq!(get(&console, "/lab/x").await.text().await, "/lab/x");
+    assert_eq!(get(&console, "/lab/x").await.text().await.unwrap(), "/lab/x");
     assert_eq!(polls_within_1_s().await, 0);
 
     let started = tokio::time::Instant::now();
@@ -139,7 +139,7 @@ async fn pages_share_their_polls_and_without_a_page_there_are_none() {
 
     let rejected = get(&console, "/api/events").await;
     assert_eq!(rejected.status, 503);
-    assert_eq!(rejected.json().await["error"]["code"], "TOO_MANY_PAGES");
+    assert_eq!(json(rejected).await["error"]["code"], "TOO_MANY_PAGES");
 
     drop(pages);
     eventually!("the polls end", polls_within_1_s().await == 0);

@@ -1,6 +1,6 @@
 //! The console changes nothing, and shows only what the caller may see.
 
-use crate::support::{self, Page, TIMEOUT, get, send};
+use crate::support::{self, Page, TIMEOUT, get, json, send};
 use fulcrum_api::secret::{INTERNAL, ROOT, Secret};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::auth::AuthConfig;
@@ -44,9 +44,9 @@ async fn a_console_with_a_prefix_serves_only_below_it() {
         assert_eq!(get(&console, path).await.status, status, "{path}");
     }
     let redirect = get(&console, "/db/a").await;
-    assert!(redirect.status == 302 && redirect.headers.contains("location: /db/a/\r\n"), "{}", redirect.headers);
+    assert_eq!((redirect.status, redirect.header("location")), (302, "/db/a/"));
     let events = get(&console, "/db/a/api/events").await;
-    assert!(events.headers.contains("x-accel-buffering: no"), "{}", events.headers);
+    assert_eq!(events.header("x-accel-buffering"), "no");
     Page::of(events).until("a state", |_| true).await;
 }
 
@@ -65,13 +65,13 @@ async fn other_hosts_and_sites_are_rejected_and_every_response_has_the_policy() 
         ("/api/events", &["Host: attacker.example:7480"], 421),
         ("/api/events", &[], 421),
     ];
-    let policy = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
-                  'self'; img-src 'self' data:; frame-ancestors 'none'\r\n";
+    let policy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
+                  'self'; img-src 'self' data:; frame-ancestors 'none'";
     for (path, headers, status) in cases {
         let response = send(&console, &format!("GET {path}"), headers).await;
         assert_eq!(response.status, status, "{path} {headers:?}");
-        assert!(response.headers.contains(policy), "{}", response.headers);
-        assert!(response.headers.contains("x-content-type-options: nosniff"));
+        assert_eq!(response.header("content-security-policy"), policy);
+        assert_eq!(response.header("x-content-type-options"), "nosniff");
     }
 }
 
@@ -80,7 +80,7 @@ async fn a_console_can_hide_keys_and_values() {
     let cluster = support::cluster(1).await;
     let console = support::console(&cluster, |options| options.values = false).await;
     for path in &API[1..3] {
-        assert_eq!(get(&console, path).await.json().await["error"]["code"], "VALUES_HIDDEN");
+        assert_eq!(json(get(&console, path).await).await["error"]["code"], "VALUES_HIDDEN");
     }
     let state = Page::of(get(&console, API[0]).await).until("a state", |_| true).await;
     assert_eq!(state["cluster"]["values"], false);
@@ -144,7 +144,7 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
     assert!(!own.contains("secret"), "{own}");
 
     client.admin().revoke_token("reader").await.unwrap();
-    assert!(!page.events.text().await.contains("secret"));
+    assert!(!page.remaining_text().await.contains("secret"));
     assert_eq!(with(&reader, API[0]).await.status, 401);
 }
 
@@ -202,9 +202,9 @@ async fn a_console_that_hides_values_lists_no_lost_entries() {
     };
 
     let path = format!("/api/certificates/{group}");
-    let lists_key = async |console| get(console, &path).await.text().await.contains("secret");
+    let lists_key = async |console| get(console, &path).await.text().await.unwrap().contains("secret");
     let shown = support::console(&cluster, |_| {}).await;
     let hidden = support::console(&cluster, |options| options.values = false).await;
     eventually!("the lost key", lists_key(&shown).await);
-    assert_eq!(get(&hidden, &path).await.json().await["total"], 0);
+    assert_eq!(json(get(&hidden, &path).await).await["total"], 0);
 }

@@ -1,12 +1,11 @@
-//! A cluster with a console, and a small HTTP client.
+//! A cluster with a console, and requests to that console.
 
 use fulcrum_client::{Client, Config, KeyspaceSpec, Token};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
+use fulcrum_test_support::async_http::{self, Request, Response};
 use serde_json::Value;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 /// The timeout is long because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,57 +43,42 @@ pub async fn keyspace(cluster: &LocalCluster, client: &Client, name: &str, mode:
     client.keyspace(name).put("k", "v").within(TIMEOUT).await.unwrap();
 }
 
-/// A response whose body has not been read yet. The client speaks HTTP/1.0, so bodies are not chunked.
-pub struct Response {
-    pub status: u16,
-    pub headers: String,
-    body: BufReader<TcpStream>,
-}
-
 /// Sends a request such as `GET /`, with these header lines.
 pub async fn send(console: &RunningConsole, request: &str, headers: &[&str]) -> Response {
-    let mut stream = TcpStream::connect(console.address()).await.unwrap();
-    let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-    let request = format!("{request} HTTP/1.0\r\n{headers}\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let (mut body, mut headers) = (BufReader::new(stream), String::new());
-    while !headers.ends_with("\r\n\r\n") {
-        let read = tokio::time::timeout(TIMEOUT, body.read_line(&mut headers)).await;
-        assert_ne!(read.unwrap().unwrap(), 0, "incomplete response: {headers}");
+    let (method, path) = request.split_once(' ').unwrap();
+    let mut request = Request::builder().method(method).uri(path);
+    for line in headers {
+        let (name, value) = line.split_once(": ").unwrap();
+        request = request.header(name, value);
     }
-    let status = headers.split(' ').nth(1).unwrap().parse().unwrap();
-    Response { status, headers, body }
+    async_http::send(console.address(), request, "").await.unwrap()
 }
 
 pub async fn get(console: &RunningConsole, path: &str) -> Response {
-    send(console, &format!("GET {path}"), &["Host: localhost"]).await
+    async_http::get(console.address(), path).await.unwrap()
 }
 
-impl Response {
-    /// Reads the body to its end.
-    pub async fn text(mut self) -> String {
-        let mut text = String::new();
-        let read = tokio::time::timeout(TIMEOUT, self.body.read_to_string(&mut text)).await;
-        read.expect("the response does not end").unwrap();
-        text
-    }
-
-    pub async fn json(self) -> Value {
-        self.text().await.parse().unwrap()
-    }
+pub async fn json(response: Response) -> Value {
+    response.text().await.unwrap().parse().unwrap()
 }
 
 /// An open page: applies events to its state, as the page in a browser does.
 pub struct Page {
-    pub events: Response,
+    events: Response,
+    /// The received bytes after the last applied event.
+    unread: Vec<u8>,
     state: Value,
 }
 
 impl Page {
     pub fn of(events: Response) -> Self {
         assert_eq!(events.status, 200);
-        let state = Value::Null;
-        Self { events, state }
+        Self { events, unread: Vec::new(), state: Value::Null }
+    }
+
+    /// Reads the remaining events to their end.
+    pub async fn remaining_text(self) -> String {
+        String::from_utf8_lossy(&self.unread).into_owned() + &self.events.text().await.unwrap()
     }
 
     /// Reads events until the state meets the condition, and returns that state.
@@ -109,11 +93,17 @@ impl Page {
         self.state.clone()
     }
 
-    async fn apply_next(&mut self) {
-        let mut event = String::new();
-        while !event.ends_with("\n\n") {
-            assert_ne!(self.events.body.read_line(&mut event).await.unwrap(), 0, "the events ended");
+    async fn next_event(&mut self) -> String {
+        loop {
+            if let Some(end) = self.unread.windows(2).position(|pair| pair == b"\n\n") {
+                return String::from_utf8(self.unread.drain(..end + 2).collect()).unwrap();
+            }
+            self.unread.extend(self.events.chunk().await.unwrap().expect("the events ended"));
         }
+    }
+
+    async fn apply_next(&mut self) {
+        let event = self.next_event().await;
         let (name, data) = event.split_once("\ndata: ").unwrap();
         match (name, data.parse().unwrap()) {
             ("event: state", state) => self.state = state,

@@ -1,26 +1,28 @@
 //! The console of an encrypted router is encrypted, and requires the same client certificates.
 
-use crate::support::{self, TIMEOUT};
+use crate::support;
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::tls::TlsConfig;
+use fulcrum_test_support::async_http::{self, Request};
 use fulcrum_test_support::certificates::{Authority, Holds};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::error::Elapsed;
 use tokio_rustls::TlsConnector;
 
 /// Returns whether the server answers a request for the page with 200.
-async fn serves_page(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
-    let mut status = [0; 12];
-    let exchange = async {
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await?;
-        stream.flush().await?;
-        stream.read_exact(&mut status).await
-    };
-    tokio::time::timeout(TIMEOUT, exchange).await.unwrap().is_ok() && status == *b"HTTP/1.1 200"
+async fn serves_page(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> bool {
+    match async_http::send_over(stream, Request::get("/").header("host", "localhost"), "").await {
+        Ok(response) => response.status == 200,
+        Err(error) => {
+            assert!(!error.is::<Elapsed>(), "{error}");
+            false
+        }
+    }
 }
 
 #[tokio::test]

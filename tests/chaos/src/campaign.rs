@@ -13,7 +13,7 @@ use crate::scenario::{ALL, PlanParameters, Requirements, Scenario};
 use crate::site::Site;
 use anyhow::{Context, Result, bail};
 use fulcrum_lab::recorded::now;
-use fulcrum_terminal::{Paint, span};
+use fulcrum_terminal::{Paint, Table, span};
 use fulcrum_types::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -45,11 +45,11 @@ pub fn choose_links(options: &Options) -> Result<Links> {
 /// Lists all scenarios with their requirements.
 #[must_use]
 pub fn list() -> String {
-    let mut lines = String::new();
+    let mut table = Table::new(&["scenario", "faults [requirements]"]);
     for scenario in ALL {
-        lines += &format!("{:<18} {}{}\n", scenario.name, scenario.about, shown(&scenario.bars));
+        table.row([scenario.name.to_owned(), format!("{}{}", scenario.about, shown(&scenario.bars))]);
     }
-    lines
+    table.render(Paint::plain())
 }
 
 fn shown(bars: &Requirements) -> String {

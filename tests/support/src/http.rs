@@ -1,35 +1,26 @@
-//! A minimal, blocking HTTP client. It speaks HTTP/1.0, so the end of the connection marks the end of the response.
+//! Blocking HTTP requests, for probes and scrapes. They need no runtime, so `xtask` can use them.
 
 use std::fmt::Display;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
 use std::time::Duration;
 
 /// The response to a request.
 #[derive(Debug)]
 pub struct Response {
-    /// The status code, or 0 if the response has none.
+    /// The status code.
     pub status: u16,
     /// The text after the headers.
     pub body: String,
 }
 
-/// Sends a `GET` request for the host `fulcrum.test`. `within` limits connecting, each write and each read.
+/// Sends a `GET` request. `within` limits the whole exchange, and is rounded down to seconds.
 ///
 /// # Errors
 /// The address is invalid, or the server does not respond in time.
 pub fn get(address: impl Display, path: &str, within: Duration) -> io::Result<Response> {
-    let address: SocketAddr = address.to_string().parse().map_err(io::Error::other)?;
-    let mut stream = TcpStream::connect_timeout(&address, within)?;
-    stream.set_read_timeout(Some(within))?;
-    stream.set_write_timeout(Some(within))?;
-    // Send the request in one write, because a server may respond and close the connection after the first line.
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: fulcrum.test\r\n\r\n").as_bytes())?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    Ok(Response { status: status.unwrap_or(0), body: body.to_owned() })
+    let request = minreq::get(format!("http://{address}{path}")).with_follow_redirects(false);
+    let response = request.with_timeout(within.as_secs()).send().map_err(io::Error::other)?;
+    Ok(Response { status: response.status_code, body: String::from_utf8_lossy(response.as_bytes()).into_owned() })
 }
 
 /// Returns the text of `/metrics`.

@@ -3,6 +3,8 @@
 //! `xtask` and the tests of the pure crates use this crate. It must therefore compile quickly, and depends on
 //! another crate of the workspace only for the feature `encodings`.
 
+#[cfg(feature = "async-http")]
+pub mod async_http;
 #[cfg(feature = "certificates")]
 pub mod certificates;
 pub mod cluster;

@@ -115,7 +115,7 @@ impl Display for Report {
 impl Report {
     fn ratios(&self) -> Table {
         let own_columns = Table::new(&["work"]).right(&["callers", "Fulcrum op/s"]);
-        let mut table = own_columns.left(&["peer"]).right(&["peer op/s", "ratio"]).left(&["goal"]);
+        let mut table = own_columns.left(&["peer"]).right(&["peer op/s", "ratio"]).left(&["goal", ""]);
 
         for case in &self.results {
             let own = [case.work.to_owned(), case.callers.to_string(), with_commas(case.fulcrum.per_second)];
@@ -123,14 +123,15 @@ impl Report {
                 table.row(own.clone());
             }
             for peer in &case.peers {
-                let goal = match peer.goal {
-                    Some(goal) if peer.ratio >= goal => format!("{goal:<4} met"),
-                    Some(goal) => format!("{goal:<4} missed"),
-                    None => String::new(),
+                let goal = peer.goal.map(|goal| goal.to_string()).unwrap_or_default();
+                let verdict = match peer.goal {
+                    Some(goal) if peer.ratio >= goal => "met",
+                    Some(_) => "missed",
+                    None => "",
                 };
                 let rate = with_commas(peer.medians.per_second);
                 let ratio = format!("{:.2}", peer.ratio);
-                table.row(own.iter().cloned().chain([peer.peer.to_owned(), rate, ratio, goal]));
+                table.row(own.iter().cloned().chain([peer.peer.to_owned(), rate, ratio, goal, verdict.to_owned()]));
             }
         }
         table

@@ -74,12 +74,12 @@ impl Release {
     }
 
     async fn request<T: DeserializeOwned>(&self, method: &str, path: &str, patch: &str) -> Result<T> {
-        let request = format!("{method} /api/v1/{path}");
-        let response = async { self.proxy.get_or_try_init(Proxy::start).await?.send(&request, patch).await };
+        let path = format!("/api/v1/{path}");
+        let response = async { self.proxy.get_or_try_init(Proxy::start).await?.send(method, &path, patch).await };
         tokio::time::timeout(ENDS_WITHIN, response)
             .await
             .unwrap_or_else(|late| Err(late.into()))
-            .with_context(|| format!("{request} failed"))
+            .with_context(|| format!("{method} {path} failed"))
     }
 
     /// Runs a shell script on a machine. The script receives `arguments` as `$1`, `$2` and so on.

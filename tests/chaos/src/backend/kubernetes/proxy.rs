@@ -3,11 +3,12 @@
 //! The backend polls pods while a fault is present. A new `kubectl` process for each poll would occupy a core, and slow
 //! down the cluster that the run measures.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use fulcrum_test_support::async_http::{self, Request};
+use serde::de::DeserializeOwned;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
@@ -37,20 +38,16 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// Returns the body of the response. With HTTP/1.0, it ends with the connection.
-    pub(super) async fn send<T: serde::de::DeserializeOwned>(&self, request: &str, patch: &str) -> Result<T> {
-        let mut stream = UnixStream::connect(&self.socket).await?;
-        let content = format!("Content-Type: application/json-patch+json\r\nContent-Length: {}", patch.len());
-        stream
-            .write_all(format!("{request} HTTP/1.0\r\nHost: localhost\r\n{content}\r\n\r\n{patch}").as_bytes())
-            .await?;
+    /// Sends a request to the API server, and returns the object in its response.
+    pub(super) async fn send<T: DeserializeOwned>(&self, method: &str, path: &str, patch: &str) -> Result<T> {
+        let request = Request::builder().method(method).uri(path);
+        let request = request.header("host", "localhost").header("content-type", "application/json-patch+json");
+        let response = async_http::send_over(UnixStream::connect(&self.socket).await?, request, patch).await?;
 
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        match response.split_once("\r\n\r\n") {
-            Some((head, body)) if head.starts_with("HTTP/1.0 2") => Ok(serde_json::from_str(body)?),
-            _ => bail!("the API server answered: {response}"),
-        }
+        let status = response.status;
+        let body = response.text().await?;
+        ensure!((200..300).contains(&status), "the API server answered with status {status}: {body}");
+        Ok(serde_json::from_str(&body)?)
     }
 }
 
