@@ -1,6 +1,6 @@
 //! Arguments of `fulcrum backup`.
 
-use clap::{Args, Subcommand, value_parser};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
 
 /// End of `fulcrum backup create --help`.
@@ -97,6 +97,10 @@ pub struct BackupRestoreArgs {
     /// Also restore into named keyspaces that contain data. Keys in the backup are overwritten, other keys stay
     #[arg(long)]
     pub over_existing: bool,
+    /// What a continued restore does with absent keys that it may have written before, and that clients may have deleted
+    /// since: restore or skip [default: stop and name them]
+    #[arg(long, value_name = "ACTION")]
+    pub absent_keys: Option<AbsentKeys>,
     /// Only show the plan
     #[arg(long)]
     pub dry_run: bool,
@@ -110,6 +114,15 @@ pub struct BackupRestoreArgs {
     /// Maximum number of batches in flight
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u64).range(1..=64))]
     pub parallel: u64,
+}
+
+/// The values of `fulcrum backup restore --absent-keys`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum AbsentKeys {
+    /// Write them, even if a client has deleted them
+    Restore,
+    /// Leave them absent, even if they were never written
+    Skip,
 }
 
 /// Parses `OLD=NEW` into the old and the new name.

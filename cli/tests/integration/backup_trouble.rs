@@ -235,6 +235,38 @@ fn a_killed_restore_continues_and_keeps_newer_writes() {
 }
 
 #[test]
+fn a_killed_restore_brings_no_deleted_key_back_unless_the_user_asks_for_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    dev.ok(&["keyspace", "create", "carts", "--groups", "1", "--mode", "leaderless"]);
+    let lines = folder.path().join("lines.tsv");
+    let line = |number| format!("cart {number:04}\t{}\n", value(number));
+    fs::write(&lines, (0..KEYS).map(line).collect::<String>()).unwrap();
+    dev.ok(&["import", "carts", &shown(&lines)]);
+    let backup = shown(&folder.path().join("backup"));
+    dev.ok(&["backup", "create", &backup]);
+    let keys_of = |name: &str| text(&dev.run(&["scan", name, "--keys-only"]).stdout).matches("cart ").count() as u64;
+
+    for (name, choice) in [("skipped", "skip"), ("restored", "restore")] {
+        let renamed = format!("carts={name}");
+        let restore = ["backup", "restore", &backup, "--as", &renamed, "--no-verify"];
+        let (router, _) = stalling(&dev.router, KEYS * VALUE as u64 / 2, u64::MAX);
+        let child = begin(&router, &[&restore[..], &["--parallel", "1"]].concat());
+        until("the restore has written a key", WITHIN, || keys_of(name) > 0);
+        signalled(child, Signal::KILL);
+
+        // The deleted keys are the first ones. The key of a client keeps the keyspace from being empty.
+        dev.ok(&["delete-range", name, "--prefix", "cart "]);
+        dev.ok(&["put", name, "live", "1"]);
+        reported(&dev.run(&restore), 1, &["is absent", "--absent-keys"]);
+        assert_eq!(dev.exit(&["get", name, "cart 0000"]), Some(3));
+        dev.ok(&[&restore[..], &["--absent-keys", choice]].concat());
+    }
+    assert_eq!(dev.exit(&["get", "skipped", "cart 0000"]), Some(3));
+    assert!(keys_of("restored") >= KEYS / 2);
+}
+
+#[test]
 fn a_restore_that_a_signal_has_stopped_sends_no_record_again() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);

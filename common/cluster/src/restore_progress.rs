@@ -20,7 +20,7 @@ pub enum Field {
     Start,
     /// Number of records that are done, in the order of the restore.
     Position,
-    /// 1 while records beyond the position may have been written.
+    /// The records after the position, up to this one, may have been written.
     InFlight,
 }
 

@@ -5,11 +5,12 @@
 //! | does not exist | create it with the saved options |
 //! | is empty | fill it |
 //! | holds an unfinished restore of this backup | continue after the stored position |
+//! | holds such a restore, but was emptied since | as `--absent-keys` says: fill it, or continue |
 //! | has other data | overwrite it, but only with `--over-existing` |
 
 use super::page_deadline;
 use super::progress::{Progress, ProgressStore};
-use crate::args::BackupRestoreArgs;
+use crate::args::{AbsentKeys, BackupRestoreArgs};
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::commands::keyspace::options_of;
@@ -20,8 +21,7 @@ use crate::outage::retry;
 use crate::render::{count, number_of};
 use fulcrum_client::{Admin, Client, Error, Keyspace, Range, Session};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_os::clock::{Clock, SystemClock};
-use fulcrum_types::{Level, RequestError, Version};
+use fulcrum_types::{Level, RequestError};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -72,9 +72,7 @@ pub(super) async fn make<'a>(
         let keyspace = client.keyspace(&name).in_session(&Session::new()).at(level).within(page_deadline(context));
         let progress = ProgressStore::new(keyspace.clone(), LoadedValues::of(&options), manifest, entry);
 
-        let action =
-            if exists { retry(|| action_for_existing(&keyspace, &progress)).await } else { Ok(Action::Create) };
-        let action = action.or_fail(format!("cannot read keyspace '{name}'"))?;
+        let action = if exists { action_for_existing(args, &keyspace, &progress).await? } else { Action::Create };
         let target = Target { entry, keyspace, options, progress, action };
         target.check_consent(args, manifest)?;
         targets.push(target);
@@ -101,26 +99,8 @@ impl Target<'_> {
         };
 
         show_plan(format!("{action} {rest}"));
-        self.warn_of_forgotten_deletes();
         warn_of_other_options(args, self.entry, name, &self.options);
         json!({"name": name, "from": self.entry.name, "action": action, "keys": self.entry.keys})
-    }
-
-    /// Warns if a continued restore can bring back deleted keys. It repeats the batches that were in flight, and
-    /// recognises a later delete only by its tombstone. That works only in ordered modes, until tombstones expire.
-    fn warn_of_forgotten_deletes(&self) {
-        let Action::Continue(Progress { start, was_in_flight: true, .. }) = self.action else { return };
-        let retention_ms = self.options.tombstone_retention.as_millis() as u64;
-        let tombstone_horizon = Version::bound_at(SystemClock.now().wall_ms.saturating_sub(retention_ms));
-        if self.options.mode.is_ordered() && Version(start) > tombstone_horizon {
-            return;
-        }
-
-        note(format!(
-            "warning: the last batches of the earlier restore of '{}' have an unknown outcome, and are written again; \
-             if clients have deleted keys of these batches since, delete them again afterwards",
-            self.keyspace.name()
-        ));
     }
 
     /// Creates the keyspace, if the plan says so.
@@ -156,18 +136,38 @@ impl Target<'_> {
 }
 
 /// Returns the action for a keyspace that exists.
-async fn action_for_existing(keyspace: &Keyspace, progress: &ProgressStore) -> Result<Action, Error> {
-    let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
-    let has_data = rows.try_next().await?.is_some();
-    Ok(action_for(progress.load().await?, has_data))
+async fn action_for_existing(
+    args: &BackupRestoreArgs,
+    keyspace: &Keyspace,
+    store: &ProgressStore,
+) -> Result<Action, CliError> {
+    let name = keyspace.name();
+    let examine = || async {
+        let mut rows = std::pin::pin!(keyspace.scan(Range::all()).keys_only().limit(1).rows());
+        let has_data = rows.try_next().await?.is_some();
+        Ok::<_, Error>((store.load().await?, has_data))
+    };
+    let (progress, has_data) = retry(examine).await.or_fail(format!("cannot read keyspace '{name}'"))?;
+
+    action_for(progress, has_data, args.absent_keys).ok_or_else(|| {
+        let what = format!("cannot continue the restore of keyspace '{name}'");
+        let why = "all keys that it has restored were deleted or have expired; nothing was changed";
+        CliError::new(Exit::Failed, "MAY_BE_DELETED", what, why)
+            .remedy("start again with `--absent-keys restore`, or restore only the rest with `--absent-keys skip`")
+    })
 }
 
-fn action_for(progress: Option<Progress>, has_data: bool) -> Action {
+/// Returns `None` if the user must decide whether deleted keys return.
+fn action_for(progress: Option<Progress>, has_data: bool, absent_keys: Option<AbsentKeys>) -> Option<Action> {
     match progress {
-        // A range delete leaves the progress behind, so an emptied keyspace starts again.
-        Some(progress) if has_data || progress.position == 0 => Action::Continue(progress),
-        _ if has_data => Action::Overwrite,
-        _ => Action::Fill,
+        Some(progress) if has_data || progress.position == 0 => Some(Action::Continue(progress)),
+        // Deletes leave the progress behind.
+        Some(progress) => match absent_keys? {
+            AbsentKeys::Restore => Some(Action::Fill),
+            AbsentKeys::Skip => Some(Action::Continue(progress)),
+        },
+        None if has_data => Some(Action::Overwrite),
+        None => Some(Action::Fill),
     }
 }
 
@@ -289,12 +289,14 @@ fn check_compatible(
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Progress, action_for};
+    use super::{AbsentKeys, Action, Progress, action_for};
 
     #[test]
-    fn a_keyspace_that_was_emptied_starts_again() {
-        let progress = Some(Progress { start: 1, position: 5, was_in_flight: false });
-        assert!(matches!(action_for(progress, false), Action::Fill));
-        assert!(matches!(action_for(progress, true), Action::Continue(_)));
+    fn a_keyspace_that_was_emptied_starts_again_only_on_request() {
+        let progress = Some(Progress { start: 1, position: 5, in_flight: 0 });
+        assert!(action_for(progress, false, None).is_none());
+        assert!(matches!(action_for(progress, false, Some(AbsentKeys::Restore)), Some(Action::Fill)));
+        assert!(matches!(action_for(progress, false, Some(AbsentKeys::Skip)), Some(Action::Continue(_))));
+        assert!(matches!(action_for(progress, true, None), Some(Action::Continue(_))));
     }
 }

@@ -24,8 +24,8 @@ pub(super) struct Progress {
     pub(super) start: u64,
     /// Number of records that are done, in the order of [`order`].
     pub(super) position: u64,
-    /// Whether records after `position` may have been written.
-    pub(super) was_in_flight: bool,
+    /// The records after `position`, up to this one, may have been written. All later ones certainly were not.
+    pub(super) in_flight: u64,
 }
 
 fn parse_number(value: &[u8]) -> Option<u64> {
@@ -51,17 +51,18 @@ impl ProgressStore {
     pub(super) async fn load(&self) -> Result<Option<Progress>, Error> {
         let found = self.keyspace.batch_get(Field::ALL.map(Field::key)).siblings().await?;
         let mut numbers = Vec::new();
-        for item in found.items {
+        for (field, item) in Field::ALL.into_iter().zip(found.items) {
             let values = item.map_err(Error::Request)?.values;
-            // A leaderless key can have several values. The lowest position is safe, because it only repeats records.
-            numbers.push(values.iter().filter_map(|sibling| parse_number(&sibling.value)).min());
+            let values = values.iter().filter_map(|sibling| parse_number(&sibling.value));
+            // A leaderless key can have several values. The widest range of records in flight is the safe one.
+            numbers.push(if field == Field::InFlight { values.max() } else { values.min() });
         }
 
         let [Some(source), Some(start), Some(position), Some(in_flight)] = numbers[..] else { return Ok(None) };
         if source != self.source {
             return Ok(None);
         }
-        Ok(Some(Progress { start, position, was_in_flight: in_flight == 1 }))
+        Ok(Some(Progress { start, position, in_flight }))
     }
 
     /// Records a new restore in place of any other.

@@ -9,6 +9,7 @@
 //!
 //! Tokens come last, so that applications cannot use the cluster before its data is complete.
 
+mod last_batches;
 mod records;
 mod report;
 
@@ -29,7 +30,8 @@ use crate::stop_signals::StopSignals;
 use fulcrum_client::{Admin, Client, Error, PlacementChange, v1};
 use fulcrum_os::clock::{Clock, SystemClock};
 use fulcrum_types::Version;
-use records::write_records;
+use last_batches::LastBatches;
+use records::{Omitted, write_records};
 use report::{RestoreResult, fail_on_differences, print_result, print_summaries};
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -54,8 +56,8 @@ struct Interruption {
 }
 
 impl Interruption {
-    /// Waits for a signal, and then until the stored position covers every written record. A continued restore would
-    /// otherwise write some records again, which clients may have deleted by then.
+    /// Waits for a signal, and then until the stored position covers every written record. A continued restore
+    /// could otherwise not tell which keys of the last batches clients have deleted.
     async fn wait(&self, mut signals: StopSignals) {
         signals.received().await;
         self.stop.cancel();
@@ -262,7 +264,9 @@ async fn restore_keyspace(
     // harmless: its group expires it.
     let expired_ms = now_ms.min(began.wall_ms);
 
-    let writing = write_records(args, directory, target, progress, expired_ms, interruption.stop.clone());
+    let last_batches = LastBatches::examine(directory, target, progress, now_ms, expired_ms).await?;
+    let omitted = Omitted { expired_ms, keys: last_batches.into_omitted_keys(target, args.absent_keys)? };
+    let writing = write_records(args, directory, target, progress, omitted, interruption.stop.clone());
     let (LoadResult { written, kept, refused }, expired) = interruption.shield(writing).await?;
     if let Some(first) = refused.first() {
         return Err(incomplete_error(target, &first.error));
