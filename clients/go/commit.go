@@ -216,7 +216,7 @@ func (tx *Tx) commit(
 	}
 
 	// OUTCOME_EXPIRED can also mean that the transaction has committed, and that its record has expired since.
-	response, err := tx.sendPastConflicts(ctx, request)
+	response, err := tx.send(ctx, request)
 	if len(writes) > 0 && hasCode(err, "UNKNOWN", "OUTCOME_EXPIRED") {
 		return tx.settle(lookUpCtx, request, asError(err))
 	}
@@ -234,32 +234,15 @@ func (tx *Tx) commit(
 	return nil
 }
 
-// sendPastConflicts sends a commit. Increments without reads stay valid after a lock conflict, so it repeats their commit
-// under a new id.
-func (tx *Tx) sendPastConflicts(ctx context.Context, request *pb.CommitRequest) (*pb.CommitResponse, error) {
-	hasIncrement := func(each *pb.CommitRequest_KeyWrite) bool { return isIncrement(each.Write) }
-	staysValid := len(request.Reads)+len(request.Ranges) == 0 && slices.ContainsFunc(request.Writes, hasIncrement)
-
-	for failures := 1; ; failures++ {
-		r := &retries{}
-		if len(request.Writes) > 0 {
-			r.mayRepeat = always
-		}
-		call := &pb.TransactionCall{Call: &pb.TransactionCall_Commit{Commit: request}}
-		answer, err := tx.client.callTransactions(ctx, r, call)
-		if !staysValid || !hasCode(err, "ABORTED") {
-			return answer.GetCommit(), err
-		}
-		kind := abortKind(err)
-		if (kind != pb.AbortCause_KIND_CONFLICT && kind != pb.AbortCause_KIND_LOCK_TIMEOUT) || !backOff(ctx, failures) {
-			return nil, err
-		}
-
-		request.FirstAttempt = cmp.Or(request.FirstAttempt, request.Id)
-		if request.Id, err = tx.client.newTransactionID(ctx); err != nil {
-			return nil, err
-		}
+// send sends a commit, and repeats it under the same id if its response is lost.
+func (tx *Tx) send(ctx context.Context, request *pb.CommitRequest) (*pb.CommitResponse, error) {
+	r := &retries{}
+	if len(request.Writes) > 0 {
+		r.mayRepeat = always
 	}
+	call := &pb.TransactionCall{Call: &pb.TransactionCall_Commit{Commit: request}}
+	answer, err := tx.client.callTransactions(ctx, r, call)
+	return answer.GetCommit(), err
 }
 
 // settle returns nil if the transaction has committed although its commit has no response.

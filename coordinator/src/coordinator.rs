@@ -11,6 +11,7 @@ use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
+use crate::internal_attempts::needs_internal_attempts;
 use crate::load::Load;
 use crate::metrics::Metrics;
 use crate::plan::plan;
@@ -23,9 +24,9 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
-use fulcrum_two_phase::{Options, Plan, Reply, RequestId, TwoPhase};
+use fulcrum_two_phase::{Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
+    AbortCause, CommitOutcome, CommitRequest, Committed, Fingerprint, GroupId, Locking, Participant, Priority, Receipt,
     RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
@@ -193,7 +194,7 @@ impl Coordinator {
             };
 
             // Dropping the locks releases them.
-            let locks = lock_id.and_then(|id| ReadLocks::admit(self.groups(), &self.0.lock_calls, id, &parts));
+            let locks = lock_id.and_then(|id| self.admit_locks(id, Fingerprint::READ_LOCKS, &parts));
             if read.locking == Locking::Release {
                 drop(locks);
                 return Ok(TransactionValues::default());
@@ -259,7 +260,12 @@ impl Coordinator {
 
             // Commits on the same counter start in sequence.
             let _permits = self.0.counters.enter(&plan, until).await;
-            match self.ask(ClientOperation::Commit(plan), until, trace).await {
+            let reply = if needs_internal_attempts(&plan) {
+                Box::pin(self.run_internal_attempts(plan, until, trace)).await
+            } else {
+                self.ask(ClientOperation::Commit(plan), until, trace).await
+            };
+            match reply {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break reply?,
             }
@@ -346,6 +352,11 @@ impl Coordinator {
         self.0.clock.now().wall_ms
     }
 
+    /// See [`ReadLocks::admit`].
+    pub(crate) fn admit_locks(&self, id: TransactionId, kind: Fingerprint, parts: &[PlannedRead]) -> Option<ReadLocks> {
+        ReadLocks::admit(self.groups(), &self.0.lock_calls, id, kind, parts)
+    }
+
     pub(crate) fn lists(&self) -> &Semaphore {
         &self.0.lists
     }
@@ -356,7 +367,11 @@ impl Coordinator {
 
     /// Returns the current cluster map. First waits until the map is at least as new as the map version in the session
     /// token.
-    async fn map_for_session(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
+    pub(crate) async fn map_for_session(
+        &self,
+        session: &SessionToken,
+        until: Instant,
+    ) -> Result<Arc<ClusterMap>, RequestError> {
         self.0.table.catch_up_briefly(session.map_version, until).await?;
         Ok(self.map())
     }

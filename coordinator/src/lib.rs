@@ -26,6 +26,7 @@ mod effects;
 mod event;
 mod event_loop;
 mod in_doubt;
+mod internal_attempts;
 mod load;
 mod lock_rights;
 mod look_up;

@@ -5,22 +5,26 @@
 
 use fulcrum_server::routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::PlannedRead;
-use fulcrum_types::{Operation, Participant, Priority, TransactionId};
+use fulcrum_types::{Fingerprint, Operation, Participant, Priority, RequestError, TransactionId};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Time limit for taking the locks, and for releasing them. Writers wait meanwhile for the locks that the read has.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ratio of the time that a read has left to its longest wait for locks.
-pub(crate) const DEADLINE_PER_LOCK_WAIT: u32 = 2;
+const DEADLINE_PER_LOCK_WAIT: u32 = 2;
+/// Pause before the next request to a group that grants no locks at present.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The locks of one read in all its groups. Dropping it releases them.
 pub(crate) struct ReadLocks {
     groups: Arc<dyn GroupClient>,
     id: TransactionId,
+    /// [`Fingerprint::READ_LOCKS`] or [`Fingerprint::LIMITED_READ_LOCKS`].
+    kind: Fingerprint,
     participants: Vec<Participant>,
     /// One permit for each group. The calls that release the locks outlive the request, so they keep the permits.
     permits: Arc<OwnedSemaphorePermit>,
@@ -33,23 +37,43 @@ impl ReadLocks {
         groups: Arc<dyn GroupClient>,
         calls: &Arc<Semaphore>,
         id: TransactionId,
+        kind: Fingerprint,
         parts: &[PlannedRead],
     ) -> Option<Self> {
         let count = u32::try_from(parts.len()).ok()?;
         let permits = Arc::new(calls.clone().try_acquire_many_owned(count).ok()?);
-        Some(Self { groups, id, participants: parts.iter().map(|part| part.participant).collect(), permits })
+        Some(Self { groups, id, kind, participants: parts.iter().map(|part| part.participant).collect(), permits })
     }
 
     /// Asks the groups for the locks. The read continues without the locks of a group that refuses or is too slow.
     pub(crate) async fn acquire(&self, priority: Priority, parts: &[PlannedRead], until: Instant) {
         let time_limit = CALL_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / DEADLINE_PER_LOCK_WAIT);
-        let _ = timeout(time_limit, join_all(parts.iter().map(|part| self.lock(priority, part, time_limit)))).await;
+        let until = Instant::now() + time_limit;
+
+        // Wait for the turn of one group without any lock. Locks that are held during such a wait would lengthen the
+        // turns of their groups, and these would then never have their pauses at the same time.
+        if self.kind == Fingerprint::LIMITED_READ_LOCKS
+            && let Some(first) = parts.iter().min_by_key(|part| part.participant)
+        {
+            let others = parts.iter().filter(|part| part.participant != first.participant);
+            self.lock(priority, first, until).await;
+            join_all(others.map(|part| self.lock(priority, part, until))).await;
+            return;
+        }
+        join_all(parts.iter().map(|part| self.lock(priority, part, until))).await;
     }
 
-    async fn lock(&self, priority: Priority, read: &PlannedRead, time_limit: Duration) {
-        let operation = Operation::Transaction(read.lock(self.id, priority));
-        // A missing lock can only make the validation fail.
-        let _ = self.groups.ask(read.participant, operation, time_limit).await;
+    /// Asks one group. A failure is harmless, because a missing lock can only make the validation fail.
+    async fn lock(&self, priority: Priority, read: &PlannedRead, until: Instant) {
+        while Instant::now() < until {
+            let time_left = until.saturating_duration_since(Instant::now());
+            let operation = Operation::Transaction(read.lock(self.id, priority, self.kind));
+            let answer = timeout_at(until, self.groups.ask(read.participant, operation, time_left)).await;
+            if !matches!(answer, Ok(Err(RequestError::Overloaded))) {
+                return;
+            }
+            sleep(RETRY_PAUSE.min(time_left)).await;
+        }
     }
 
     /// Leaves the release to the client.
@@ -61,7 +85,7 @@ impl ReadLocks {
 impl Drop for ReadLocks {
     fn drop(&mut self) {
         for to in self.participants.drain(..) {
-            let operation = Operation::Transaction(PlannedRead::unlock(self.id));
+            let operation = Operation::Transaction(PlannedRead::unlock(self.id, self.kind));
             let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
             let permits = self.permits.clone();
             self.groups.clone().submit(call, Box::new(move |_| drop(permits)));

@@ -24,8 +24,8 @@ const SOON: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct FakeGroups {
     asked: Mutex<Vec<(Participant, &'static str)>>,
-    /// The age of each request for read locks, in milliseconds.
-    lock_ages: Mutex<Vec<u64>>,
+    /// The kind of each request for read locks, and its age in milliseconds.
+    locks: Mutex<Vec<(Fingerprint, u64)>>,
     open: watch::Sender<bool>,
     silent: Option<GroupId>,
 }
@@ -138,7 +138,7 @@ impl GroupClient for FakeGroups {
         if let TransactionOperation::Prepare(request) = &step
             && request.only_locks()
         {
-            self.lock_ages.lock().push(request.id.begun_at_ms - request.priority.0.begun_at_ms);
+            self.locks.lock().push((request.fingerprint, request.id.begun_at_ms - request.priority.0.begun_at_ms));
         }
         let _ = self.open.subscribe().wait_for(|open| *open).await;
         if self.silent == Some(to.group) {

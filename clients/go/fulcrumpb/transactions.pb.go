@@ -30,7 +30,7 @@ const (
 	TransactionReadRequest_LOCKING_UNSPECIFIED TransactionReadRequest_Locking = 0
 	// Locks the keys and ranges before the read. `id` names the locks, and must be new for each such read. They last
 	// as long as the time from `first_attempt` to `id`, at least 1 s and at most 30 s. Without the right `write` in
-	// their keyspace, they last 1 s and are not always granted.
+	// their keyspace, a group grants them for at most half of the time.
 	TransactionReadRequest_LOCKING_ACQUIRE TransactionReadRequest_Locking = 1
 	// Releases the locks of the read with the same `id`, `keys` and `ranges`. The response is empty.
 	TransactionReadRequest_LOCKING_RELEASE TransactionReadRequest_Locking = 2

@@ -78,7 +78,7 @@ def test_increments_do_not_abort_each_other(fulcrum_db: fulcrum.Client, shared: 
             t.increment(shared, f"{prefix}{account % 6}")
         return t.attempt - 1
 
-    # A commit stops waiting for the earlier ones after half of its timeout, which a stalled machine can cause.
+    # A stalled machine can abort a commit without a conflict.
     with ThreadPoolExecutor(4) as pool:
         assert any(sum(pool.map(add, range(24))) == 0 for _ in range(3))
 

@@ -45,7 +45,7 @@ use crate::session::Session;
 use attempt::FinishedAttempt;
 use commit::CommitError;
 use controller::AttemptController;
-use fulcrum_types::{CommitRequest, Committed, InKeyspace, NamedKey, RangeRead, RequestError};
+use fulcrum_types::{Committed, InKeyspace, NamedKey, RangeRead, RequestError};
 use nested::Scope;
 use reader::{ReadMode, ReadSet};
 use std::future::Future;
@@ -90,9 +90,6 @@ macro_rules! options {
         }
 
         /// Sets the maximum number of attempts, including the first. By default, only the deadline limits them.
-        ///
-        /// A transaction with increments and no reads repeats only its commit after a lock conflict. These repetitions
-        /// do not count as attempts.
         pub fn attempts(mut self, attempts: u32) -> Self {
             self.options.attempts_max = attempts.max(1);
             self
@@ -292,42 +289,16 @@ impl Transactions {
             return Err(CommitError::Retryable(error));
         }
 
-        let committed = self.send_and_repeat_commit(controller, finished, request).await?;
+        let started_at = Instant::now();
+        let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
+        controller.add_commit_time(started_at.elapsed());
+
+        let committed = answer?;
         if let Some(session) = &self.options.session {
             for receipt in &committed.receipts {
                 session.observe(receipt);
             }
         }
         Ok(committed)
-    }
-
-    /// Sends a commit. If it has increments and no reads, repeats it under a new id after each lock conflict. Such a
-    /// commit depends on no value that could be outdated, so the closure need not run again.
-    async fn send_and_repeat_commit(
-        &self,
-        controller: &mut AttemptController,
-        finished: &FinishedAttempt,
-        mut request: CommitRequest,
-    ) -> Result<Committed, CommitError> {
-        loop {
-            let started_at = Instant::now();
-            let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
-            controller.add_commit_time(started_at.elapsed());
-
-            // Every other result goes to the caller, which may run the closure again.
-            let conflict = match answer {
-                Err(CommitError::Retryable(error)) if commit::is_lock_conflict(&error) => error,
-                answer => return answer,
-            };
-            let repeated = match finished.commit_request(controller.priority()) {
-                Some(request) if commit::increments_without_reads(&request) => request,
-                _ => return Err(CommitError::Retryable(conflict)),
-            };
-
-            // An id is used only once, so the repetition needs a new one.
-            let id =
-                Box::pin(controller.prepare_repetition(&self.client, conflict)).await.map_err(CommitError::Final)?;
-            request = CommitRequest { id, ..repeated };
-        }
     }
 }

@@ -135,15 +135,6 @@ function canRestart(error: unknown): boolean {
   );
 }
 
-function isLockConflict(error: unknown): boolean {
-  const kind = hasCode(error, 'ABORTED') && error.details?.abort?.kind;
-  return kind === v1.AbortCause.Kind.KIND_CONFLICT || kind === v1.AbortCause.Kind.KIND_LOCK_TIMEOUT;
-}
-
-function incrementsWithoutReads({ reads, ranges, writes }: v1.ICommitRequest): boolean {
-  return !reads?.length && !ranges?.length && Boolean(writes?.some(({ write }) => write?.increment));
-}
-
 /**
  * The handle that the function of a transaction receives. Reads see the transaction's own writes. Each method throws a
  * `TypeError` or `RangeError` for a wrong argument, and an {@link InvalidError} after the function has returned. Let
@@ -395,23 +386,6 @@ export class Transaction {
     return answer;
   }
 
-  /** Increments without reads stay valid after a lock conflict, so this repeats their commit under a new `id`. */
-  private async sendPastConflicts(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
-    const { deadline } = this.limits;
-    for (let count = 1; ; count++) {
-      try {
-        return await this.send({ ...commit });
-      } catch (error) {
-        if (!isLockConflict(error) || !incrementsWithoutReads(commit)) throw error;
-        await deadline.sleep(backoffMs(count));
-        if (deadline.isOver || deadline.signal?.aborted) throw error;
-      }
-
-      commit.firstAttempt ??= commit.id;
-      commit.id = (await this.core.clientId(deadline)).beginTransaction();
-    }
-  }
-
   /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
   private addToSessions(receipts: v1.Receipt[]): void {
     for (const { session } of this.keyspaces) {
@@ -431,7 +405,7 @@ export class Transaction {
     if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
 
     const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, writes };
-    const answer = await this.sendPastConflicts(commit).catch((error) => {
+    const answer = await this.send(commit).catch((error) => {
       // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
       if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
       return this.settle(commit, { keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);

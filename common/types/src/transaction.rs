@@ -8,6 +8,8 @@
 //! [`Vote`]. The **home group** prepares last, and its yes vote is the commit point. Afterwards each participant
 //! receives a [`Resolution`]. `docs/design/transactions.md` lists the preconditions and effects of each command.
 
+mod internal_attempt;
+
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::range_read::{ObservedRange, RangeCheck, RangeQuery};
@@ -74,6 +76,14 @@ pub struct Priority(pub TransactionId);
 /// transaction with the same id. It does not depend on the cluster map or on the number of retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint(#[serde(with = "crate::codec::fixed")] pub u128);
+
+/// Read locks have no contents to hash, so their fingerprint names their kind.
+impl Fingerprint {
+    /// Read locks that a group grants at any time.
+    pub const READ_LOCKS: Self = Self(0);
+    /// Read locks of a caller that may not write in the keyspace. A group grants them for at most half of the time.
+    pub const LIMITED_READ_LOCKS: Self = Self(1);
+}
 
 /// A group that a transaction touches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -13,8 +13,9 @@ impl Clock for StoppedWallClock {
     }
 }
 
-/// Returns the ages of the locks that a transaction of 20 s gets in `orders` and `prices`.
-async fn lock_ages(now_ms: u64, writable: &[&str]) -> Vec<u64> {
+/// Returns the kinds and ages of the locks that a transaction of 50 s gets in `orders` and `prices`.
+async fn locks_of(writable: &[&str]) -> Vec<(Fingerprint, u64)> {
+    let now_ms = 60_000;
     let mut map = map();
     map.add_keyspace("prices", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let table = Arc::new(RoutingTable::new(Arc::new(map)));
@@ -25,26 +26,24 @@ async fn lock_ages(now_ms: u64, writable: &[&str]) -> Vec<u64> {
 
     let read = TransactionRead {
         id: TransactionId::new(now_ms, 1, 2),
-        first_attempt: Some(TransactionId::new(now_ms - 20_000, 1, 1)),
+        first_attempt: Some(TransactionId::new(now_ms - 50_000, 1, 1)),
         keys: vec![named(key("a")), InKeyspace { keyspace: "prices".into(), what: key("a") }],
         locking: Locking::Acquire,
         ..TransactionRead::default()
     };
-    let values =
-        coordinator.read_with_rights(read, !writable.is_empty(), |name| writable.contains(&name), until(), None);
+    let values = coordinator.read_with_rights(read, |name| writable.contains(&name), until(), None);
     assert_eq!(values.await.unwrap().observed.len(), 2);
     assert_eq!(groups.count("resolve"), 0);
-    groups.lock_ages.lock().clone()
+    groups.locks.lock().clone()
 }
 
 #[tokio::test]
-async fn locks_without_the_right_to_write_are_short_and_leave_time_to_writers() {
-    assert_eq!(lock_ages(60_500, &["orders", "prices"]).await, [20_000, 20_000]);
-    assert_eq!(lock_ages(60_000, &["orders"]).await, [20_000, 1_000]);
-    assert_eq!(lock_ages(60_500, &["orders"]).await, [20_000]);
-    assert_eq!(lock_ages(62_999, &["orders"]).await, [20_000]);
-    assert_eq!(lock_ages(63_000, &["other"]).await, [1_000, 1_000]);
-    assert!(lock_ages(60_000, &[]).await.is_empty());
+async fn locks_without_the_right_to_write_are_limited() {
+    let unlimited = (Fingerprint::READ_LOCKS, 50_000);
+    let limited = (Fingerprint::LIMITED_READ_LOCKS, 30_000);
+    assert_eq!(locks_of(&["orders", "prices"]).await, [unlimited, unlimited]);
+    assert_eq!(locks_of(&["orders"]).await, [limited, unlimited]);
+    assert_eq!(locks_of(&[]).await, [limited, limited]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,7 +55,15 @@ async fn a_release_counts_against_the_limit_until_its_calls_end() {
         keys: Vec::new(),
         ranges: Vec::new(),
     };
-    let admit = || ReadLocks::admit(FakeGroups::new(false), &calls, TransactionId::default(), &[part(1), part(2)]);
+    let admit = || {
+        ReadLocks::admit(
+            FakeGroups::new(false),
+            &calls,
+            TransactionId::default(),
+            Fingerprint::READ_LOCKS,
+            &[part(1), part(2)],
+        )
+    };
     drop(admit().unwrap());
     assert!(admit().is_none());
 

@@ -28,6 +28,7 @@ mod hot_slots;
 mod in_doubt;
 mod intent_reads;
 mod lock_queue;
+mod lock_turns;
 mod lock_waits;
 mod moves;
 mod pending_reads;

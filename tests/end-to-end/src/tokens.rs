@@ -2,6 +2,7 @@
 //! termination of open streams.
 
 mod backups;
+mod read_locks;
 mod streams;
 mod world;
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import contextvars
-import copy
 import itertools
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -288,7 +287,7 @@ class Transaction:
             request.writes.add(keyspace=name, write=write).write.key = key
 
         try:
-            response = await self._send_commit()
+            response = await self._core.call(wire.COMMIT, request, Retries(self._deadline, bool(self._writes) or None))
         except FulcrumError as error:
             # `OUTCOME_EXPIRED` does not prove that nothing was applied.
             if not (self._writes and error.code in ("UNKNOWN", "OUTCOME_EXPIRED")):
@@ -304,26 +303,6 @@ class Transaction:
             if (failed.keyspace, failed.key) in self._fences:
                 raise LeaseLostError(f"the lock {shown(failed.key)} was lost; the transaction was not applied")
             raise wire.condition_failed(failed.keyspace, failed.key, response.condition_failed.current_version)
-
-    async def _send_commit(self) -> txn.CommitResponse:
-        """Increments without reads stay valid after a lock conflict, so their commit is repeated under a new id."""
-        request = self._request
-        conflicts = 0
-        while True:
-            try:
-                return await self._core.call(wire.COMMIT, request, Retries(self._deadline, bool(self._writes) or None))
-            except FulcrumError as error:
-                conflicts += 1
-                pause = backoff(conflicts)
-                has_time = now() + 2 * pause < self._deadline
-                if not (has_time and _is_lock_conflict(error) and _increments_without_reads(request)):
-                    raise
-
-            await asyncio.sleep(pause)
-            request = self._request = copy.deepcopy(request)
-            if not request.HasField("first_attempt"):
-                request.first_attempt.CopyFrom(request.id)
-            request.id.CopyFrom((await self._core.client_id(self._deadline)).begin_transaction())
 
     async def _settle(self, cause: FulcrumError, deadline: float) -> txn.CommitResponse:
         """Looks up the outcome of a commit that has no response."""
@@ -402,15 +381,6 @@ def _apply_increment(place: Place, counter: bytes, increment: pb.Write.Increment
     if increment.HasField("at_least") and int(counter) + increment.by < increment.at_least:
         raise wire.condition_failed(*place, 0)
     return b"%d" % (int(counter) + increment.by)
-
-
-def _is_lock_conflict(error: FulcrumError) -> bool:
-    kinds = pb.AbortCause.KIND_CONFLICT, pb.AbortCause.KIND_LOCK_TIMEOUT
-    return error.code == "ABORTED" and error.details is not None and error.details.abort.kind in kinds
-
-
-def _increments_without_reads(commit: txn.CommitRequest) -> bool:
-    return not (commit.reads or commit.ranges) and any(entry.write.HasField("increment") for entry in commit.writes)
 
 
 def _may_run_again(error: FulcrumError) -> bool:

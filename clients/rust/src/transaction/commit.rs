@@ -13,8 +13,8 @@ use crate::retry::{FinalError, Retries};
 use crate::session::Session;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{
-    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, Mutation, OutcomeResponse, Receipt,
-    RequestError, TransactionOutcome,
+    AbortCause, ClientId, CommitOutcome, CommitRequest, Committed, ErrorAction, OutcomeResponse, Receipt, RequestError,
+    TransactionOutcome,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -53,18 +53,6 @@ impl From<Error> for CommitError {
 fn may_commit_anew(error: &RequestError) -> bool {
     let is_own_abort = matches!(error, RequestError::Aborted { cause: AbortCause::Client, .. });
     is_own_abort || error.action() == ErrorAction::RestartTransaction
-}
-
-/// Whether the transaction was aborted because another one held a lock.
-pub(super) fn is_lock_conflict(error: &RequestError) -> bool {
-    matches!(error, RequestError::Aborted { cause: AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. }, .. })
-}
-
-/// Whether a commit has an increment and no reads. After a lock conflict, the client repeats such a commit without
-/// running the closure again.
-pub(super) fn increments_without_reads(request: &CommitRequest) -> bool {
-    let increments = request.writes.iter().any(|write| matches!(write.what.mutation, Mutation::Increment { .. }));
-    increments && request.reads.is_empty() && request.ranges.is_empty()
 }
 
 impl ClientInner {

@@ -111,28 +111,8 @@ impl AttemptController {
 
     /// Handles a failed attempt: pauses before the next one, or gives up.
     pub(super) async fn prepare_retry(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
-        if self.attempts >= self.attempts_max {
-            return Err(self.gave_up(error));
-        }
-        self.back_off(client, error).await
-    }
-
-    /// Pauses after an aborted commit. Returns the new id under which the same attempt repeats it.
-    pub(super) async fn prepare_repetition(
-        &mut self,
-        client: &Client,
-        error: RequestError,
-    ) -> Result<TransactionId, Error> {
-        self.back_off(client, error).await?;
-        self.last_id = client.inner.transaction_id(self.until).await?;
-        Ok(self.last_id)
-    }
-
-    /// Records an abort and sleeps. Gives up if the pause would reach the deadline.
-    async fn back_off(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
-        let failures = self.retries.values().sum::<u32>() + 1;
-        let pause = backoff::pause_after(failures);
-        if Instant::now() + pause >= self.until {
+        let pause = backoff::pause_after(self.attempts);
+        if self.attempts >= self.attempts_max || Instant::now() + pause >= self.until {
             return Err(self.gave_up(error));
         }
 

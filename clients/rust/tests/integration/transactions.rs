@@ -108,24 +108,6 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
     assert!(sent.iter().all(|commit| commit.priority == Priority(sent[0].id)));
 }
 
-#[tokio::test]
-async fn a_lock_conflict_ends_an_attempt_with_increments_only_if_it_has_read() {
-    let (fake, client) = connected().await;
-    fake.react([Reaction::Refuse(conflict()), Reaction::Refuse(conflict())]);
-    let done = client.commit().attempts(1).increment("accounts", "anne", 1).await.unwrap();
-    assert_eq!((done.attempts, done.retries), (1, [("conflict", 2)].into()));
-    let sent = commits(&fake);
-    assert!(sent[0].id < sent[1].id && sent[1].id < sent[2].id);
-    assert_eq!((sent[2].id, sent[2].priority), (done.id, Priority(sent[0].id)));
-
-    fake.react([Reaction::Answer, Reaction::Refuse(conflict())]);
-    let done = client.transaction(async |t| {
-        t.increment("accounts", "anne", 1);
-        t.get("savings", "bert").await
-    });
-    assert_eq!(done.await.unwrap().attempts, 2);
-}
-
 /// Simulates a client that was suspended while replicated time advanced, so its attempt fails with `OutcomeExpired`.
 /// The client must request a new client id, which gives the next attempt a current begin time.
 #[tokio::test]

@@ -53,9 +53,10 @@ pub struct PlannedRead {
 }
 
 impl PlannedRead {
-    /// Returns the request that takes read locks on the keys and ranges. `id` names the locks.
+    /// Returns the request that takes read locks on the keys and ranges. `id` names the locks, and `kind` is
+    /// [`Fingerprint::READ_LOCKS`] or [`Fingerprint::LIMITED_READ_LOCKS`].
     #[must_use]
-    pub fn lock(&self, id: TransactionId, priority: Priority) -> TransactionOperation {
+    pub fn lock(&self, id: TransactionId, priority: Priority, kind: Fingerprint) -> TransactionOperation {
         let unchecked = |query: &RangeQuery| RangeCheck { range: query.range.clone(), ..RangeCheck::default() };
         let part = Part {
             reads: self.keys.iter().map(|key| Observed::default().check(key.clone())).collect(),
@@ -67,7 +68,7 @@ impl PlannedRead {
         TransactionOperation::Prepare(Box::new(PrepareRequest {
             id,
             priority,
-            fingerprint: Fingerprint::default(),
+            fingerprint: kind,
             home: self.participant,
             participants: vec![self.participant],
             seen: None,
@@ -77,10 +78,10 @@ impl PlannedRead {
     }
 
     /// Returns the request that releases the read locks `id`. Its marker also rejects a lock request in flight.
-    /// A client chooses `id`, so the fingerprint must protect a prepared transaction with the same id.
+    /// A client chooses `id`, so `kind` must protect a prepared transaction with the same id.
     #[must_use]
-    pub fn unlock(id: TransactionId) -> TransactionOperation {
-        let verdict = Verdict::Abort { of: Some(Fingerprint::default()), cause: AbortCause::Client };
+    pub fn unlock(id: TransactionId, kind: Fingerprint) -> TransactionOperation {
+        let verdict = Verdict::Abort { of: Some(kind), cause: AbortCause::Client };
         TransactionOperation::Resolve(vec![Resolution { id, verdict }])
     }
 }

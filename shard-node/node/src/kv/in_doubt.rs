@@ -16,15 +16,17 @@
 //!
 //! **Read locks.** A transaction that aborts repeatedly can lock keys before it reads them. Such locks are stored as a
 //! prepared transaction that never commits. They time out here too, and the primary releases them without a call.
+//! Limited read locks expire with their turn (`lock_turns`).
 
 use super::calls::{CallPurpose, GroupCalls};
+use super::lock_turns::LockTurns;
 use super::replica::LocalReplica;
 use crate::context::NodeContext;
 use crate::node::NodeSettings;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, Priority, RequestError, Resolution,
-    TransactionAnswer, TransactionId, TransactionOperation, Verdict,
+    AbortCause, Answer, Answered, Decide, Decision, Fingerprint, GroupId, Mono, PrepareRequest, Priority, RequestError,
+    Resolution, TransactionAnswer, TransactionId, TransactionOperation, Verdict,
 };
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,10 @@ struct Doubt {
 impl Doubt {
     /// When the primary asks for the decision.
     fn deadline(&self, settings: &NodeSettings) -> Mono {
+        // The first check of read locks is their expiry.
+        if self.only_locks {
+            return self.since;
+        }
         let after_silence = self.heartbeat.unwrap_or(self.since) + settings.in_doubt_timeout;
         after_silence.min(self.since + settings.in_doubt_max)
     }
@@ -139,6 +145,7 @@ pub(super) struct InDoubt {
     verdicts: BTreeMap<TransactionId, Verdict>,
     /// Decisions to propose at the end of this iteration of the event loop.
     to_propose: BTreeMap<TransactionId, Verdict>,
+    turns: LockTurns,
 }
 
 impl InDoubt {
@@ -159,26 +166,36 @@ impl InDoubt {
 
         // Read locks get no heartbeats, so they have a longer timeout.
         let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
-        let timeout = match read_locks {
-            Some(locks) => settings.in_doubt_timeout.max(read_lock_duration(id, locks.priority)),
-            None => settings.in_doubt_timeout,
+        let due = match read_locks {
+            Some(locks) if locks.fingerprint == Fingerprint::LIMITED_READ_LOCKS => {
+                self.turns.grant(now, id, read_lock_duration(settings, id, locks.priority))
+            }
+            Some(locks) => now + read_lock_duration(settings, id, locks.priority),
+            None => now + settings.in_doubt_timeout,
         };
 
-        let next_step = NextStep::Check(now + timeout);
+        let next_step = NextStep::Check(due);
         let only_locks = read_locks.is_some();
         self.schedule.insert(id, next_step);
         self.doubts.insert(id, Doubt { since: now, heartbeat: None, next_step, was_asked: false, only_locks });
     }
 
+    /// Whether a prepare asks for limited read locks that must wait for their next turn.
+    pub(super) fn is_out_of_turn(&self, settings: &NodeSettings, now: Mono, request: &PrepareRequest) -> bool {
+        let is_limited = request.fingerprint == Fingerprint::LIMITED_READ_LOCKS && request.only_locks();
+        is_limited && !self.turns.admits(now, read_lock_duration(settings, request.id, request.priority))
+    }
+
     /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
-    pub(super) fn on_resolved(&mut self, id: TransactionId) -> bool {
+    pub(super) fn on_resolved(&mut self, now: Mono, id: TransactionId) -> bool {
         self.to_propose.remove(&id);
         self.verdicts.remove(&id);
-        let doubt = self.remove(id);
+        let doubt = self.remove(now, id);
         doubt.is_some_and(|doubt| doubt.was_asked)
     }
 
-    fn remove(&mut self, id: TransactionId) -> Option<Doubt> {
+    fn remove(&mut self, now: Mono, id: TransactionId) -> Option<Doubt> {
+        self.turns.release(now, id);
         let doubt = self.doubts.remove(&id)?;
         self.schedule.remove(id, doubt.next_step);
         Some(doubt)
@@ -247,7 +264,7 @@ impl InDoubt {
     ) {
         // The transaction may have been resolved meanwhile.
         let Some(prepared) = replica.transactions().find_prepared(id) else {
-            self.remove(id);
+            self.remove(now, id);
             return;
         };
 
@@ -332,10 +349,10 @@ impl InDoubt {
 
 /// How long the read locks of attempt `id` should last. They get no heartbeats, so they last as long as the earlier
 /// attempts of their transaction took.
-fn read_lock_duration(id: TransactionId, priority: Priority) -> Duration {
+fn read_lock_duration(settings: &NodeSettings, id: TransactionId, priority: Priority) -> Duration {
     let Priority(first_attempt) = priority;
     let attempts_took = Duration::from_millis(id.begun_at_ms.saturating_sub(first_attempt.begun_at_ms));
-    attempts_took.min(MAX_TRANSACTION_AGE)
+    attempts_took.min(MAX_TRANSACTION_AGE).max(settings.in_doubt_timeout)
 }
 
 /// Converts the home group's decision into the verdict for a participant. The decision must come from the home group

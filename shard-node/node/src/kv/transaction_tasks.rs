@@ -121,7 +121,7 @@ impl KeyValueService {
 
             TransactionEvent::Released { id, committed } => {
                 let took = in_doubt.age(id, now.mono).unwrap_or_default();
-                let on_its_own = in_doubt.on_resolved(id);
+                let on_its_own = in_doubt.on_resolved(now.mono, id);
                 self.lock_waits().wake(node, now, id);
                 for (request, read) in self.transactions.pending_reads.take_resolved(id) {
                     self.ask_permit(request, read);

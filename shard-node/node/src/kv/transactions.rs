@@ -36,6 +36,9 @@ impl KeyValueService {
                 Command::Transact { at: self.replica.as_participant(), request }
             }
             TransactionOperation::Prepare(request) => {
+                if self.transactions.in_doubt.is_out_of_turn(&node.settings, now, &request) {
+                    return arrival.reject(node, RequestError::Overloaded);
+                }
                 self.hot_slots.meter(&self.replica, now).count_part(&request.part);
                 Command::Prepare { give_way: self.lock_waits().gives_way_to(&request), request }
             }

@@ -2,6 +2,7 @@
 //! Nothing may stay in doubt or be applied in part, and all clients must receive the same outcome.
 
 mod dropped_keyspace;
+mod increments;
 mod range_delete;
 mod starving_read;
 

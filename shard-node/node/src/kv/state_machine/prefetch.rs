@@ -24,7 +24,12 @@ impl StateMachine {
         match command {
             Some(Command::Write(requests)) => writes = self.prefetch_writes(store, requests, now),
             Some(Command::Transact { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
-            Some(Command::Prepare { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
+            Some(Command::Prepare { request, .. }) => {
+                self.prefetch_part(store, request.id, &request.part, now);
+                if let Some(id) = request.client_attempt() {
+                    self.prefetch_transaction(store, id, now);
+                }
+            }
             Some(Command::Decide(decide)) => self.prefetch_transaction(store, decide.id, now),
             Some(Command::Resolve(resolutions)) => {
                 for resolution in resolutions {

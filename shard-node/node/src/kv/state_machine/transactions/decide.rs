@@ -14,6 +14,9 @@
 //! | an abort, or a rejected prepare (`Refused`) | aborted |
 //! | a prepare whose home is another group | usually that group's name |
 //! | none | aborted, and the group records that |
+//!
+//! A coordinator can run several *internal attempts* for one attempt of a client. Their commit also needs the first
+//! decision of the client's attempt, so at most one of them commits.
 
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions};
@@ -21,7 +24,9 @@ use crate::kv::state_machine::moves::Moves;
 use crate::kv::state_machine::writer::EntryWriter;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
 use fulcrum_storage::StorageError;
-use fulcrum_types::{AbortCause, Decide, Decision, Fingerprint, Participant, TransactionAnswer, TransactionId};
+use fulcrum_types::{
+    AbortCause, Decide, Decision, Fingerprint, Participant, PrepareRequest, TransactionAnswer, TransactionId,
+};
 
 impl Transactions {
     /// Returns the recorded decision of a transaction. If there is none, records an abort.
@@ -113,6 +118,30 @@ impl Transactions {
         } else {
             self.schedule_record(writer.store, self.commit_expiry(id, &commit), id);
         }
+    }
+
+    /// Whether `request` would commit an internal attempt for a client's attempt that already has a record.
+    pub(super) fn is_client_attempt_decided(
+        &self,
+        writer: &EntryWriter<'_>,
+        request: &PrepareRequest,
+    ) -> Result<bool, StorageError> {
+        let Some(id) = request.client_attempt() else { return Ok(false) };
+        Ok(self.record_as_home(writer.store, writer.moves, id)?.is_some())
+    }
+
+    /// Records the commit of an internal attempt under the client's id too. No participant has prepared that id, so the
+    /// record needs no resolve.
+    pub(super) fn commit_client_attempt(
+        &mut self,
+        writer: &mut EntryWriter<'_>,
+        request: &PrepareRequest,
+        commit: &CommitRecord,
+    ) {
+        let Some(id) = request.client_attempt() else { return };
+        let record = TransactionRecord::Committed(CommitRecord { unresolved: false, ..commit.clone() });
+        self.put_record(writer, id, &record);
+        self.schedule_record(writer.store, self.commit_expiry(id, commit), id);
     }
 
     /// Records an abort, even for an unknown transaction id. Past the maximum transaction age no record is needed,

@@ -9,6 +9,7 @@
 //! | --- | --- | --- |
 //! | the transaction has no record here | the answer follows from that record | - |
 //! | no pause for a backup, valid age, slots served | rejected | no |
+//! | the client's attempt is undecided, if this is an internal one | refused | yes |
 //! | no conflicting lock | blocked, or a prepare is refused by wait-die | only a refusal |
 //! | reads, conditions and increments are valid | aborted or refused | yes |
 
@@ -99,7 +100,9 @@ impl Transactions {
         };
 
         // Vote no after a lost conflict or a failed validation. That vote is final.
+        let is_superseded = self.is_client_attempt_decided(writer, request)?;
         let abort_cause = match (self.lock_conflict(&keys, request), give_way) {
+            _ if is_superseded => Some(AbortCause::NotPrepared { group: self.place.group }),
             (Some(LockConflict::Wait(by)), None) => return Ok(ApplyOutcome::Blocked { by }),
             (Some(LockConflict::Wait(with) | LockConflict::Die(with)), _) => Some(AbortCause::Conflict { with }),
             (None, Some(with)) => Some(AbortCause::Conflict { with }),
@@ -116,6 +119,7 @@ impl Transactions {
         self.break_read_locks(writer, &keys, id)?;
         if request.decides() {
             let commit = commit_record(request, writer.moment);
+            self.commit_client_attempt(writer, request, &commit);
             return self.commit(writer, id, &request.part, commit);
         }
         self.record_prepare(writer, request, keys)?;

@@ -379,6 +379,53 @@ fn read_locks_last_as_long_as_the_earlier_attempts_and_are_never_overdue() {
 }
 
 #[test]
+fn limited_read_locks_cover_a_slow_attempt_and_leave_half_of_the_time_to_writers() {
+    let (mut world, primary) = World::settled();
+    let lock = |world: &mut World, number, age_ms| {
+        let id = world.id(number);
+        let first_attempt = TransactionId { begun_at_ms: id.begun_at_ms - age_ms, ..id };
+        let limit = |request: &mut PrepareRequest| request.fingerprint = Fingerprint::LIMITED_READ_LOCKS;
+        world.ask(primary, changed(read_lock(id, first_attempt, &["a"]), limit))
+    };
+
+    // Later locks join the turn, and their lifetime counts from its start.
+    assert!(is_prepared(lock(&mut world, 1, 4_000)));
+    world.pass(3_000);
+    assert_eq!(lock(&mut world, 2, 2_000).err(), Some(RequestError::Overloaded));
+    assert!(is_prepared(lock(&mut world, 3, 5_000)));
+    world.pass(1_800);
+    assert!(!world.has_no_locks(primary));
+    world.pass(400);
+    assert!(world.has_no_locks(primary));
+
+    // The pause is as long as the turn, whatever age a reader claims. It does not concern other read locks.
+    world.pass(4_500);
+    assert_eq!(lock(&mut world, 4, 30_000).err(), Some(RequestError::Overloaded));
+    let id = world.id(5);
+    assert!(is_prepared(world.ask(primary, read_lock(id, id, &["a"]))));
+    world.pass(800);
+    assert!(is_prepared(lock(&mut world, 6, 0)));
+}
+
+#[test]
+fn only_one_internal_attempt_commits_and_none_after_an_abort_of_its_client() {
+    let (mut world, primary) = World::settled();
+    let [committed, aborted] = [1, 2].map(|n| world.id(n));
+    let attempt = |client: TransactionId, number: u64, value| {
+        let commit = commit_here(client.internal_attempt(number), part(&[], &[("a", value)]));
+        changed(commit, |request| request.priority = Priority(client))
+    };
+    assert!(is_committed(world.ask(primary, attempt(committed, 1, "first"))));
+    assert!(!is_committed(world.ask(primary, attempt(committed, 2, "second"))));
+    let decision = answer_of(world.ask(primary, decide(committed, AbortCause::Client)));
+    assert!(matches!(decision, TransactionAnswer::Decision(Decision::Committed { .. })), "{decision:?}");
+
+    world.ask(primary, decide(aborted, AbortCause::Client)).unwrap();
+    assert!(!is_committed(world.ask(primary, attempt(aborted, 3, "late"))));
+    assert_eq!(world.value(primary, "a").as_deref(), Some("first"));
+}
+
+#[test]
 fn a_transaction_with_read_locks_does_not_give_way() {
     let (mut world, primary) = World::settled();
     let [writer, holder, reader, lock] = [0, 1, 2, 3].map(|n| world.id(n));
