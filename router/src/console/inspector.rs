@@ -156,7 +156,7 @@ impl Inspector {
     ) -> Result<v1::ScanPage, RequestError> {
         // If the keyspace is missing, the scan reports that, after it has checked the caller's rights.
         if let (Some(key), Ok(keyspace)) = (after, self.kv.keyspace(&request.keyspace)) {
-            request.resume_token = crate::kv::scan::token_after(keyspace.id, &key);
+            request.resume_token = crate::kv::scan::resume_token::after(keyspace.id, &key);
         }
         let kv = self.kv.clone();
         let request = request_from(caller, request, DEADLINE);

@@ -9,16 +9,10 @@
 //! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
 //! fails, and the scan continues with the new map.
 //!
-//! A *boundary* separates the keys that the scan has covered from the rest of its range. A resume token has one of
-//! three forms. The keyspace's id has 8 bytes, and makes the token invalid in another cluster or keyspace:
-//!
-//! | bytes | meaning |
-//! | --- | --- |
-//! | none | in a request, the start of the range; in a page, its end |
-//! | keyspace id, `1`, key | continue after this key, the last row of a page |
-//! | keyspace id, `2`, boundary | continue at this boundary, for example after a page without rows |
+//! A *boundary* separates the keys that the scan has covered from the rest of its range.
 
 mod merge;
+pub(crate) mod resume_token;
 
 use crate::dispatch::{RoutedRequest, validate_bound};
 use crate::kv::{GROUP_BYTES, KvService, charge_call, unexpected_answer};
@@ -52,10 +46,6 @@ const ROUNDS_TRACED: u64 = 8;
 const UNRESERVED_ROWS: u64 = 24;
 /// Estimated memory of one such row.
 const DECODED_ROW_BYTES: usize = 256;
-
-/// This byte of a resume token says whether the scan continues after a key, or at a boundary.
-const RESUME_AFTER: u8 = 1;
-const RESUME_AT: u8 = 2;
 
 /// Channel for the pages, or for the error that ends the scan.
 type PageSender = mpsc::Sender<Result<v1::ScanPage, Status>>;
@@ -198,7 +188,7 @@ impl Scan {
     fn page_to_wire(&self, mut page: Page) -> v1::ScanPage {
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
-            Some((key, _)) => token_after(self.keyspace.id, key),
+            Some((key, _)) => resume_token::after(self.keyspace.id, key),
             None => self.resume_token(),
         };
         let count = page.rows.len() as u64;
@@ -216,7 +206,7 @@ impl Scan {
 
     /// Returns a token for the rows that no page has contained yet. It is never empty.
     pub(crate) fn resume_token(&self) -> Bytes {
-        token(self.keyspace.id, RESUME_AT, self.merge.position())
+        resume_token::at(self.keyspace.id, self.merge.position())
     }
 
     /// Runs one round of reads in parallel.
@@ -319,31 +309,17 @@ fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Ro
     }
 }
 
-/// Returns the resume token for the rows after `key`.
-pub(crate) fn token_after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
-    token(keyspace, RESUME_AFTER, key)
-}
-
-/// Encodes a resume token. `kind` is [`RESUME_AFTER`] or [`RESUME_AT`].
-fn token(keyspace: KeyspaceId, kind: u8, position: &[u8]) -> Bytes {
-    [&keyspace.0.to_be_bytes()[..], &[kind], position].concat().into()
-}
-
 /// Returns the boundary at which a scan with this resume token continues. It is empty at the beginning.
 fn resume_at(token: &Bytes, keyspace: KeyspaceId, direction: Direction) -> Result<Bytes, RequestError> {
     if token.is_empty() {
         return Ok(Bytes::new());
     }
 
-    let (id, boundary) = match token.split_first_chunk() {
-        Some((id, [RESUME_AFTER, key @ ..])) => (id, direction.after(key)),
-        Some((id, [RESUME_AT, boundary @ ..])) => (id, token.slice_ref(boundary)),
-        _ => {
-            let reason = "this release cannot read the resume token; start the scan again".into();
-            return Err(RequestError::Invalid { reason });
-        }
+    let Some((id, boundary)) = resume_token::decode(token, direction) else {
+        let reason = "this release cannot read the resume token; start the scan again".into();
+        return Err(RequestError::Invalid { reason });
     };
-    if u64::from_be_bytes(*id) != keyspace.0 {
+    if id != keyspace {
         return Err(other_history());
     }
     Ok(boundary)
@@ -369,10 +345,10 @@ mod tests {
     fn a_resume_token_continues_after_its_key_or_at_its_boundary() {
         for (direction, after_k) in [(Direction::Forward, "k\0"), (Direction::Reverse, "k")] {
             let id = KeyspaceId(7);
-            assert_eq!(resume_at(&token_after(id, b"k"), id, direction).unwrap(), after_k);
-            assert_eq!(resume_at(&token(id, RESUME_AT, b"k"), id, direction).unwrap(), "k");
-            assert_eq!(resume_at(&token(id, 9, b"k"), id, direction).unwrap_err().code(), "INVALID");
-            assert_eq!(resume_at(&token_after(KeyspaceId(8), b"k"), id, direction), Err(other_history()));
+            assert_eq!(resume_at(&resume_token::after(id, b"k"), id, direction).unwrap(), after_k);
+            assert_eq!(resume_at(&resume_token::at(id, b"k"), id, direction).unwrap(), "k");
+            assert_eq!(resume_at(&"another form".into(), id, direction).unwrap_err().code(), "INVALID");
+            assert_eq!(resume_at(&resume_token::after(KeyspaceId(8), b"k"), id, direction), Err(other_history()));
             assert_eq!(resume_at(&Bytes::new(), id, direction).unwrap(), "");
         }
     }

@@ -36,7 +36,7 @@ pub const MANIFEST: Target =
     Target { name: "manifest", read: fuzz::read_manifest, samples: || vec![fuzz::manifest_sample()] };
 /// The messages between replicas, and between routers and nodes.
 pub const MESSAGES: Target = Target { name: "messages", read: messages::read, samples: messages::samples };
-/// Tokens of clients, watches and sessions, and causal contexts.
+/// Tokens of clients, scans, watches and sessions, and causal contexts.
 pub const TOKENS: Target = Target { name: "tokens", read: tokens::read, samples: tokens::samples };
 /// The data files and the manifest of a backup.
 pub const BACKUP: Target = Target { name: "backup", read: backup::read, samples: backup::samples };

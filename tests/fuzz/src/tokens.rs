@@ -1,11 +1,16 @@
 //! The tokens that return from clients, as text and as protocol buffers. Every decoder gets every input.
 
+// A dependency on the router would add a whole server to the instrumented build.
+#[path = "../../../router/src/kv/scan/resume_token.rs"]
+mod resume_token;
+
 use crate::golden_bytes;
+use bytes::Bytes;
 use fulcrum_api::secret;
 use fulcrum_api::wire::v1;
 use fulcrum_client::Session;
 use fulcrum_replication::leaderless::context_entries;
-use fulcrum_types::{SessionToken, WatchToken};
+use fulcrum_types::{Direction, KeyRange, KeyspaceId, SessionToken, WatchToken};
 use prost::Message;
 
 const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
@@ -24,6 +29,8 @@ pub(crate) fn read(input: &[u8]) -> bool {
         Session::import(&text).is_ok_and(|session| check_session(&session)),
         watch.is_ok_and(|token| check_watch(&token)),
         session.is_ok_and(|token| check_session(&Session::from_token(token))),
+        check_scan(input, Direction::Forward),
+        check_scan(input, Direction::Reverse),
         // This decodes a causal context without comparing its checksum.
         context_entries(input).is_some(),
     ];
@@ -39,6 +46,8 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         SESSION.into(),
         v1::WatchToken::from(watch).encode_to_vec(),
         v1::SessionToken::from(&session.token()).encode_to_vec(),
+        resume_token::after(KeyspaceId(7), b"key").into(),
+        resume_token::at(KeyspaceId(7), b"key").into(),
     ];
     samples.extend(golden_bytes(RECORDS, "context: "));
     samples
@@ -47,6 +56,21 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
 /// A token must survive its text form.
 fn check_watch(token: &WatchToken) -> bool {
     assert_eq!(token.to_string().parse().as_ref(), Ok(token));
+    true
+}
+
+/// A resume token must keep a scan within its range, and its boundary must survive another token.
+fn check_scan(input: &[u8], direction: Direction) -> bool {
+    let Some((keyspace, boundary)) = resume_token::decode(&Bytes::copy_from_slice(input), direction) else {
+        return false;
+    };
+
+    let range = KeyRange::prefix(b"k");
+    let rest = range.rest(direction, boundary.clone());
+    assert!(rest.is_empty() || (range.start <= rest.start && !rest.end.is_empty() && rest.end <= range.end));
+
+    let token = resume_token::at(keyspace, &boundary);
+    assert_eq!(resume_token::decode(&token, direction), Some((keyspace, boundary)));
     true
 }
 

@@ -1,0 +1,42 @@
+//! The resume token of a scan. It has one of three forms:
+//!
+//! | bytes | meaning |
+//! | --- | --- |
+//! | none | in a request, the start of the range; in a page, its end |
+//! | keyspace id, `1`, key | continue after this key, the last row of a page |
+//! | keyspace id, `2`, boundary | continue at this boundary, for example after a page without rows |
+//!
+//! The keyspace's id has 8 bytes, and makes the token invalid in another cluster or keyspace.
+//!
+//! `tests/fuzz` includes this file, so it must use no other module of the router.
+
+use bytes::Bytes;
+use fulcrum_types::{Direction, KeyspaceId};
+
+const AFTER_KEY: u8 = 1;
+const AT_BOUNDARY: u8 = 2;
+
+/// Returns the token for the rows after `key`.
+pub(crate) fn after(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
+    encode(keyspace, AFTER_KEY, key)
+}
+
+/// Returns the token for the rows beyond `boundary`.
+pub(crate) fn at(keyspace: KeyspaceId, boundary: &[u8]) -> Bytes {
+    encode(keyspace, AT_BOUNDARY, boundary)
+}
+
+fn encode(keyspace: KeyspaceId, form: u8, position: &[u8]) -> Bytes {
+    [&keyspace.0.to_be_bytes()[..], &[form], position].concat().into()
+}
+
+/// Returns the keyspace of a token, and the boundary at which its scan continues. `None` if it is empty or malformed.
+pub(crate) fn decode(token: &Bytes, direction: Direction) -> Option<(KeyspaceId, Bytes)> {
+    let (id, rest) = token.split_first_chunk()?;
+    let boundary = match rest {
+        [AFTER_KEY, key @ ..] => direction.after(key),
+        [AT_BOUNDARY, boundary @ ..] => token.slice_ref(boundary),
+        _ => return None,
+    };
+    Some((KeyspaceId(u64::from_be_bytes(*id)), boundary))
+}
