@@ -1,6 +1,6 @@
 //! The data directory: its owner, its lock, and whether it was closed cleanly. It contains:
 //!
-//! - `identity`: format, cluster, node, a random tag and a checksum, as text.
+//! - `identity`, `identity-copy`: the [identity], with the format, the cluster, the node and a random tag.
 //! - `lock`: locked while the directory is in use.
 //! - `clean`: exists only after a clean shutdown. Without it, acknowledged writes may be missing if `fsync` is not
 //!   `always`.
@@ -12,10 +12,11 @@
 //! - `damaged`: the files that a [salvage](super::salvage()) has set aside.
 //! - `cluster-version`: the newest cluster version that the node has used (module `version_file`).
 
+pub(super) mod identity;
+
 use super::error::StorageError;
 use super::os::{File, OpenMode, os};
 use fulcrum_types::NodeId;
-use std::fmt::Display;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,7 @@ pub struct DataDirectoryOwner {
 pub(super) struct Directory {
     path: PathBuf,
     tag: u64,
+    had_damaged_identity: bool,
     /// Dropping the file releases the lock.
     _lock: File,
 }
@@ -54,7 +56,8 @@ impl Directory {
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
 
-        let mut directory = Directory { path: path.to_owned(), tag: os().random_u64(), _lock: lock };
+        let tag = os().random_u64();
+        let mut directory = Directory { path: path.to_owned(), tag, had_damaged_identity: false, _lock: lock };
         let is_new = directory.load_or_create_identity(owner)?;
         let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
@@ -79,9 +82,14 @@ impl Directory {
         self.tag
     }
 
+    /// Whether this start has found one file of the identity damaged or missing.
+    pub(super) fn had_damaged_identity(&self) -> bool {
+        self.had_damaged_identity
+    }
+
     /// Whether the disk still returns a small file.
     pub(super) fn is_readable(&self) -> bool {
-        os().read(&self.file("identity")).is_ok()
+        identity::FILES.iter().any(|name| os().read(&self.file(name)).is_ok())
     }
 
     pub(super) fn display_path(&self) -> String {
@@ -105,74 +113,6 @@ impl Directory {
     /// Marks the directory as closed cleanly.
     pub(super) fn mark_clean(&self) -> Result<(), StorageError> {
         self.write_file("clean", &[]).map_err(|error| self.io_error(error))
-    }
-
-    /// Checks the owner of the directory. Returns true if the directory was empty and now belongs to this node.
-    fn load_or_create_identity(&mut self, owner: &DataDirectoryOwner) -> Result<bool, StorageError> {
-        match os().read(&self.file("identity")) {
-            Ok(bytes) => {
-                let text = String::from_utf8(bytes).map_err(|error| self.damaged_identity(error))?;
-                self.tag = self.check_identity_text(&text, owner)?;
-                Ok(false)
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.create_identity(owner)?;
-                Ok(true)
-            }
-            // A failed read does not prove damage, so the error must not advise giving up the directory.
-            Err(error) => Err(self.io_error(error)),
-        }
-    }
-
-    /// Assigns an empty directory to `owner`.
-    fn create_identity(&self, owner: &DataDirectoryOwner) -> Result<(), StorageError> {
-        if os().exists(&self.tables()) {
-            return Err(self.damaged_identity("the file is missing"));
-        }
-        if owner.cluster.lines().count() != 1 {
-            return Err(self.damaged_identity("the cluster id must be a single line"));
-        }
-
-        let fields = format!("format {FORMAT}\ncluster {}\nnode {}\ntag {}\n", owner.cluster, owner.node.0, self.tag);
-        let text = format!("{fields}checksum {}\n", crc32fast::hash(fields.as_bytes()));
-        self.write_file("identity", text.as_bytes()).map_err(|error| self.io_error(error))
-    }
-
-    /// Checks the text of the identity file, and returns its tag.
-    fn check_identity_text(&self, text: &str, owner: &DataDirectoryOwner) -> Result<u64, StorageError> {
-        let path = self.display_path();
-        let field = |name: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.ok_or_else(|| self.damaged_identity(format!("the line '{name}' is missing")))
-        };
-
-        // Compare the checksum first. A damaged number would otherwise look like another format, cluster or node.
-        if let Some((fields, checksum)) = text.rsplit_once("checksum ")
-            && checksum.trim().parse() != Ok(crc32fast::hash(fields.as_bytes()))
-        {
-            return Err(self.damaged_identity("wrong checksum"));
-        }
-
-        // This program supports exactly one format.
-        let found: u64 = field("format")?.parse().map_err(|error| self.damaged_identity(error))?;
-        if found > FORMAT {
-            return Err(StorageError::NewerFormat { path, found, supported: FORMAT });
-        }
-        if found < FORMAT {
-            return Err(StorageError::OlderFormat { path, found, supported: FORMAT });
-        }
-
-        // The directory must belong to this node of this cluster.
-        let cluster = field("cluster")?;
-        if cluster != owner.cluster {
-            return Err(StorageError::OtherCluster { path, found: cluster.into(), expected: owner.cluster.clone() });
-        }
-        let node = NodeId(field("node")?.parse().map_err(|error| self.damaged_identity(error))?);
-        if node != owner.node {
-            return Err(StorageError::OtherNode { path, found: node, expected: owner.node });
-        }
-
-        field("tag")?.parse().map_err(|error| self.damaged_identity(error))
     }
 
     /// Durably removes the mark of a clean shutdown. Returns whether it existed.
@@ -218,10 +158,6 @@ impl Directory {
     pub(super) fn sync_tables(&self) -> io::Result<()> {
         os().sync_folder(&self.tables())
     }
-
-    fn damaged_identity(&self, reason: impl Display) -> StorageError {
-        StorageError::Identity { path: self.display_path(), reason: reason.to_string() }
-    }
 }
 
 /// Creates a directory and its missing parents, and syncs the directories that name them.
@@ -256,51 +192,18 @@ fn io_error(path: &Path, error: io::Error) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs;
 
     fn owner(cluster: &str, node: u64) -> DataDirectoryOwner {
         DataDirectoryOwner { cluster: cluster.into(), node: NodeId(node) }
     }
 
-    fn error_of(path: &Path, owner: &DataDirectoryOwner) -> StorageError {
-        Directory::open(path, owner).err().expect("the directory must not open")
-    }
-
     #[test]
-    fn a_data_directory_opens_only_for_its_owner_and_only_once() {
+    fn a_data_directory_opens_only_once() {
         let temporary = tempfile::tempdir().unwrap();
-        let path = temporary.path();
-        let (held, clean) = Directory::open(path, &owner("one", 1)).unwrap();
+        let open = || Directory::open(temporary.path(), &owner("one", 1));
+        let (_held, clean) = open().unwrap();
         assert!(clean, "a new directory must count as clean");
-        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Locked { .. }));
-        drop(held);
-        assert!(matches!(error_of(path, &owner("two", 1)), StorageError::OtherCluster { .. }));
-        assert!(matches!(error_of(path, &owner("one", 2)), StorageError::OtherNode { .. }));
-        let text = fs::read_to_string(path.join("identity")).unwrap();
-        fs::write(path.join("identity"), text.replace("node 1", "node 3")).unwrap();
-        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Identity { .. }));
-        let newer = FORMAT + 1;
-        fs::write(path.join("identity"), format!("format {newer}\ncluster one\nnode 1\n")).unwrap();
-        assert!(matches!(
-            error_of(path, &owner("one", 1)),
-            StorageError::NewerFormat { found, .. } if found == newer
-        ));
-        fs::write(path.join("identity"), "format 1\ncluster one\nnode 1\n").unwrap();
-        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::OlderFormat { found: 1, .. }));
-        // Format 6 stored retry outcomes without their slots.
-        fs::write(path.join("identity"), "format 6\ncluster one\nnode 1\n").unwrap();
-        let refusal = error_of(path, &owner("one", 1)).to_string();
-        assert!(refusal.contains("format 6") && refusal.contains("export the data"), "{refusal}");
-        fs::write(path.join("identity"), "nonsense").unwrap();
-        assert!(matches!(error_of(path, &owner("one", 1)), StorageError::Identity { .. }));
-    }
-
-    #[test]
-    fn a_failed_read_of_the_identity_is_not_damage() {
-        let temporary = tempfile::tempdir().unwrap();
-        fs::create_dir(temporary.path().join("identity")).unwrap();
-        let error = error_of(temporary.path(), &owner("one", 1));
-        assert!(matches!(error, StorageError::Io { .. }), "{error}");
+        assert!(matches!(open(), Err(StorageError::Locked { .. })));
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl DiskBackend {
         // The start of the threads includes the recovery of the journal and the tables.
         let (directory, clean) = Directory::open(path, owner)?;
         let engine = Arc::new(Engine::new(directory, options, Arc::new(wake)));
-        if os().exists(&set_aside_folder(path)) {
+        if os().exists(&set_aside_folder(path)) || engine.directory().had_damaged_identity() {
             engine.files.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
         }
         let (threads, Resumed { checkpointing, recent }) = StorageThreads::start(engine.clone(), notifier)?;

@@ -5,7 +5,7 @@ mod checkpoint;
 mod crash;
 mod damage;
 mod deleted;
-mod files;
+pub(crate) mod files;
 mod full;
 mod mirror;
 mod reclaim;

@@ -179,8 +179,7 @@ impl Scenario<'_> {
         }
 
         if let Err(error) = self.driver.start() {
-            use StorageError::{CorruptStore, Identity, Unreadable};
-            assert!(matches!(error, CorruptStore { .. } | Identity { .. } | Unreadable { .. }), "{error}");
+            assert!(matches!(error, StorageError::CorruptStore { .. } | StorageError::Unreadable { .. }), "{error}");
         }
     }
 }

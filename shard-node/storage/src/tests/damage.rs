@@ -319,7 +319,6 @@ fn random_damage_never_causes_wrong_reads() {
         match check(copy.path(), &model, &how) {
             Ok(()) => harmless += 1,
             Err(StorageError::CorruptStore { .. } | StorageError::Unreadable { .. }) => refused += 1,
-            Err(_) if victim == Path::new("identity") => refused += 1,
             Err(other) => panic!("{how}: {other}"),
         }
     }

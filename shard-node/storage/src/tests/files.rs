@@ -9,7 +9,7 @@ use tempfile::TempDir;
 pub(super) const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
 
 /// Creates a temporary directory, in memory if possible. Opening a store takes dozens of fsyncs.
-pub(super) fn temporary() -> TempDir {
+pub(crate) fn temporary() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempfile::tempdir().unwrap())
 }
 

@@ -114,6 +114,8 @@ fn a_failed_read_is_no_damage_if_the_whole_disk_fails() {
     let (backend, _, _done) = super::mirror::open_disk(copy.path());
     let read = || backend.get(Space::State, &key(GROUPS[0], 0));
     assert!(matches!(read(), Err(StorageError::Unreadable { .. })));
-    std::fs::remove_file(copy.path().join("identity")).unwrap();
+    for name in directory::identity::FILES {
+        std::fs::remove_file(copy.path().join(name)).unwrap();
+    }
     assert!(matches!(read(), Err(StorageError::Io { .. })));
 }
