@@ -1,8 +1,9 @@
 //! The disk space that a node keeps for itself, so that it can always start, delete, drop and merge.
 //!
 //! The *reserve* is the space that no new data may use. Another program could take it, so the node holds its last part,
-//! the *working space*, in the `ballast` file. The *available* space is the free space plus that file. A write that
-//! finds no space shrinks the file by what it needs, and the file grows again as soon as the node frees space.
+//! the *working space*, in the `ballast` file. The file also holds room for the changes that are not in the tables yet.
+//! The *available* space is the free space plus that file. A write that finds no space shrinks the file by what it
+//! needs, and the file grows again as soon as the node frees space.
 //!
 //! Freeing space needs space. Each kind of write therefore stops while the next kind still has room:
 //!
@@ -49,6 +50,9 @@ const SMALL_WORKING_BYTES: u64 = 8 * MIB;
 const SHARES: u64 = 24;
 /// The disk is exhausted below this many shares.
 const EXHAUSTED_SHARES: u64 = 16;
+/// The changes that are not in the tables take at most this many times the largest journal file: a running checkpoint,
+/// the next one, and the growth of the journal.
+const UNWRITTEN_JOURNALS: u64 = 3;
 /// The ballast leaves this many bytes to the small files that the node writes outside the engine. It also shrinks by at
 /// least as many.
 const SLACK_BYTES: u64 = 128 * 1024;
@@ -112,6 +116,14 @@ impl Reserve {
         let for_files = WORKING_FILES * state.largest_table_bytes.max(state.largest_journal_bytes);
         let least = self.checkpoint_bytes.saturating_mul(WORKING_CHECKPOINTS).min(scaled(SMALL_WORKING_BYTES));
         for_files.max(least).min(self.bytes / 4 * 3) / SHARES * count
+    }
+
+    /// The size that the ballast should have. If another program fills the disk during a flood of writes, their
+    /// checkpoints must not use up the working space. They leave no garbage, so deletes would never resume.
+    fn ballast_bytes(&self) -> u64 {
+        let state = self.state();
+        let unwritten_bytes = UNWRITTEN_JOURNALS * state.largest_journal_bytes;
+        (self.shares(&state, SHARES) + unwritten_bytes).min(self.bytes / 8 * 7)
     }
 
     /// The size from which changes need a checkpoint, in bytes.
@@ -219,9 +231,9 @@ impl Reserve {
         has_released
     }
 
-    /// Makes the ballast hold the working space, as far as the disk allows. Then measures the available space.
+    /// Gives the ballast its size, as far as the disk allows. Then measures the available space.
     pub(super) fn restore_ballast(&self) {
-        let wanted_bytes = self.shares(&self.state(), SHARES);
+        let wanted_bytes = self.ballast_bytes();
         let held_bytes = self.ballast.bytes();
 
         // Grow the ballast into the free space. Shrink it only if it is far too large and the disk has ample room.
