@@ -39,8 +39,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use table::Lookup;
 
-/// After a miss, the pool reads twice as far ahead as the walk has come, within these limits in bytes.
-const READ_AHEAD_BYTES: RangeInclusive<usize> = 8 * 1024..=1024 * 1024;
+/// After a miss, the pool reads twice as far ahead as the walk has come, up to this many bytes.
+///
+/// There is no minimum. The kernel takes adjacent blocks for the start of a long read, and then reads about 100 kB.
+const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
 
 /// Names the tree that holds a key. The ids have the order of their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,11 +137,11 @@ impl Tables {
         }))
     }
 
-    /// Makes the pool load about `bytes` of a range into the cache.
+    /// Makes the pool load about `bytes` of a range into the cache, and at least the first record of each run.
     fn read_ahead(&self, tree: &Arc<Tree>, range: KeyRange, direction: Direction, bytes: usize) {
         let tree = tree.clone();
         let files = self.files.clone();
-        let mut bytes_left = bytes.clamp(*READ_AHEAD_BYTES.start(), *READ_AHEAD_BYTES.end());
+        let mut bytes_left = bytes.min(READ_AHEAD_BYTES_MAX);
 
         self.pool.fetch(move || {
             for record in walk_runs(tree.runs(), &files, &range, direction, Access::Fetch).map_while(Result::ok) {
