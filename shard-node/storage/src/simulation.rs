@@ -8,6 +8,8 @@
 //! `STORAGE_SEEDS=0..1000` selects the seeds.
 
 #[cfg(test)]
+mod cold_scans;
+#[cfg(test)]
 mod driver;
 #[cfg(test)]
 mod faults;
@@ -33,7 +35,10 @@ use machine::Machine;
 use {driver::Driver, fulcrum_types::Mono, std::ops::Range};
 
 #[cfg(test)]
-const DEFAULT_SEEDS: Range<u64> = 0..24;
+const DEFAULT_SEEDS: Range<u64> = 0..40;
+/// The seeds that have found bugs.
+#[cfg(test)]
+const REGRESSION_SEEDS: [u64; 2] = [7_913, 23_443];
 
 /// Whether this thread belongs to a simulation.
 pub(crate) fn is_active() -> bool {
@@ -54,7 +59,7 @@ pub(crate) fn on_new_machine<T>(work: impl FnOnce() -> T) -> T {
 fn run(seed: u64) -> Option<Mono> {
     Machine::new(seed).enter();
     // Steady writes take much longer than faults, so they get few seeds.
-    let scenario = match seed % 100 {
+    let scenario = match seed % 200 {
         0 => steady::run_overwrites,
         1 => steady::run_flood,
         _ if seed % 10 == 3 => full_disk::run,
@@ -82,6 +87,13 @@ fn the_engine_agrees_with_the_model() {
     assert!(failed.is_empty(), "the seeds {failed:?} failed; STORAGE_SEEDS=7..8 replays seed 7");
 }
 
+#[test]
+fn the_seeds_that_have_found_bugs_pass() {
+    for seed in REGRESSION_SEEDS {
+        assert!(run(seed).is_some(), "seed {seed}");
+    }
+}
+
 /// Every operation takes a random time, so any difference between two runs changes their ends.
 #[test]
 fn a_seed_repeats_exactly() {
@@ -98,7 +110,7 @@ fn each_planted_bug_is_found() {
     let mut survivors = Vec::new();
     for bug in planted::ALL.iter().filter(|bug| bug.part == "storage") {
         let active = planted::activate(bug.name);
-        let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(0..500));
+        let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(0..1_000));
         let Some(seed) = seeds.find(|seed| run(*seed).is_none()) else {
             survivors.push(bug.name);
             continue;

@@ -74,8 +74,8 @@ impl Driver {
         self.store.as_mut().expect("the store must be open")
     }
 
-    /// Opens the store, and checks that it holds a prefix of the steps with all acknowledged ones.
-    pub(super) fn start(&mut self) -> Outcome {
+    /// Opens the store without reading from it.
+    pub(super) fn open(&mut self) -> Outcome {
         let (sender, completions) = channel();
         let notifier: Notifier = Arc::new(move |done| drop(sender.send(done)));
         let owner = DataDirectoryOwner { cluster: "simulation".into(), node: NodeId(1) };
@@ -86,7 +86,12 @@ impl Driver {
         self.completions = completions;
         self.in_flight = None;
         self.awaiting_sync.clear();
+        Ok(())
+    }
 
+    /// Opens the store, and checks that it holds a prefix of the steps with all acknowledged ones.
+    pub(super) fn start(&mut self) -> Outcome {
+        self.open()?;
         let found = Progress {
             journaled: self.stored_step(JOURNALED_STEP_GROUP)?,
             deferred: self.stored_step(DEFERRED_STEP_GROUP)?,

@@ -1,6 +1,6 @@
 //! The scenario with faults. It has three phases:
 //!
-//! 1. Several processes in turn write and read at random. They meet crashes, power losses, I/O errors, a full disk, and
+//! 1. Up to 16 processes in turn write and read at random. They meet crashes, power losses, I/O errors, a full disk, and
 //!    damage that parity can repair.
 //! 2. The faults end. The idle store must repair all damage and free its garbage.
 //! 3. Any file gets any damage. The store may report it, but must never return wrong data.
@@ -37,7 +37,9 @@ pub(super) fn run(driver: &mut Driver) {
         driver,
     };
 
-    for _ in 0..scenario.driver.random.u32(2..12) {
+    // Most runs are short, because each new run tries other options. Some are long, and collect more files.
+    let most_processes = 1 << scenario.driver.random.u32(1..5);
+    for _ in 0..scenario.driver.random.u32(1..=most_processes) {
         match scenario.run_process() {
             Ok(()) => {}
             Err(StorageError::Full { .. }) => assert!(with_disk(|disk| disk.was_ever_full())),

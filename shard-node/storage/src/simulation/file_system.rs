@@ -26,6 +26,8 @@ pub(super) struct Inode {
     pub(super) bytes: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<FileChange>,
+    /// The bytes that take no space. The padding and parity of a table would dominate such small files.
+    pub(super) uncounted_bytes: u64,
     pub(super) is_damaged: bool,
     /// When the file was created, or last read to its end. Only the scrub reads the end of an intact table file.
     pub(super) checked_at: Mono,
@@ -69,13 +71,17 @@ fn write(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     content[offset..end].copy_from_slice(bytes);
 }
 
-/// The bytes of a file that take no space. The padding and parity of a table would dominate such small files.
-pub(super) fn uncounted_bytes(path: &Path) -> u64 {
-    let is_table = path.parent().is_some_and(|folder| folder.ends_with("tables"));
-    if is_table { 2 * PAGE_BYTES as u64 } else { 0 }
-}
-
 impl Inode {
+    pub(super) fn new_file(path: &Path, now: Mono) -> SharedInode {
+        let is_table = path.parent().is_some_and(|folder| folder.ends_with("tables"));
+        let uncounted_bytes = if is_table { 2 * PAGE_BYTES as u64 } else { 0 };
+        Arc::new(Mutex::new(Self { uncounted_bytes, checked_at: now, ..Self::default() }))
+    }
+
+    fn used_bytes(&self) -> u64 {
+        (self.bytes.len() as u64).saturating_sub(self.uncounted_bytes)
+    }
+
     pub(super) fn change(&mut self, change: FileChange) {
         change.apply(&mut self.bytes);
         self.unsynced.push(change);
@@ -143,10 +149,7 @@ impl FileSystem {
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
-        let used = |(path, inode): (&PathBuf, &SharedInode)| {
-            (inode.lock().bytes.len() as u64).saturating_sub(uncounted_bytes(path))
-        };
-        self.names.iter().map(used).sum()
+        self.names.values().map(|inode| inode.lock().used_bytes()).sum()
     }
 
     pub(super) fn change(&mut self, change: NameChange) {

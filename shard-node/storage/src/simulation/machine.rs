@@ -1,6 +1,6 @@
 //! The simulated operating system. Each operation of its disk takes a random time, and can fail.
 
-use super::file_system::{FileChange, FileSystem, NameChange, ROOT, SharedInode, uncounted_bytes};
+use super::file_system::{FileChange, FileSystem, Inode, NameChange, ROOT, SharedInode};
 use super::threads::Scheduler;
 use crate::DiskSpace;
 use crate::os::{File, OpenFile, OpenMode, Os, RealOs};
@@ -81,6 +81,8 @@ pub(super) struct Disk {
     latency_ns: u64,
     /// Number of operations so far.
     operations: u64,
+    /// The bytes that reads have asked for so far.
+    pub(super) read_bytes: u64,
     /// This operation fails.
     error_at: Option<u64>,
     /// From this operation on, the process is dead, so none has an effect.
@@ -186,8 +188,7 @@ impl Os for SimulatedOs {
         let inode = match (find(path), mode) {
             (Ok(_), OpenMode::CreateNew) => return Err(ErrorKind::AlreadyExists.into()),
             (Err(_), OpenMode::Create | OpenMode::CreateNew) => {
-                let inode = SharedInode::default();
-                inode.lock().checked_at = self.now();
+                let inode = Inode::new_file(path, self.now());
                 change_name(NameChange::Create(path.into(), inode.clone()))?;
                 inode
             }
@@ -251,7 +252,10 @@ impl OpenFile for SimulatedFile {
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        let result = operate(1, |_| Ok(()));
+        let result = operate(1, |disk| {
+            disk.read_bytes += bytes.len() as u64;
+            Ok(())
+        });
         let mut inode = self.inode.lock();
         // Parity need not cover a second fault in one file.
         if !inode.is_damaged {
@@ -269,7 +273,7 @@ impl OpenFile for SimulatedFile {
     /// On a full disk, writes as much as fits.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         operate(1, |disk| {
-            let length = self.length()?.max(uncounted_bytes(&self.path));
+            let length = self.length()?.max(self.inode.lock().uncounted_bytes);
             let room = (length + disk.free_bytes()).saturating_sub(offset) as usize;
             let written = bytes[..room.min(bytes.len())].to_vec();
             self.inode.lock().change(FileChange::Write { offset: offset as usize, bytes: written });

@@ -1,0 +1,89 @@
+//! Counts what a scan reads from the disk after a start, when no block is in memory.
+
+use super::Machine;
+use super::driver::{Driver, key};
+use super::machine::with_disk;
+use crate::os::os;
+use crate::{Fetch, Reader, Space, group_range};
+use fulcrum_types::{Direction, GroupId};
+use std::time::Duration;
+
+const GROUP: u64 = 1;
+const KEYS: u32 = 900;
+/// The runs have every key, every fifth, and every 25th. None of them is due for a merge.
+const KEY_SPACINGS: [usize; 3] = [1, 5, 25];
+const BLOCK_BYTES: u64 = 4096;
+
+struct Cost {
+    read_bytes: u64,
+    attempts: u32,
+}
+
+/// Returns the driver of a closed store, in which one tree has three runs.
+fn loaded() -> Driver {
+    Machine::new(0).enter();
+    let mut driver = Driver::new();
+    driver.options.cache_bytes = 1 << 20;
+    driver.options.checkpoint_bytes = 1 << 20;
+    // Maintenance must not read during a scan.
+    driver.options.idle_after = Duration::from_secs(1_000);
+
+    for spacing in KEY_SPACINGS {
+        driver.start().unwrap();
+        for number in (0..KEYS).step_by(spacing) {
+            driver.put(Space::State, key(GROUP, number), 100);
+        }
+        driver.close().unwrap();
+    }
+    driver.start().unwrap();
+    assert_eq!(driver.store().counts().most_runs, KEY_SPACINGS.len() as u64);
+    driver.close().unwrap();
+    driver
+}
+
+/// Opens the store, and reads `rows` records from the key number `first` on, in attempts like a node.
+fn cold_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction) -> Cost {
+    driver.open().unwrap();
+    let range = group_range(GroupId(GROUP)).rest(direction, direction.before(&key(GROUP, first)));
+    let store = driver.store();
+    let scan = || store.walk(Space::State, &range.start, &range.end, direction).take(rows).flatten().count();
+
+    let before = with_disk(|disk| disk.read_bytes);
+    let mut fetch = Fetch::default();
+    let mut attempts = 1;
+    while fetch.attempt(scan) != Some(rows) {
+        attempts += 1;
+        assert!(attempts < 100, "the scan does not end");
+        while fetch.is_pending() {
+            os().sleep(Duration::from_millis(1));
+        }
+    }
+
+    let read_bytes = with_disk(|disk| disk.read_bytes) - before;
+    assert_eq!(store.counts().blocking_reads, 0);
+    driver.kill();
+    Cost { read_bytes, attempts }
+}
+
+#[test]
+fn a_short_scan_reads_about_one_data_block_of_each_run() {
+    let mut driver = loaded();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let firsts = Vec::from_iter((50..KEYS - 50).step_by(41));
+        let total: u64 = firsts.iter().map(|first| cold_scan(&mut driver, *first, 10, direction).read_bytes).sum();
+        let mean = total / firsts.len() as u64;
+
+        // One more block covers the indexes, and another the scans that cross the end of a block.
+        let limit = (KEY_SPACINGS.len() as u64 + 2) * BLOCK_BYTES;
+        assert!(mean <= limit, "a scan in the direction {direction:?} reads {mean} bytes, and the limit is {limit}");
+    }
+}
+
+#[test]
+fn a_long_scan_reads_further_ahead_with_each_attempt() {
+    let mut driver = loaded();
+    for (first, direction) in [(0, Direction::Forward), (KEYS - 1, Direction::Reverse)] {
+        let Cost { read_bytes, attempts } = cold_scan(&mut driver, first, KEYS as usize, direction);
+        assert!(read_bytes > 30 * BLOCK_BYTES && attempts <= 7, "{attempts} attempts read {read_bytes} bytes");
+    }
+}
