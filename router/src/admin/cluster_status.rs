@@ -48,9 +48,10 @@ pub(crate) fn status_response(
     }
 }
 
-/// Whether the node that sent this report of a group is its primary.
+/// Whether the node that sent this report of a group is its primary. A damaged primary reports no role, but can serve.
 pub(crate) fn is_from_primary(report: &Group) -> bool {
-    report.replicas.iter().any(|replica| replica.role() == v1::Role::Primary)
+    let serves = |own: &Replica| own.reachable && report.ready && report.primary == Some(own.node);
+    report.replicas.iter().any(|replica| replica.role() == v1::Role::Primary || serves(replica))
 }
 
 /// Combines a node's entry in the map with its report, or with the reason why there is none.
@@ -101,6 +102,10 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
     // The observers are the replicas that know the lag and the silence of the others.
     let observers = if leaderless.is_some() { reports.as_slice() } else { primary.as_slice() };
 
+    // An ordered group needs one replica that can start it. One leaderless replica suffices to prove a loss.
+    let waiting = reports.iter().filter(|report| report.needs_forced_start).count();
+    let needs_forced_start = waiting > 0 && (leaderless.is_some() || waiting == reports.len());
+
     Group {
         id: id.0,
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
@@ -108,7 +113,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
         slots: keyspace.map_or(0, |keyspace| keyspace.slots.slots_of(id).count() as u32),
         replicas: group.replicas.iter().map(|node| merge_replica(*node, report_of(node), observers)).collect(),
         ready,
-        needs_forced_start: !reports.is_empty() && reports.iter().all(|report| report.needs_forced_start),
+        needs_forced_start,
         missing_voters: missing.cloned().unwrap_or_default(),
         waits_for: waits_for.into_iter().collect(),
         retired: view.map.is_retired(id),
@@ -142,4 +147,19 @@ fn merge_replica(node: NodeId, own: Option<&Group>, observers: &[&Group]) -> Rep
 fn group_report(answers: &NodeAnswers, node: NodeId, group: GroupId) -> Option<&Group> {
     let status = answers.get(&node)?.as_ref().ok()?;
     status.groups.iter().find(|report| report.id == group.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_primary_that_serves_still_describes_its_group() {
+        let without_role = |node| Replica { node, reachable: true, ..Replica::default() };
+        let report =
+            |node, ready| Group { primary: Some(1), ready, replicas: vec![without_role(node)], ..Group::default() };
+        assert!(is_from_primary(&report(1, true)));
+        assert!(!is_from_primary(&report(1, false)));
+        assert!(!is_from_primary(&report(2, true)));
+    }
 }

@@ -84,10 +84,10 @@ fn stopped_group_to_wire(group: GroupId, node: NodeId) -> Group {
     Group { id: group.0, replicas: vec![replica], ..Group::default() }
 }
 
-/// A damaged replica reports no role, like a stopped one, because it cannot replace an intact one. A primary keeps its
-/// role, because the router takes the state of the group from it.
+/// A damaged replica reports no role, like a stopped one, because it cannot replace an intact one. That includes a
+/// primary that still serves.
 fn role_to_wire(role: Role, is_damaged: bool) -> v1::Role {
-    if is_damaged && role != Role::Primary { v1::Role::Unspecified } else { v1::Role::from(role) }
+    if is_damaged { v1::Role::Unspecified } else { v1::Role::from(role) }
 }
 
 /// Describes a group as its replica on `node` sees it.
@@ -140,10 +140,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_replica_reports_no_role_unless_it_is_primary() {
+    fn a_damaged_replica_reports_no_role() {
         assert_eq!(role_to_wire(Role::Backup, false), v1::Role::Backup);
         assert_eq!(role_to_wire(Role::Backup, true), v1::Role::Unspecified);
         assert_eq!(role_to_wire(Role::Peer, true), v1::Role::Unspecified);
-        assert_eq!(role_to_wire(Role::Primary, true), v1::Role::Primary);
+        assert_eq!(role_to_wire(Role::Primary, true), v1::Role::Unspecified);
     }
 }
