@@ -279,7 +279,7 @@ impl SharedParts {
         if let Some(tap) = self.network.tap() {
             backends.set_tap(tap);
         }
-        Arc::new(StreamedGroupClient::new(self.table.clone(), backends))
+        Arc::new(StreamedGroupClient::with_relays(self.table.clone(), backends))
     }
 
     fn move_runner(&self, groups: Arc<dyn GroupClient>) -> MoveRunner {

@@ -3,6 +3,7 @@
 
 mod api;
 mod cluster;
+mod relays;
 mod support;
 mod transactions;
 mod trouble;

@@ -6,7 +6,7 @@
 use super::request::into_answer;
 use super::{
     Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
-    RoutedRequestRef, RoutingTable, home_slot,
+    RoutedRequestRef, RoutingTable, home_slot, probe_nodes,
 };
 use crate::pools::Account;
 use async_trait::async_trait;
@@ -15,7 +15,9 @@ use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Implements [`GroupClient`] over the streams of [`Backends`].
 pub struct StreamedGroupClient {
@@ -23,13 +25,29 @@ pub struct StreamedGroupClient {
     backends: Backends,
     /// Counts the calls, to spread them over equally good replicas.
     rotation: AtomicU64,
+    /// Notified by each call. The first one starts `_probes`.
+    has_called: Arc<Notify>,
+    _probes: Option<AbortOnDropHandle<()>>,
 }
 
 impl StreamedGroupClient {
     /// Creates a client that reads the primaries from `table`. The caller keeps that table up to date.
     #[must_use]
     pub fn new(table: Arc<RoutingTable>, backends: Backends) -> Self {
-        Self { table, backends, rotation: AtomicU64::new(0) }
+        Self { table, backends, rotation: AtomicU64::new(0), has_called: Arc::default(), _probes: None }
+    }
+
+    /// Like [`Self::new`], for a shard-node. The client also probes the nodes, and reaches a silent one through a relay.
+    /// The probes begin with the first call, because many nodes never call another group.
+    #[must_use]
+    pub fn with_relays(table: Arc<RoutingTable>, backends: Backends) -> Self {
+        let client = Self::new(table.clone(), backends.clone());
+        let has_called = client.has_called.clone();
+        let probes = tokio::spawn(async move {
+            has_called.notified().await;
+            probe_nodes(table, backends).await;
+        });
+        Self { _probes: Some(AbortOnDropHandle::new(probes)), ..client }
     }
 
     /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
@@ -72,6 +90,7 @@ impl StreamedGroupClient {
     }
 
     fn new_attempts(&self, call: &GroupCall) -> Attempts {
+        self.has_called.notify_one();
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         Attempts::for_operation(call.to.group, &call.operation, rotation)
     }
