@@ -43,7 +43,7 @@ impl OrderedReplica {
             (Input::Receive { from, message }, _) => self.receive(now, from, message, effects),
             (Input::Resume { contacts }, _) => self.on_resume(now, &contacts),
             (Input::Disconnected { node }, Some(primary)) => primary.on_disconnected(local, now, node, effects),
-            (Input::Disconnected { node }, None) => self.backup.on_disconnected(now.mono, node),
+            (Input::Disconnected { node }, None) => self.on_backup_disconnected(now, node, effects),
 
             // Clients.
             (Input::Propose { commands }, Some(primary)) => primary.on_propose(local, now, commands, effects),
@@ -70,7 +70,7 @@ impl OrderedReplica {
             (Input::Repair { to }, Some(primary)) => primary.begin_repair(local, now.mono, to, effects),
 
             // The metadata store.
-            (Input::Configuration { configuration }, _) => self.on_record(now, configuration, effects),
+            (Input::Configuration { configuration }, _) => self.on_store_response(now, configuration, effects),
             (Input::CasOutcome { attempt, outcome }, _) => self.on_cas_outcome(now, attempt, outcome, effects),
             (Input::LeaseGone { node }, _) => self.backup.note_gone(local, node),
 
@@ -114,6 +114,16 @@ impl OrderedReplica {
         if !self.is_primary() {
             self.backup.repeat_refused_pre_vote(&self.local, now, effects);
             self.backup.report_without_primary(&mut self.local, now, effects);
+        }
+    }
+
+    fn on_backup_disconnected(&mut self, now: Now, node: NodeId, effects: &mut Vec<Effect>) {
+        let local = &mut self.local;
+        self.backup.on_disconnected(now.mono, node);
+
+        // A campaign needs a response of the store. It can arrive while the promise to the primary runs out.
+        if self.backup.leader() == Some(node) && !local.is_voting() && !local.hears_store(now.mono) {
+            local.read_configuration(now, effects);
         }
     }
 

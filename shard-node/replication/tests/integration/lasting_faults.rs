@@ -30,6 +30,8 @@ enum Fault {
     Link(NodeId, NodeId),
     /// The node cannot reach the metadata store.
     Store(NodeId),
+    /// The node's requests reach the metadata store, but the responses are lost.
+    StoreResponses(NodeId),
     Dead(NodeId),
     /// The disk completes no writes, and the node notices it.
     Disk(NodeId),
@@ -40,6 +42,7 @@ impl fmt::Display for Fault {
         match self {
             Self::Link(from, to) => write!(f, "{from}-x->{to}"),
             Self::Store(node) => write!(f, "{node} without store"),
+            Self::StoreResponses(node) => write!(f, "{node} hears no store"),
             Self::Dead(node) => write!(f, "{node} is dead"),
             Self::Disk(node) => write!(f, "{node} disk stalled"),
         }
@@ -52,7 +55,7 @@ impl Fault {
             let others = NODES.into_iter().filter(move |to| *to != from);
             others.map(move |to| Self::Link(from, to))
         });
-        let of_nodes = [Self::Store, Self::Dead, Self::Disk];
+        let of_nodes = [Self::Store, Self::StoreResponses, Self::Dead, Self::Disk];
         links.chain(of_nodes.into_iter().flat_map(|fault| NODES.map(fault))).collect()
     }
 
@@ -63,6 +66,9 @@ impl Fault {
             }
             Self::Store(node) => {
                 world.blind.insert(node);
+            }
+            Self::StoreResponses(node) => {
+                world.deaf.insert(node);
             }
             Self::Dead(node) => world.crash(node),
             Self::Disk(node) => {
@@ -99,7 +105,8 @@ fn could_serve(mode: Mode, faults: &[Fault], min_in_sync: usize) -> bool {
     NODES.into_iter().any(|leader| {
         let others = NODES.into_iter().filter(|other| *other != leader);
         let reached = others.filter(|other| works(*other) && linked(leader, *other)).count();
-        let reaches_store = !faults.contains(&Fault::Store(leader)) || mode.is_voting();
+        let lacks_store = faults.contains(&Fault::Store(leader)) || faults.contains(&Fault::StoreResponses(leader));
+        let reaches_store = !lacks_store || mode.is_voting();
         works(leader) && reaches_store && reached + 1 >= min_in_sync
     })
 }
@@ -107,6 +114,7 @@ fn could_serve(mode: Mode, faults: &[Fault], min_in_sync: usize) -> bool {
 /// A healthy group of three replicas, led by `primary`.
 fn healthy(mode: Mode, primary: NodeId) -> World {
     let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
+    world.options.reads_before_swap = true;
     NODES.into_iter().for_each(|id| world.restart(id));
     // Wait until the group has formed. `raft` and `paxos` groups take longer, because they add one voter at a time.
     world.pass(if mode.is_voting() { 2_000 } else { 600 });
@@ -157,7 +165,7 @@ fn watch(world: &mut World, known: &mut BTreeMap<NodeId, ConfigVersion>) {
     for id in NODES {
         let configuration = world.configuration.clone();
         let version = configuration.version;
-        if !world.blind.contains(&id) && known.insert(id, version) != Some(version) {
+        if world.hears_store(id) && known.insert(id, version) != Some(version) {
             world.step(id, Input::Configuration { configuration });
         }
     }

@@ -45,6 +45,8 @@ pub struct World {
     pub metadata: Metadata,
     /// Nodes that cannot reach the metadata store.
     pub blind: BTreeSet<NodeId>,
+    /// Nodes whose requests reach the metadata store, but which receive no response.
+    pub deaf: BTreeSet<NodeId>,
     pub late: Vec<(NodeId, CasId, ConfigVersion, GroupConfiguration)>,
     /// Snapshots that runners have taken, by sender, transfer and recipient.
     pub snapshots: BTreeMap<(NodeId, TransferId, NodeId), Disk>,
@@ -67,7 +69,8 @@ impl World {
             ..GroupConfiguration::default()
         };
         let mut world = Self {
-            options,
+            // Without the reads, the tests reach more compare-and-swaps with unknown outcomes.
+            options: Options { reads_before_swap: false, ..options },
             nodes: BTreeMap::new(),
             time: 1_000_000,
             wires: BTreeMap::new(),
@@ -76,6 +79,7 @@ impl World {
             configuration,
             metadata: Metadata::Up,
             blind: BTreeSet::new(),
+            deaf: BTreeSet::new(),
             late: Vec::new(),
             snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
@@ -202,14 +206,14 @@ impl World {
                 self.compare_and_swap(id, attempt, expected, proposal)
             }
             Effect::ReadConfiguration => {
-                if self.metadata_for(id) != Metadata::Down {
+                if self.metadata_for(id) != Metadata::Down && self.hears_store(id) {
                     let configuration = self.configuration.clone();
                     self.later(id, Input::Configuration { configuration });
                 }
             }
             Effect::ReadLease { node } => {
                 let gone = self.nodes.get(&node).is_none_or(|n| n.core.is_none());
-                if gone && self.metadata_for(id) != Metadata::Down {
+                if gone && self.metadata_for(id) != Metadata::Down && self.hears_store(id) {
                     self.later(id, Input::LeaseGone { node });
                 }
             }
@@ -275,7 +279,14 @@ impl World {
     }
 
     fn metadata_for(&self, id: NodeId) -> Metadata {
-        if self.blind.contains(&id) { Metadata::Down } else { self.metadata }
+        if self.blind.contains(&id) {
+            return Metadata::Down;
+        }
+        if self.deaf.contains(&id) { Metadata::AnswersLost } else { self.metadata }
+    }
+
+    pub fn hears_store(&self, id: NodeId) -> bool {
+        !self.blind.contains(&id) && !self.deaf.contains(&id)
     }
 
     /// Executes a compare-and-swap.
@@ -311,7 +322,7 @@ impl World {
 
     /// Reports the current configuration to all nodes that reach the metadata store.
     pub fn notify(&mut self) {
-        let ids: Vec<_> = self.nodes.keys().copied().filter(|id| !self.blind.contains(id)).collect();
+        let ids: Vec<_> = self.nodes.keys().copied().filter(|id| self.hears_store(*id)).collect();
         for id in ids {
             let configuration = self.configuration.clone();
             self.step(id, Input::Configuration { configuration });

@@ -50,6 +50,7 @@ pub fn with_default_timers(drawn: &Options) -> Options {
     let mut options = Options::new(drawn.group, drawn.node, drawn.mode);
     options.min_in_sync = drawn.min_in_sync;
     options.drift_ppm = drawn.drift_ppm;
+    options.reads_before_swap = drawn.reads_before_swap;
     options.append_bytes = drawn.append_bytes;
     options.retain_bytes = drawn.retain_bytes;
     options.slow.return_after = drawn.slow.return_after;

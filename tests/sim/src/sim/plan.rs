@@ -211,7 +211,7 @@ pub struct Plan {
     /// The settings of the scrub of ordered groups. Without them, no scrub runs. Only tests set this field and the next
     /// two, so that existing seeds produce the same runs.
     pub scrub: Option<ScrubSettings>,
-    /// Whether some faults [remain](super::lasting_faults) after the safety phase. The run must have no slot moves.
+    /// Whether some faults [remain](super::lasting_faults) after the safety phase.
     pub lasting_faults: bool,
     /// Puts the real storage engine on each disk.
     pub engine: Option<EngineFactory>,
@@ -500,6 +500,7 @@ fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
     let lease = heartbeat * rng.range(4, 10) as u32;
     let slack = heartbeat * rng.range(1, 4) as u32;
     let mut options = Options::new(GroupId::ZERO, NodeId::ZERO, mode);
+    options.reads_before_swap = false;
     options.heartbeat = heartbeat;
     options.lease = lease;
     options.drift_ppm = RATE_DRIFT_PPM;

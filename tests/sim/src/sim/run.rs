@@ -53,7 +53,9 @@ pub fn seeds_of(list: &str, prefix: &str) -> Vec<u64> {
 /// Runs one seed. Some seeds run in zones even if `choice` does not ask for them.
 #[must_use]
 pub fn run(seed: u64, choice: PlanOptions, trace: bool) -> SeedReport {
-    let plan = Plan::of(seed, PlanOptions { distant: choice.distant || is_distant(seed), ..choice });
+    let mut plan = Plan::of(seed, PlanOptions { distant: choice.distant || is_distant(seed), ..choice });
+    // The other seeds reach more compare-and-swaps with unknown outcomes. They include all recorded seeds.
+    plan.options.reads_before_swap = matches!(seed % 29, 13 | 19 | 21);
     if trace {
         println!("{plan:#?}");
     }

@@ -91,6 +91,10 @@ impl Backup {
         if reason == CampaignReason::PrimarySilent && self.must_pause(local, now.mono) {
             return self.read_lease_of_primary(local, now.mono, effects);
         }
+        let keeps_members = matches!(reason, CampaignReason::Restarted | CampaignReason::Planned);
+        if !keeps_members && !local.hears_store(now.mono) {
+            return local.read_configuration(now, effects);
+        }
 
         match self.next_step(local, now, reason) {
             CampaignStep::Wait => {}

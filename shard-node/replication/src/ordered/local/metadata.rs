@@ -2,6 +2,11 @@
 //!
 //! In `sync` and `async`, the record is the configuration, and a compare-and-swap decides every change.
 //!
+//! # Lost responses
+//! A replica whose requests reach the store, but which hears no response, could remove all other members and never
+//! learn of it. No replica could then lead. It therefore reads the record first, and removes members only while the
+//! store responds.
+//!
 //! # The record in `raft` and `paxos`
 //! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the
 //! group's configuration, so that routers find the primary and placement sees which replicas have caught up. No
@@ -20,6 +25,8 @@ use fulcrum_types::{GroupConfiguration, Mono, Now};
 
 /// A compare-and-swap without a response for this many `retry_after` periods has an unknown outcome.
 const ATTEMPT_TIMEOUT_RETRIES: u32 = 10;
+/// A response shows for this many `retry_after` periods that the replica hears the store.
+const RESPONSE_LIFETIME_RETRIES: u32 = 2;
 
 /// What a replica knows about the metadata store.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +36,8 @@ pub(super) struct MetadataView {
     record: Option<GroupConfiguration>,
     /// Earliest time of the next read.
     next_read: Mono,
+    /// When the last response or watch event arrived.
+    heard_at: Option<Mono>,
 }
 
 impl LocalState {
@@ -62,6 +71,16 @@ impl LocalState {
             self.metadata.next_read = now.mono + self.options.retry_after;
             effects.push(Effect::ReadConfiguration);
         }
+    }
+
+    pub(crate) fn note_store_response(&mut self, now: Mono) {
+        self.metadata.heard_at = Some(now);
+    }
+
+    /// Whether this replica would probably learn the outcome of a compare-and-swap.
+    pub(crate) fn hears_store(&self, now: Mono) -> bool {
+        let lifetime = self.options.retry_after * RESPONSE_LIFETIME_RETRIES;
+        !self.options.reads_before_swap || self.metadata.heard_at.is_some_and(|at| now.since(at) <= lifetime)
     }
 
     /// Lets the next read skip its pause, because the record has probably changed.

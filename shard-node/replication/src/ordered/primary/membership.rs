@@ -82,7 +82,7 @@ impl Tolerance {
 
 impl Primary {
     /// Updates the lag of each peer and proposes a new in-sync set if it should change.
-    pub(super) fn tend_membership(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    pub(crate) fn tend_membership(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         self.track_lag(local, now.mono);
         if local.is_voting() {
             return self.tend_voters(local, now, effects);
@@ -101,6 +101,11 @@ impl Primary {
         let in_sync = self.wanted_in_sync(local, now.mono);
         if is_settled && in_sync == local.configuration().in_sync {
             return self.propose_mode_change(local, now, effects);
+        }
+
+        let removes_member = local.configuration().in_sync.iter().any(|member| !in_sync.contains(member));
+        if removes_member && !local.hears_store(now.mono) {
+            return local.read_configuration(now, effects);
         }
 
         let proposal = GroupConfiguration { in_sync, ..local.configuration().clone() };

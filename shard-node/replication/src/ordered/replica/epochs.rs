@@ -113,8 +113,23 @@ impl OrderedReplica {
 
     // ---- the metadata store ----
 
+    /// Handles a read or a watch event, and continues a change that has waited for a response of the store.
+    pub(super) fn on_store_response(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
+        let may_have_waited = !self.local.hears_store(now.mono);
+        self.local.note_store_response(now.mono);
+        self.on_record(now, record, effects);
+
+        if !may_have_waited || self.local.is_voting() {
+            return;
+        }
+        match &mut self.primary {
+            Some(primary) => primary.tend_membership(&mut self.local, now, effects),
+            None => self.campaign(now, effects),
+        }
+    }
+
     /// Handles the group's record, as the metadata store has returned it.
-    pub(super) fn on_record(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
+    fn on_record(&mut self, now: Now, record: GroupConfiguration, effects: &mut Vec<Effect>) {
         if self.local.is_voting() || self.local.mode_of(&record).is_voting() {
             self.local.note_record(&record);
         }
@@ -122,6 +137,10 @@ impl OrderedReplica {
     }
 
     pub(super) fn on_cas_outcome(&mut self, now: Now, attempt: CasId, outcome: CasOutcome, effects: &mut Vec<Effect>) {
+        if !matches!(outcome, CasOutcome::Unknown) {
+            self.local.note_store_response(now.mono);
+        }
+
         if self.local.is_voting() {
             self.on_cas_outcome_of_voter(now, attempt, outcome, effects);
         } else {

@@ -28,6 +28,7 @@ impl Rig {
     pub fn new(mode: Mode, change: impl FnOnce(&mut Options, &mut RestoredState)) -> Self {
         let mut options = Options::new(GroupId(1), NodeId(ME), mode);
         options.min_in_sync = 1;
+        options.reads_before_swap = false;
         let mut restored = RestoredState {
             boot: BootId(100),
             data: DataId(ME),
