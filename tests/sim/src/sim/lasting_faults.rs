@@ -3,10 +3,12 @@
 //!
 //! After the safety phase, the run draws a **core**: nodes that meet the requirements of every group's mode. The faults
 //! within the core end. Every other node gets a fault that stays: it is down, its disk hangs, or some of its links are
-//! cut in one or both directions. Within the time limit for a recovery, both of the following must hold for 2 s:
+//! cut in one or both directions. Each of these [checks] must then pass within the time limit for a recovery:
 //!
-//! - Every group accepts writes, and reads at its strongest level.
-//! - Every repair has ended, at each replica that can work with the serving ones.
+//! 1. Every slot move ends.
+//! 2. For 2 s, every group accepts writes and reads at its strongest level. Every repair has ended, at each replica that
+//!    can work with the serving ones.
+//! 3. A transaction over all groups commits. The groups resolve all transactions, also those of dead coordinators.
 //!
 //! | mode | the core has |
 //! | --- | --- |
@@ -14,35 +16,32 @@
 //! | `raft`, `paxos` | a majority of the voters with their data. The metadata store can stay down |
 //! | `leaderless` | R, W and N - W + 1 ready members, and the metadata store |
 //!
-//! A restarted replica may [wait](Status::waits_for) for a member outside the core. That node then joins the core.
+//! A faulty node joins the core in three cases, which the design pages state as limits:
 //!
-//! A node that does not hear the metadata store cannot send to it either. It could otherwise remove the core's members
-//! from the in-sync set without learning of it. `docs/design/failover.md` states that limit.
+//! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
+//! - It has removed the core's members just when it stopped hearing the metadata store.
+//! - Moves or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
 //! **Source.** TigerBeetle's simulator has such a liveness mode.
+
+pub mod checks;
+pub mod relays;
 
 use super::network::Endpoint;
 use super::plan::GroupPlan;
 use super::rng::Rng;
 use super::time::{MS, SEC, Time};
 use super::world::{SimulationEvent, World};
-use bytes::Bytes;
-use fulcrum_replication::Status;
-use fulcrum_types::{
-    Fsync, GroupId, Index, Level, Member, Mode, Mutation, NodeId, Operation, Query, ReadRequest, WriteOp, WriteRequest,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use fulcrum_types::{Fsync, GroupId, Member, Mode, NodeId};
+use std::collections::BTreeSet;
 
-/// Property: a group serves while faults remain.
-pub const SERVES: &str = "liveness (every group serves)";
-/// Property: repairs end while faults remain.
-pub const REPAIRS_END: &str = "liveness (every repair ends)";
 /// Event name: the check passed, and at least one node was still faulty.
 pub const LIVE_WITH_FAULTS: &str = "served and repaired with lasting faults";
+/// Event name: the check passed with a node that sends to the metadata store, but hears no response.
+pub const LIVE_WITHOUT_RESPONSES: &str = "served with a node that does not hear the store";
 
-/// Both properties must hold for this long without interruption.
-const STABLE_FOR: Time = 2 * SEC;
-const PROBE_EVERY: Time = 200 * MS;
+/// A disk hangs for this many time limits, which outlasts all checks.
+const HANGING_LIMITS: u64 = 10;
 
 /// The fault of a node outside the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,25 +52,30 @@ pub(super) enum LastingFault {
     CutLinks(Vec<(Endpoint, Endpoint)>),
 }
 
-/// Why a group does not count as live: the property, and the reason.
-type Stall = (&'static str, String);
-
 impl World {
     /// Ends the faults in a core, makes the others permanent, and checks liveness. Ends those faults afterwards.
     pub(super) fn check_liveness(&mut self) {
         let mut rng = Rng::new(self.plan.seed ^ 0x11fe);
         let outside = self.draw_nodes_outside_core(&mut rng);
         self.heal();
+        self.lasting_faults_since = self.now;
         for node in outside {
             let fault = self.draw_lasting_fault(node, &mut rng);
             self.begin_lasting_fault(node, fault);
         }
         let needs_no_store = |plan: &GroupPlan| self.plan.mode_of(plan.group).is_voting() && self.has_begun(plan);
-        self.metadata.is_away = self.plan.groups.iter().all(needs_no_store) && rng.percent(50);
+        let may_be_away = self.plan.moves.is_none() && self.plan.groups.iter().all(needs_no_store);
+        self.metadata.is_away = may_be_away && rng.percent(50);
+        self.await_last_swaps();
 
-        self.await_liveness();
+        self.await_moves();
+        self.await_groups();
+        self.await_transactions(&mut rng);
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
             self.record.reached(LIVE_WITH_FAULTS);
+        }
+        if self.failure.is_none() && !self.nodes_without_responses().is_empty() {
+            self.record.reached(LIVE_WITHOUT_RESPONSES);
         }
 
         self.metadata.is_away = false;
@@ -153,19 +157,18 @@ impl World {
     fn draw_lasting_fault(&self, node: NodeId, rng: &mut Rng) -> LastingFault {
         // Without `fsync = always`, a crash would be a loss of data.
         let may_be_down = self.plan.fsync == Fsync::Always || self.hosts[&node].node.is_none();
-        match rng.below(5) {
+        let own = Endpoint::Node(node);
+        let peers = self.plan.nodes.iter().filter(|other| **other != node).map(|other| Endpoint::Node(*other));
+        let others = peers.chain([Endpoint::Metadata]);
+
+        match rng.below(6) {
             0 if may_be_down => LastingFault::Down,
             1 => LastingFault::HangingDisk,
+            2 => LastingFault::CutLinks(others.map(|other| (other, own)).collect()),
             _ => {
-                let own = Endpoint::Node(node);
-                let others = self.plan.nodes.iter().filter(|other| **other != node).map(|other| Endpoint::Node(*other));
-                let links = others.chain([Endpoint::Metadata]).flat_map(|other| [(own, other), (other, own)]);
+                let links = others.flat_map(|other| [(own, other), (other, own)]);
                 let percent = rng.one_of(&[25, 50, 100]);
-                let mut cut: Vec<_> = links.filter(|_| rng.percent(percent)).collect();
-                if cut.contains(&(Endpoint::Metadata, own)) {
-                    cut.push((own, Endpoint::Metadata));
-                }
-                LastingFault::CutLinks(cut)
+                LastingFault::CutLinks(links.filter(|_| rng.percent(percent)).collect())
             }
         }
     }
@@ -174,7 +177,7 @@ impl World {
         self.record.event(self.now, &[94, node.0], || format!("LASTING FAULT at {node}: {fault:?}"));
         match &fault {
             LastingFault::Down => self.crash(node, MS),
-            LastingFault::HangingDisk => self.stall_disk(node, 2 * self.plan.healing),
+            LastingFault::HangingDisk => self.stall_disk(node, HANGING_LIMITS * self.plan.healing),
             LastingFault::CutLinks(links) => self.network.severed.extend(links.iter().map(|link| (node, *link))),
         }
         self.lasting_faults.insert(node, fault);
@@ -193,107 +196,39 @@ impl World {
         self.queue.at(self.now + MS, SimulationEvent::Start(node));
     }
 
-    /// Ends the faults of the members for which restarted replicas in the core wait.
+    /// The nodes that send to the metadata store, but do not hear it.
+    fn nodes_without_responses(&self) -> Vec<NodeId> {
+        let loses_responses = |node: &NodeId| {
+            let own = Endpoint::Node(*node);
+            self.network.is_partitioned(Endpoint::Metadata, own)
+                && !self.network.is_partitioned(own, Endpoint::Metadata)
+        };
+        self.lasting_faults.keys().copied().filter(loses_responses).collect()
+    }
+
+    /// Waits while nodes can still rely on the last response that they have heard from the store. They join the core if
+    /// it no longer meets the requirements afterwards.
+    fn await_last_swaps(&mut self) {
+        let nodes = self.nodes_without_responses();
+        if nodes.is_empty() || !self.plan.mode.is_ordered() {
+            return;
+        }
+
+        let response_lifetime = 2 * self.plan.options.retry_after.as_nanos() as Time;
+        self.run_until(self.now + self.plan.manners.delay_max + response_lifetime + self.plan.travel());
+        let outside = self.lasting_faults.keys().copied().collect();
+        if !self.plan.groups.iter().all(|plan| self.meets_requirements(plan, &outside)) {
+            nodes.into_iter().for_each(|node| self.end_lasting_fault(node));
+        }
+    }
+
+    /// Ends the faults of the members for which restarted replicas in the core wait, and of unreachable primaries.
     fn admit_awaited_nodes(&mut self) {
-        let mut awaited = Vec::new();
+        let mut awaited = self.unreachable_primaries();
         for plan in &self.plan.groups {
             let core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node));
             awaited.extend(core.filter_map(|node| self.status(plan.group, *node)).flat_map(|status| status.waits_for));
         }
         awaited.into_iter().for_each(|node| self.end_lasting_fault(node));
-    }
-
-    // ---- the check ----
-
-    fn await_liveness(&mut self) {
-        let start = self.now;
-        let mut last_stall = start;
-        let mut commits = BTreeMap::new();
-        while self.failure.is_none() && self.now < last_stall + STABLE_FOR {
-            self.run_until(self.now + PROBE_EVERY);
-            let groups: Vec<GroupId> = self.plan.groups.iter().map(|plan| plan.group).collect();
-            let verdict = groups.into_iter().try_for_each(|group| self.check_group_is_live(group, &mut commits));
-            let Err((property, reason)) = verdict else { continue };
-
-            // Under load, a replica may never catch up if the allowed lag is very small.
-            last_stall = self.now;
-            if self.now > start + self.plan.healing / 2 {
-                self.load = false;
-                self.admit_awaited_nodes();
-            }
-            if self.now > start + self.plan.healing {
-                let faults = format!("faults: {:?}; store down: {}", self.lasting_faults, self.metadata.is_away);
-                self.fail(property, format!("{reason}\n{faults}\n{}", self.describe()));
-            }
-        }
-    }
-
-    /// `commits` has the commit index of each ordered group at the previous call.
-    fn check_group_is_live(&mut self, group: GroupId, commits: &mut BTreeMap<GroupId, Index>) -> Result<(), Stall> {
-        if !self.plan.mode_of(group).is_ordered() {
-            let mut core = self.metadata.read(group).replicas.clone();
-            core.retain(|node| !self.lasting_faults.contains_key(node));
-            self.check_leaderless_repair(group, &core)?;
-            return core.into_iter().try_for_each(|node| self.probe(group, node));
-        }
-
-        let primary = self.newest_configuration(group).primary.ok_or((SERVES, format!("{group} has no primary")))?;
-        self.probe(group, primary)?;
-        let status = self.status(group, primary).ok_or((SERVES, format!("{primary} is down")))?;
-        let earlier_commit = commits.insert(group, status.commit).unwrap_or_default();
-        self.check_ordered_repair(group, primary, &status, earlier_commit)
-    }
-
-    /// Deletes and reads a key that no client uses.
-    fn probe(&mut self, group: GroupId, node: NodeId) -> Result<(), Stall> {
-        let keyspace = self.plan.map.keyspace_of(group).map(|keyspace| keyspace.id).unwrap_or_default();
-        let mut keys = (0..).map(|number| Bytes::from(format!("probe {number}")));
-        let key = keys.find(|key| self.plan.map.group_of(keyspace, key) == Some(group)).unwrap_or_default();
-
-        let write = WriteRequest::new(None, vec![WriteOp::new(key.clone(), Mutation::Delete)]);
-        let level = if self.plan.mode.is_ordered() { self.strongest_level() } else { Level::Session };
-        let read = ReadRequest::new(level, Query::get(vec![key]));
-        for operation in [Operation::Write(vec![write]), Operation::Read(read)] {
-            let response = self.ask_node(node, group, operation, SEC + self.plan.travel());
-            response.map_err(|error| (SERVES, format!("{node} answers for {group}: {error}")))?;
-        }
-        Ok(())
-    }
-
-    /// Each replica with a working disk and two-way links to the primary must be a member, and keep up.
-    fn check_ordered_repair(&self, group: GroupId, primary: NodeId, led: &Status, commit: Index) -> Result<(), Stall> {
-        let reaches = |other| self.network.connects(Endpoint::Node(primary), other);
-        let can_admit = self.plan.mode_of(group).is_voting() || reaches(Endpoint::Metadata);
-
-        for node in led.configuration.replicas.iter().copied() {
-            let is_broken =
-                matches!(self.lasting_faults.get(&node), Some(LastingFault::Down | LastingFault::HangingDisk));
-            if is_broken || !reaches(Endpoint::Node(node)) {
-                continue;
-            }
-            if self.status(group, node).is_none_or(|status| status.applied < commit) {
-                return Err((REPAIRS_END, format!("{node} has not applied entry {commit} of {group}")));
-            }
-            if can_admit && !self.holds_listed_data(&led.configuration, group, node) {
-                return Err((REPAIRS_END, format!("{node} is no member of {group}")));
-            }
-        }
-        Ok(())
-    }
-
-    /// Each replica in the core must be ready. Without load, they must also store the same values.
-    fn check_leaderless_repair(&mut self, group: GroupId, core: &[NodeId]) -> Result<(), Stall> {
-        let is_ready = |node: &&NodeId| self.leaderless_status(group, **node).is_some_and(|status| status.ready);
-        if let Some(node) = core.iter().find(|node| !is_ready(node)) {
-            return Err((REPAIRS_END, format!("{node} is not ready in {group}")));
-        }
-
-        self.load = false;
-        // Expired values are invisible, and can stay stored while a replica is unreachable.
-        let stored: Vec<_> = core.iter().map(|node| self.values_at(group, *node, u64::MAX)).collect();
-        if stored.iter().any(|values| *values != stored[0]) {
-            return Err((REPAIRS_END, format!("{core:?} store different values in {group}")));
-        }
-        Ok(())
     }
 }

@@ -285,7 +285,7 @@ impl World {
                 None => return,
             },
         };
-        let from = Endpoint::Node(node);
+        let from = self.last_hop(Endpoint::Node(node), to);
         self.transmit(from, to, || Some(SimulationEvent::Reply { from: node, caller, result: result.clone() }));
     }
 

@@ -23,7 +23,7 @@ pub const MAP_FROM_PEER: &str = "map from a peer";
 
 const ROUND_EVERY: Time = 500 * MS;
 /// Time until a node notices that its connection hangs, and selects a relay.
-const RELAY_AFTER: Time = 3 * SEC;
+pub(super) const RELAY_AFTER: Time = 3 * SEC;
 
 /// Whether a run has this fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

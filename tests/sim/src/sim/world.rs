@@ -206,6 +206,8 @@ pub struct World {
     pub(super) without_store: WithoutStore,
     /// The nodes outside the core, during the check of liveness.
     pub(super) lasting_faults: BTreeMap<NodeId, LastingFault>,
+    /// When those faults began.
+    pub(super) lasting_faults_since: Time,
     pub(super) boots: u64,
     /// When each group last got a new primary.
     pub(super) took_over: BTreeMap<GroupId, Time>,
@@ -267,6 +269,7 @@ impl World {
             changes: Vec::new(),
             without_store: WithoutStore::default(),
             lasting_faults: BTreeMap::new(),
+            lasting_faults_since: 0,
             boots: 0,
             took_over: BTreeMap::new(),
             rng,

@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    fn scale(&mut self, id: KeyspaceId, groups: u32) {
+    pub(in crate::sim) fn scale(&mut self, id: KeyspaceId, groups: u32) {
         let mut map = ClusterMap::clone(&self.plan.map);
         let grows = map.active_groups_of(id).count() < groups as usize;
         let request = ScaleRequest { groups, ..ScaleRequest::default() };

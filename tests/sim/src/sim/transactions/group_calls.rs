@@ -274,7 +274,7 @@ impl World {
         // The network never duplicates a call. If it did, an error response to one copy would not prove that the other
         // copy had no effect.
         let mut request = Some(request);
-        self.transmit(from, Endpoint::Node(node), || {
+        self.transmit(self.last_hop(from, Endpoint::Node(node)), Endpoint::Node(node), || {
             let (request, caller) = (request.take()?, Caller::GroupCall { number, attempt });
             Some(SimulationEvent::Request { to: node, caller, request })
         });

@@ -68,7 +68,8 @@ fn await_end(world: &mut World, doubts: &mut BTreeMap<(GroupId, TransactionId), 
     }
 }
 
-fn of_primaries(world: &World) -> Vec<(GroupId, UnfinishedTransactions)> {
+/// Returns the unfinished transactions of each group, as its primary knows them.
+pub(in crate::sim) fn of_primaries(world: &World) -> Vec<(GroupId, UnfinishedTransactions)> {
     let led = world.primaries().into_iter();
     led.filter_map(|(group, node)| Some((group, unfinished(world, group, node)?))).collect()
 }

@@ -1,0 +1,234 @@
+//! The properties that must hold while faults remain.
+
+use super::LastingFault;
+use crate::sim::network::Endpoint;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::sim::transactions::judge::of_primaries;
+use crate::sim::transactions::workload::CoordinatorRequest;
+use crate::sim::world::World;
+use bytes::Bytes;
+use fulcrum_node::UnfinishedTransactions;
+use fulcrum_replication::Status;
+use fulcrum_two_phase::Reply;
+use fulcrum_types::{
+    CommitRequest, GroupId, InKeyspace, Index, KeyWrite, KeyspaceId, Level, Mutation, NodeId, Operation, Priority,
+    Query, ReadRequest, TransactionId, WriteOp, WriteRequest,
+};
+use std::collections::BTreeMap;
+
+/// Property: a group serves while faults remain.
+pub const SERVES: &str = "liveness (every group serves)";
+/// Property: repairs end while faults remain.
+pub const REPAIRS_END: &str = "liveness (every repair ends)";
+/// Property: slot moves end while faults remain.
+pub const MOVES_END: &str = "liveness (every move ends)";
+/// Property: transactions commit while faults remain.
+pub const COMMITS: &str = "liveness (transactions commit)";
+/// Property: the groups resolve all transactions while faults remain.
+pub const RESOLVES: &str = "liveness (every transaction is resolved)";
+/// Event name: a slot move ended, and at least one node was still faulty.
+pub const MOVED_WITH_FAULTS: &str = "move ended with lasting faults";
+/// Event name: all transactions were resolved, and at least one node was still faulty.
+pub const RESOLVED_WITH_FAULTS: &str = "transactions resolved with lasting faults";
+
+/// The groups must serve for this long without interruption.
+const STABLE_FOR: Time = 2 * SEC;
+const PROBE_EVERY: Time = 200 * MS;
+/// The client id in the transactions of the check. No other client has it.
+const PROBE_CLIENT: u64 = 9_002;
+
+/// Why a check has not passed yet: the property, and the reason.
+type Stall = (&'static str, String);
+
+impl World {
+    /// Repeats a check until it has passed for `stable_for`. Fails the run after the time limit for a recovery.
+    fn await_property(&mut self, stable_for: Time, mut check: impl FnMut(&mut Self) -> Result<(), Stall>) {
+        let start = self.now;
+        let mut last_stall = start;
+        while self.failure.is_none() && self.now <= last_stall + stable_for {
+            self.run_until(self.now + PROBE_EVERY);
+            let Err((property, reason)) = check(self) else { continue };
+
+            // Under load, a replica may never catch up if the allowed lag is very small.
+            last_stall = self.now;
+            if self.now > start + self.plan.healing / 2 {
+                self.load = false;
+                self.admit_awaited_nodes();
+            }
+            if self.now > start + self.plan.healing {
+                let faults = format!("faults: {:?}; store down: {}", self.lasting_faults, self.metadata.is_away);
+                self.fail(property, format!("{reason}\n{faults}\n{}", self.describe()));
+            }
+        }
+    }
+
+    // ---- slot moves ----
+
+    /// Waits for the end of the running scales. Other keyspaces first begin to shrink, which needs no new group.
+    pub(super) fn await_moves(&mut self) {
+        if self.plan.moves.is_none() {
+            return;
+        }
+        // A driver makes thousands of calls, and each call that guesses the primary can wait for a faulty node.
+        self.transactions.group_calls.ignorance = 0;
+
+        for id in self.plan.map.keyspaces().keys().copied().collect::<Vec<_>>() {
+            let groups = self.plan.map.active_groups_of(id).count() as u32;
+            if groups > 1 && !self.is_scaling(id) {
+                self.scale(id, groups - 1);
+            }
+        }
+
+        let first_scaling = |world: &World| world.plan.map.keyspaces().keys().copied().find(|id| world.is_scaling(*id));
+        if first_scaling(self).is_none() {
+            return;
+        }
+        self.await_property(0, |world| {
+            world.relay_store_calls();
+            first_scaling(world).map_or(Ok(()), |id| Err((MOVES_END, format!("a move of {id} has not ended"))))
+        });
+        if self.failure.is_none() && !self.lasting_faults.is_empty() {
+            self.record.reached(MOVED_WITH_FAULTS);
+        }
+    }
+
+    fn is_scaling(&self, keyspace: KeyspaceId) -> bool {
+        self.plan.map.keyspaces()[&keyspace].scaling.current.is_some()
+    }
+
+    // ---- transactions ----
+
+    /// Commits one transaction, and lets the coordinator of a second one die. Then waits until all are resolved.
+    pub(super) fn await_transactions(&mut self, rng: &mut Rng) {
+        if self.plan.transactions.is_none() {
+            return;
+        }
+        self.await_property(0, |world| match world.commit_probe() {
+            Some(Reply::Committed { .. }) => Ok(()),
+            other => Err((COMMITS, format!("a transaction over all groups ends with {other:?}"))),
+        });
+
+        self.load = false;
+        self.transactions.coordinators[0].dies_before = Some((rng.one_of(&["decide commit", "resolve"]), 0));
+        self.commit_probe();
+        self.transactions.coordinators[0].dies_before = None;
+
+        self.await_property(0, |world| {
+            let mut groups = of_primaries(world).into_iter();
+            match groups.find(|(_, unfinished)| *unfinished != UnfinishedTransactions::default()) {
+                Some((group, unfinished)) => Err((RESOLVES, format!("{group} still has {unfinished:?}"))),
+                None => Ok(()),
+            }
+        });
+        if self.failure.is_none() && !self.lasting_faults.is_empty() {
+            self.record.reached(RESOLVED_WITH_FAULTS);
+        }
+    }
+
+    /// Deletes a key of each group in one transaction. Returns the response of the first coordinator, unless it fails.
+    fn commit_probe(&mut self) -> Option<Reply> {
+        let writes = self.plan.groups.iter().filter_map(|plan| {
+            let what = KeyWrite { key: self.probe_key(plan.group)?, mutation: Mutation::Delete };
+            Some(InKeyspace { keyspace: self.plan.map.keyspace(plan.keyspace)?.name.clone(), what })
+        });
+
+        let id = TransactionId::new(WALL_ORIGIN_MS + self.now / MS + self.ids_ahead_ms(), PROBE_CLIENT, self.now);
+        let commit = CommitRequest {
+            id,
+            priority: Priority(id),
+            reads: Vec::new(),
+            ranges: Vec::new(),
+            conditions: Vec::new(),
+            writes: writes.collect(),
+            session: Default::default(),
+        };
+        self.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)))?.ok()
+    }
+
+    // ---- groups ----
+
+    /// Waits until all groups serve, and have ended their repairs.
+    pub(super) fn await_groups(&mut self) {
+        let mut commits = BTreeMap::new();
+        self.await_property(STABLE_FOR, |world| {
+            world.relay_store_calls();
+            let groups: Vec<GroupId> = world.plan.groups.iter().map(|plan| plan.group).collect();
+            groups.into_iter().try_for_each(|group| world.check_group_is_live(group, &mut commits))
+        });
+    }
+
+    /// `commits` has the commit index of each ordered group at the previous call.
+    fn check_group_is_live(&mut self, group: GroupId, commits: &mut BTreeMap<GroupId, Index>) -> Result<(), Stall> {
+        if !self.plan.mode_of(group).is_ordered() {
+            let mut core = self.metadata.read(group).replicas.clone();
+            core.retain(|node| !self.lasting_faults.contains_key(node));
+            self.check_leaderless_repair(group, &core)?;
+            return core.into_iter().try_for_each(|node| self.probe(group, node));
+        }
+
+        let primary = self.newest_configuration(group).primary.ok_or((SERVES, format!("{group} has no primary")))?;
+        self.probe(group, primary)?;
+        let status = self.status(group, primary).ok_or((SERVES, format!("{primary} is down")))?;
+        let earlier_commit = commits.insert(group, status.commit).unwrap_or_default();
+        self.check_ordered_repair(group, primary, &status, earlier_commit)
+    }
+
+    /// Returns a key of a group that no client uses. `None` if the group has no slots.
+    fn probe_key(&self, group: GroupId) -> Option<Bytes> {
+        let keyspace = self.plan.map.keyspace_of(group)?;
+        keyspace.slots.slots_of(group).next()?;
+        (0..).map(|number| Bytes::from(format!("probe {number}"))).find(|key| keyspace.group_of(key) == group)
+    }
+
+    /// Deletes and reads a key.
+    fn probe(&mut self, group: GroupId, node: NodeId) -> Result<(), Stall> {
+        let Some(key) = self.probe_key(group) else { return Ok(()) };
+
+        let write = WriteRequest::new(None, vec![WriteOp::new(key.clone(), Mutation::Delete)]);
+        let level = if self.plan.mode.is_ordered() { self.strongest_level() } else { Level::Session };
+        let read = ReadRequest::new(level, Query::get(vec![key]));
+        for operation in [Operation::Write(vec![write]), Operation::Read(read)] {
+            let response = self.ask_node(node, group, operation, SEC + self.plan.travel());
+            response.map_err(|error| (SERVES, format!("{node} answers for {group}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Each replica with a working disk and two-way links to the primary must be a member, and keep up.
+    fn check_ordered_repair(&self, group: GroupId, primary: NodeId, led: &Status, commit: Index) -> Result<(), Stall> {
+        let reaches = |other| self.network.connects(Endpoint::Node(primary), other);
+        let can_admit = self.plan.mode_of(group).is_voting() || reaches(Endpoint::Metadata);
+
+        for node in led.configuration.replicas.iter().copied() {
+            let is_broken =
+                matches!(self.lasting_faults.get(&node), Some(LastingFault::Down | LastingFault::HangingDisk));
+            if is_broken || !reaches(Endpoint::Node(node)) {
+                continue;
+            }
+            if self.status(group, node).is_none_or(|status| status.applied < commit) {
+                return Err((REPAIRS_END, format!("{node} has not applied entry {commit} of {group}")));
+            }
+            if can_admit && !self.holds_listed_data(&led.configuration, group, node) {
+                return Err((REPAIRS_END, format!("{node} is no member of {group}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Each replica in the core must be ready. Without load, they must also store the same values.
+    fn check_leaderless_repair(&mut self, group: GroupId, core: &[NodeId]) -> Result<(), Stall> {
+        let is_ready = |node: &&NodeId| self.leaderless_status(group, **node).is_some_and(|status| status.ready);
+        if let Some(node) = core.iter().find(|node| !is_ready(node)) {
+            return Err((REPAIRS_END, format!("{node} is not ready in {group}")));
+        }
+
+        self.load = false;
+        // Expired values are invisible, and can stay stored while a replica is unreachable.
+        let stored: Vec<_> = core.iter().map(|node| self.values_at(group, *node, u64::MAX)).collect();
+        if stored.iter().any(|values| *values != stored[0]) {
+            return Err((REPAIRS_END, format!("{core:?} store different values in {group}")));
+        }
+        Ok(())
+    }
+}
