@@ -281,7 +281,7 @@ pub enum FailoverCommand {
         node: Option<String>,
     },
     /// Start a group from one node's data after the group has lost its in-sync set (sync, async) or a majority of its
-    /// voters (raft, paxos). Can lose acknowledged writes
+    /// voters (raft, paxos). A leaderless group merges the data that its members have left. Can lose acknowledged writes
     #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss")]
     Force {
         /// The group, for example g3

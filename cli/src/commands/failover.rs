@@ -177,7 +177,10 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
     let node = node_id(node)?;
 
     // The operator must confirm the loss, after the plan has described it.
-    show_plan(format!("start {group} with the data of {node}, and discard the writes that only other replicas have"));
+    show_plan(format!(
+        "start {group} with the data of {node}, and discard the writes that only other replicas have; a leaderless \
+         group merges the remaining data of all its members instead"
+    ));
     if !accept_loss {
         let why = format!("acknowledged writes that {node} does not have would be lost");
         return Err(
@@ -191,11 +194,14 @@ async fn force(context: &Context, group: &str, node: &str, accept_loss: bool) ->
         .await
         .or_fail_change(format!("cannot start {group} from {node}"), "fulcrum status")?;
 
-    context.show(
-        json!({"group": group.0, "node": node.0, "epoch": primary.epoch}),
+    // A leaderless group has no epoch, and no certificate lists its losses.
+    let text = if primary.epoch == 0 {
+        format!("started {group}; it serves once its members have merged their data; other writes are lost\n")
+    } else {
         format!(
             "started {group} with the data of {node}; acknowledged writes that {node} did not have are lost; \
              `fulcrum failover report {group}` lists them when the other replicas have returned\n"
-        ),
-    )
+        )
+    };
+    context.show(json!({"group": group.0, "node": node.0, "epoch": primary.epoch}), text)
 }

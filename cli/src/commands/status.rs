@@ -325,6 +325,9 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
     }
 
     // The reasons why a group does not serve, from the most specific one.
+    if group.needs_forced_start && group.is_leaderless() {
+        return paint.red("too many members have lost data: run `fulcrum failover force`");
+    }
     if group.needs_forced_start {
         return paint.red("no in-sync replica has data: run `fulcrum failover force`");
     }

@@ -105,20 +105,20 @@ tests:
               summary: "no replica of group g1 of carts reaches the write quorum: the group rejects writes"
               runbook_url: docs/runbooks/write-quorum-lost.md
 
-  - name: fires for 15 minutes if a new process has begun a timeline before its first scrape
+  - name: fires while any replica of a group waits for a forced start
     interval: 1m
     input_series:
-      - series: fulcrum_shard_node_timelines_total{cluster="c",instance="n1",keyspace="carts"}
-        values: "_x5 1x30"
-      - series: fulcrum_shard_node_timelines_total{cluster="c",instance="n2",keyspace="carts"}
+      - series: fulcrum_shard_node_leaderless_needs_forced_start{cluster="c",instance="n1",keyspace="carts",group="g1"}
+        values: "0x5 1x14 0x15"
+      - series: fulcrum_shard_node_leaderless_needs_forced_start{cluster="c",instance="n2",keyspace="carts",group="g1"}
         values: "0x35"
     alert_rule_test:
-      - { eval_time: 3m, alertname: FulcrumAllMembersLostData }
+      - { eval_time: 3m, alertname: FulcrumMembersLostData }
       - eval_time: 10m
-        alertname: FulcrumAllMembersLostData
+        alertname: FulcrumMembersLostData
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: carts }
+          - exp_labels: { severity: page, cluster: c, keyspace: carts, group: g1 }
             exp_annotations:
-              summary: "all members of a group of carts may have lost acknowledged writes"
-              runbook_url: docs/runbooks/all-members-lost-data.md
-      - { eval_time: 25m, alertname: FulcrumAllMembersLostData }
+              summary: "group g1 of carts may have lost acknowledged writes, and waits for a forced start"
+              runbook_url: docs/runbooks/members-lost-data.md
+      - { eval_time: 25m, alertname: FulcrumMembersLostData }

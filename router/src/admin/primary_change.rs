@@ -15,7 +15,7 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Response, Status};
 
 /// Interval between two checks, unless the routing table changes earlier.
@@ -40,18 +40,6 @@ impl PromotionCommand {
             PromotionCommand::ForceStart(command) => client.force_start(node_request(command.clone())).await.map(drop),
         }
     }
-}
-
-/// Rejects a change of primary in a `leaderless` group.
-fn reject_leaderless(view: &RoutingView, group: GroupId) -> Result<(), Status> {
-    if !view.map.is_leaderless(group) {
-        return Ok(());
-    }
-    let reason = format!(
-        "group {group} is leaderless and has no primary; nothing was changed; only sync, async, raft and paxos groups \
-         have one"
-    );
-    Err(error_to_status(&RequestError::Invalid { reason }))
 }
 
 /// A change of primary to wait for.
@@ -100,7 +88,10 @@ impl AdminService {
         let group = GroupId(request.group);
         let node = NodeId(request.node);
         let view = self.dispatch.table.view();
-        reject_leaderless(&view, group)?;
+        if view.map.is_leaderless(group) {
+            self.start_leaderless(&view, group, node, until - REPLY_MARGIN).await?;
+            return Ok(Response::new(v1::ForceStartResponse::default()));
+        }
         let client = self.client(&view, node).map_err(Status::unavailable)?;
 
         // The node cannot tell by itself which other replicas are dead.
@@ -116,13 +107,59 @@ impl AdminService {
         Ok(Response::new(v1::ForceStartResponse { epoch: primary.epoch.0 }))
     }
 
+    /// Lets the replicas of a `leaderless` group continue with the data that they have left. The replica on `node` checks
+    /// the command first. Each other replica needs it too, because each of them stops by itself.
+    async fn start_leaderless(
+        &self,
+        view: &RoutingView,
+        group: GroupId,
+        node: NodeId,
+        until: Instant,
+    ) -> Result<(), Status> {
+        let command = PromotionCommand::ForceStart(internal::ForceStartRequest { group: group.0, dead: Vec::new() });
+        command.send(&mut self.client(view, node).map_err(Status::unavailable)?).await?;
+
+        while Instant::now() < until {
+            let replicas = view.map.replicas(group).iter();
+            let waiting = join_all(replicas.map(|node| self.force_if_waiting(view, group, *node, &command))).await;
+            if !waiting.contains(&true) {
+                return Ok(());
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        let reason = format!("a replica of group {group} still waits for its start, see `fulcrum status`");
+        Err(error_to_status(&RequestError::Unknown { reason }))
+    }
+
+    /// Sends `command` to a replica that waits for a forced start. Returns whether it has waited.
+    async fn force_if_waiting(
+        &self,
+        view: &RoutingView,
+        group: GroupId,
+        node: NodeId,
+        command: &PromotionCommand,
+    ) -> bool {
+        let Ok(status) = self.node_status(view, node).await else { return false };
+        let is_waiting = status.groups.iter().any(|report| report.id == group.0 && report.needs_forced_start);
+        if is_waiting && let Ok(mut client) = self.client(view, node) {
+            // The next status shows whether the command has arrived.
+            let _ = command.send(&mut client).await;
+        }
+        is_waiting
+    }
+
     /// Returns the last known primary of a group.
     fn current_primary(&self, group: GroupId) -> Result<(Arc<RoutingView>, Primary), Status> {
         let view = self.dispatch.table.view();
         if !view.map.groups().contains_key(&group) {
             return Err(invalid(format!("no group {group}; see `fulcrum status`")));
         }
-        reject_leaderless(&view, group)?;
+        if view.map.is_leaderless(group) {
+            return Err(invalid(format!(
+                "group {group} is leaderless and has no primary; nothing was changed; only sync, async, raft and paxos \
+                 groups have one"
+            )));
+        }
 
         let primary = view.primary(group);
         let primary = primary.ok_or_else(|| error_to_status(&RequestError::NotPrimary { hint: None }))?;

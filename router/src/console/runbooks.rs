@@ -8,7 +8,6 @@ macro_rules! runbooks {
 
 const RUNBOOKS: &[(&str, &str)] = runbooks![
     "acknowledged-writes-lost",
-    "all-members-lost-data",
     "backup-too-old",
     "calls-rejected",
     "certificate-expires",
@@ -25,6 +24,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "invalid-aborts",
     "latency-budget-burns",
     "majority-lost",
+    "members-lost-data",
     "metadata-fills-up",
     "metadata-rolled-back",
     "metadata-unreachable",

@@ -351,8 +351,8 @@ pub enum Observation {
         /// The group.
         group: GroupId,
     },
-    /// All members of a leaderless group had new data ids. The group continues with the data that they have left.
-    TimelineBegun {
+    /// Too many members of a leaderless group have new data ids. The group waits for a forced start.
+    MembersLostData {
         /// The group.
         group: GroupId,
     },

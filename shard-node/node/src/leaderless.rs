@@ -25,7 +25,7 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
+use fulcrum_replication::leaderless::{self, Core, Counts, DiskRoom, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
@@ -79,6 +79,10 @@ pub(crate) struct LeaderlessService {
     reported: Option<Counts>,
     next_check: Mono,
     disk_healthy: bool,
+    /// Whether the node lets a large transfer run.
+    is_transfer_admitted: bool,
+    /// Whether the last check has found that the group waits for a forced start.
+    has_reported_loss: bool,
     /// The node has not compared its disk version with the metadata store yet.
     is_disk_unchecked: bool,
     /// The node is about to stop.
@@ -126,6 +130,8 @@ impl LeaderlessService {
             reported: None,
             next_check: now.mono,
             disk_healthy: true,
+            is_transfer_admitted: true,
+            has_reported_loss: false,
             is_disk_unchecked,
             is_stopping: false,
         };
@@ -166,6 +172,7 @@ impl LeaderlessService {
         let status = self.core.status(now.mono);
         self.check_membership(node, now.mono, &status);
         self.report(node, status.counts);
+        self.report_loss(node, status.needs_forced_start);
         Ok(())
     }
 
@@ -205,7 +212,7 @@ impl LeaderlessService {
         self.with_core(node, |core, store| core.prefetch_message(&leaderless::Message(bytes.clone()), store))
     }
 
-    /// Handles a message from the metadata store or a command of an operator. Those about primaries have no effect.
+    /// Handles a message from the metadata store or a command of an operator. Hand-overs have no effect.
     pub(crate) fn control(
         &mut self,
         node: &mut NodeContext,
@@ -218,6 +225,7 @@ impl LeaderlessService {
             Control::CasOutcome { attempt, outcome } => self.on_proposal_outcome(node, now, attempt, outcome)?,
             // The node opens the replica again if the disk is an older copy.
             Control::DiskChecked { reverted: false } => self.is_disk_unchecked = false,
+            Control::ForcePromotion { checked } => self.step(node, now, Input::ForceStart { checked })?,
             Control::Leave => self.is_stopping = true,
             _ => {}
         }
@@ -270,8 +278,12 @@ impl LeaderlessService {
     /// Steps the core and runs its effects.
     fn step(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         let mut effects = std::mem::take(&mut self.effects);
-        let fullness = node.io.store.fullness();
-        self.core.pause_transfers(fullness == Fullness::Full, fullness == Fullness::Exhausted);
+        self.core.set_disk_room(match node.io.store.fullness() {
+            Fullness::Normal if self.is_transfer_admitted => DiskRoom::Enough,
+            Fullness::Normal => DiskRoom::Short,
+            Fullness::Full => DiskRoom::Full,
+            Fullness::Exhausted => DiskRoom::Exhausted,
+        });
         self.with_core(node, |core, store| core.step(now, input, store, &mut effects))?;
 
         for effect in effects.drain(..) {
@@ -347,6 +359,16 @@ impl LeaderlessService {
         self.served_slots = served;
         self.keyspace = keyspace;
         self.next_check = Mono::default();
+    }
+
+    /// See [`Core::transfer_growth`].
+    pub(crate) fn transfer_growth(&self) -> Option<u64> {
+        self.core.transfer_growth()
+    }
+
+    /// Continues or pauses large transfers.
+    pub(crate) fn set_transfer_admitted(&mut self, is_admitted: bool) {
+        self.is_transfer_admitted = is_admitted;
     }
 
     /// Changes how many bytes of hot objects the replica may cache.

@@ -19,6 +19,7 @@
 //! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
 //! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
+mod copy_admission;
 mod damage;
 mod disk_version;
 mod full_disk;
@@ -100,6 +101,7 @@ pub struct Node {
     next_sync: Mono,
     full_disk: full_disk::FullDiskAnnouncer,
     snapshots: snapshot_admission::SnapshotAdmission,
+    copies: copy_admission::CopyAdmission,
     ticks: u64,
     /// Why the node must stop, if it must.
     fatal: Option<String>,
@@ -153,6 +155,7 @@ impl Node {
             next_sync,
             full_disk: Default::default(),
             snapshots: Default::default(),
+            copies: Default::default(),
             ticks: 0,
             fatal: None,
         })
@@ -277,6 +280,7 @@ impl Node {
         self.tick_damage(now);
         self.full_disk.tick(&mut self.context, now.mono);
         self.tick_snapshots(now);
+        self.tick_copies(now);
         self.tend_disk_version(now.mono);
         self.sync_if_due(now.mono);
         self.tick_scrubs(now);

@@ -19,7 +19,8 @@
 //! - `reads` and `read_repair` - the path of a read.
 //! - `marks` and `inquiry` - how all attempts of a write become one write.
 //! - `quorums`, `takeover` and `handover` - which replicas count for a quorum, and how that changes.
-//! - `time` and `timeline` - how a group tolerates a wrong wall clock, and the loss of all members' data.
+//! - `time` - how a group tolerates a wrong wall clock.
+//! - `forced_start` and `timeline` - how a group stops and continues after the loss of too many members' data.
 //! - `garbage`, `collect` and `scrub` - background work on the store.
 //! - `message`, `records`, `codec` and `outline` - encodings.
 
@@ -34,6 +35,7 @@ mod contract;
 mod core;
 mod counter;
 mod dot_index;
+mod forced_start;
 mod garbage;
 mod handover;
 mod inquiry;

@@ -6,6 +6,10 @@
 use fulcrum_replication::Status;
 use fulcrum_types::{GroupId, LogPosition, Member, Mode, NodeId, Role};
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A `leaderless` member counts as down after this long without a message. Idle replicas probe each other every 3 s.
+const MEMBER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Checks that an operator may start a group from `replica`, which is on `node`. `dead` lists the nodes that do not
 /// answer and have no valid lease.
@@ -23,10 +27,31 @@ pub(super) fn may_force(
     if replica.role == Role::Primary {
         return Err(format!("this node leads {group} already"));
     }
+    if !mode.is_ordered() {
+        return may_force_leaderless(group, replica);
+    }
 
     check_no_election_possible(group, mode, node, replica, dead)?;
     check_all_have_reported(group, node, replica, dead)?;
     check_log_is_longest(group, replica, dead)
+}
+
+/// A `leaderless` group merges the data of all its members, so each of them must answer.
+fn may_force_leaderless(group: GroupId, replica: &Status) -> Result<(), String> {
+    if !replica.needs_forced_start {
+        return Err(format!(
+            "{group} was not started: it is leaderless, and this node knows of no loss that stops it. If members are \
+             down, start them, or drain their nodes (`fulcrum status`)"
+        ));
+    }
+    match replica.peers.iter().find(|peer| peer.in_sync && peer.silent_for > MEMBER_SILENCE_MAX) {
+        Some(silent) => Err(format!(
+            "{group} was not started: {node} does not answer, and may have the only copies of writes. Start {node}. \
+             If it is lost, run `fulcrum node drain {node}`",
+            node = silent.node
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Fails if the in-sync set can still elect a primary by itself.
@@ -119,7 +144,7 @@ fn can_vote(member: &Member, node: NodeId, replica: &Status, dead: &BTreeSet<Nod
 mod tests {
     use super::*;
     use fulcrum_replication::ordered::OrderedReplica;
-    use fulcrum_replication::{Options, ProbedReplica, Replica, RestoredState};
+    use fulcrum_replication::{Options, PeerStatus, ProbedReplica, Replica, RestoredState};
     use fulcrum_types::{BootId, DataId, Index, Mode, Mono, Now, ReplicatedTime};
 
     fn member(node: u64, data: u64) -> Member {
@@ -173,6 +198,25 @@ mod tests {
         assert!(error_of(&both, &[1]).unwrap().contains("can elect a primary: n2."));
         let n2_has_new_data = learner(vec![member(1, 1), member(2, 9)], 10);
         assert_eq!(error_of(&n2_has_new_data, &[1]), None);
+    }
+
+    #[test]
+    fn a_leaderless_group_starts_by_force_only_if_it_has_stopped_and_all_members_answer() {
+        let mut status = learner(vec![member(1, 1), member(2, 2)], 0);
+        assert!(error_in(Mode::Leaderless, &status, &[]).unwrap().contains("knows of no loss"));
+        status.needs_forced_start = true;
+        assert_eq!(error_in(Mode::Leaderless, &status, &[]), None);
+
+        status.peers = vec![PeerStatus {
+            node: NodeId(1),
+            in_sync: true,
+            matched: Index::ZERO,
+            silent_for: MEMBER_SILENCE_MAX * 2,
+            lag_entries: 0,
+            lag: Duration::ZERO,
+            snapshot: false,
+        }];
+        assert!(error_in(Mode::Leaderless, &status, &[]).unwrap().contains("`fulcrum node drain n1`"));
     }
 
     #[test]

@@ -218,15 +218,14 @@ impl NodeMetrics {
                 count(&self.scrub_differences_total, *scrub_differences as usize);
                 self.leaderless.observe(keyspace, observation);
             }
-            Observation::SiblingsRead { .. } | Observation::TimelineBegun { .. } => {
-                self.leaderless.observe(keyspace, observation);
-            }
+            Observation::SiblingsRead { .. } => self.leaderless.observe(keyspace, observation),
 
             // These are only logged.
             Observation::SnapshotEnded { .. }
             | Observation::SnapshotLacksSpace { .. }
             | Observation::Damaged { .. }
             | Observation::NewData { .. }
+            | Observation::MembersLostData { .. }
             | Observation::MajorityChanged { .. }
             | Observation::WaitsAfterRestart { .. }
             | Observation::ReplicaAdded { .. }
@@ -376,6 +375,7 @@ mod tests {
                 data: 1.into(),
                 version: ConfigVersion(1),
                 ready: true,
+                needs_forced_start: false,
                 accepts_writes: true,
                 handed_over: false,
                 staleness: None,

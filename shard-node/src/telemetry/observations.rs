@@ -73,7 +73,7 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
                 keyspace,
                 bytes,
                 spare_bytes,
-                "no room for a snapshot; this replica stays out of sync; free disk space or enlarge the volume"
+                "no room for a snapshot or copy; this replica stays behind; free disk space or enlarge the volume"
             );
         }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
@@ -85,12 +85,12 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
                  replica had are lost; write them again if needed"
             );
         }
-        Observation::TimelineBegun { group } => {
+        Observation::MembersLostData { group } => {
             tracing::error!(
                 %group,
                 keyspace,
-                "all members may have lost writes; the group continues with the remaining data; \
-                 check the data and restore a backup if needed"
+                "too many members have lost data, so acknowledged writes may be missing; the group rejects requests; \
+                 see docs/runbooks/members-lost-data.md, and run `fulcrum failover force`"
             );
         }
         Observation::CertificateOpened { .. }
@@ -125,7 +125,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::Rebuilding { group, .. }
         | Observation::NewData { group, .. }
         | Observation::DataDiscarded { group }
-        | Observation::TimelineBegun { group }
+        | Observation::MembersLostData { group }
         | Observation::ReplicaAdded { group }
         | Observation::ReplicaRemoved { group }
         | Observation::LockWaited { group, .. }

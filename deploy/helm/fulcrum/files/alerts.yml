@@ -213,7 +213,6 @@ groups:
           summary: "{{ $labels.peer }} has blocked the garbage collection of {{ $labels.keyspace }} for {{ $value | humanizeDuration }}"
           runbook_url: docs/runbooks/garbage-collection-blocked.md
 
-      # The scrub runs once a day, so the alert lasts for a day. A first sample above 0 also fires it.
       - alert: FulcrumWriteQuorumLost
         expr: max by (cluster, keyspace, group) (fulcrum_shard_node_leaderless_accepts_writes) == 0
         for: 30s
@@ -222,17 +221,14 @@ groups:
           summary: "no replica of group {{ $labels.group }} of {{ $labels.keyspace }} reaches the write quorum: the group rejects writes"
           runbook_url: docs/runbooks/write-quorum-lost.md
 
-      - alert: FulcrumAllMembersLostData
-        expr: >-
-          sum by (cluster, keyspace) (
-            increase(fulcrum_shard_node_timelines_total[15m]) > 0
-            or (fulcrum_shard_node_timelines_total > 0 unless fulcrum_shard_node_timelines_total offset 15m)
-          )
+      - alert: FulcrumMembersLostData
+        expr: max by (cluster, keyspace, group) (fulcrum_shard_node_leaderless_needs_forced_start) == 1
         labels: { severity: page }
         annotations:
-          summary: "all members of a group of {{ $labels.keyspace }} may have lost acknowledged writes"
-          runbook_url: docs/runbooks/all-members-lost-data.md
+          summary: "group {{ $labels.group }} of {{ $labels.keyspace }} may have lost acknowledged writes, and waits for a forced start"
+          runbook_url: docs/runbooks/members-lost-data.md
 
+      # The scrub runs once a day, so the alert lasts for a day. A first sample above 0 also fires it.
       - alert: FulcrumScrubDifferences
         expr: >-
           sum by (cluster, keyspace) (

@@ -116,6 +116,10 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
 
 /// A replica counts for the write quorum if it has taken over the data. A silent one is enough only for a quorum of 1.
 fn leaderless_state(group: &wire::Group, write_quorum: u32) -> GroupState {
+    if group.needs_forced_start {
+        return GroupState::NeedsForcedStart;
+    }
+
     let serving = group.replicas.iter().filter(|replica| {
         let is_heard = write_quorum == 1 || replica.silent_ms < PEER_SILENT_MS;
         replica.reachable && replica.role() == Role::Peer && is_heard

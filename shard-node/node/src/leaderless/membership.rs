@@ -87,7 +87,7 @@ impl LeaderlessService {
         if self.membership.configuration.in_sync.is_empty() {
             return Ok(());
         }
-        self.step(node, now, Input::Configuration(self.membership.configuration.clone()))
+        self.step(node, now, Input::SavedConfiguration(self.membership.configuration.clone()))
     }
 
     fn store_membership(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
@@ -115,11 +115,6 @@ impl LeaderlessService {
 
         self.membership.is_confirmed = true;
         if configuration.version > known {
-            // Every member reports it, because the outcome of the compare-and-swap can be late or unknown.
-            let me = Member::new(node.io.node, self.membership.data);
-            if configuration.epoch > self.membership.configuration.epoch && configuration.has_member(me) {
-                node.observe(Observation::TimelineBegun { group: self.id });
-            }
             self.membership.configuration = configuration.clone();
             self.membership.hand_over.is_finished = false;
             self.store_membership(node)?;

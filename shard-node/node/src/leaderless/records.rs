@@ -238,6 +238,10 @@ impl leaderless::Store for Tables<'_> {
         fulcrum_cluster::lock_queue::is_entry(key)
     }
 
+    fn disk_bytes(&self) -> Option<u64> {
+        Some(self.store.state_bytes(self.records.group))
+    }
+
     fn slot_of(&self, key: &[u8]) -> Slot {
         self.keyspace.slot_of(key)
     }

@@ -68,7 +68,7 @@ impl LeaderlessService {
             version: configuration.version,
             configuration,
             primary: None,
-            ready: status.ready,
+            ready: status.ready && !status.needs_forced_start,
             lease_left: None,
             last: LogPosition::default(),
             persisted: Index::ZERO,
@@ -76,7 +76,7 @@ impl LeaderlessService {
             applied: Index::ZERO,
             compacted: LogPosition::default(),
             staleness: status.staleness,
-            needs_forced_start: false,
+            needs_forced_start: status.needs_forced_start,
             peers: status.peers.iter().map(peer).collect(),
             waits_for: Vec::new(),
             probed: Vec::new(),
@@ -113,6 +113,14 @@ impl LeaderlessService {
             repair_bytes: counts.repair_bytes - before.repair_bytes,
             scrub_differences: counts.scrub_differences - before.scrub_differences,
         });
+    }
+
+    /// Reports once that the group waits for a forced start.
+    pub(super) fn report_loss(&mut self, node: &mut NodeContext, needs_forced_start: bool) {
+        if needs_forced_start && !self.has_reported_loss {
+            node.observe(Observation::MembersLostData { group: self.id });
+        }
+        self.has_reported_loss = needs_forced_start;
     }
 
     /// Reads all records of a table.

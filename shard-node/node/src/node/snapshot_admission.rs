@@ -10,22 +10,27 @@
 //! | otherwise, and the spare space has not grown for 3 s | asks the replica to delete its old state, if that helps |
 //! | the same for 10 s | admits the snapshot if it fits at all, or reports that it waits |
 //! | the same, and a damaged replica would have room without its state | [rebuilds](super::damage) that replica |
+//! | an offer waits, and a running snapshot has received no new chunk for 15 s | abandons that snapshot |
 //! | the disk has been full for 15 s | abandons the running snapshots, so that writes resume |
 //!
-//! The replica's core decides whether deleting the old state is safe.
+//! The replica's core decides whether deleting the old state is safe. The running [copies](super::copy_admission) of
+//! leaderless replicas count like running snapshots.
 
 use super::Node;
 use crate::event::Observation;
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Input, Message};
+use fulcrum_replication::{Input, Message, TransferId};
 use fulcrum_storage::Fullness;
 use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const DELETE_STATE_AFTER: Duration = Duration::from_secs(3);
-const ADMIT_TIGHT_AFTER: Duration = Duration::from_secs(10);
+pub(super) const ADMIT_TIGHT_AFTER: Duration = Duration::from_secs(10);
 const ABANDON_AFTER: Duration = Duration::from_secs(15);
+/// The node drops the offers of a group for this long after its snapshot has stalled. The waiting snapshot can need
+/// [`ADMIT_TIGHT_AFTER`] for its admission.
+const PAUSE_AFTER_STALL: Duration = Duration::from_secs(15);
 /// A shortage is over if no offer was dropped for this long.
 const SHORTAGE_LIFETIME: Duration = Duration::from_secs(5);
 /// The node reports a shortage at most this often.
@@ -49,9 +54,25 @@ struct RunningSnapshot {
     bytes: u64,
     /// The size of the replica's state before the snapshot.
     old_bytes: u64,
+    /// The transfer and the number of the newest chunk, and when the last new chunk arrived.
+    newest_chunk: (TransferId, u64),
+    progressed_at: Mono,
+}
+
+impl RunningSnapshot {
+    /// Offers and repeated chunks are no progress, because a sender that hears no response repeats them forever.
+    fn note_chunk(&mut self, now: Mono, transfer: TransferId, number: u64) {
+        let (newest_transfer, newest_number) = self.newest_chunk;
+        if number > 0 && (transfer != newest_transfer || number > newest_number) {
+            self.newest_chunk = (transfer, number);
+            self.progressed_at = now;
+        }
+    }
 }
 
 struct AbandonedSnapshot {
+    /// The node drops the group's offers until then.
+    paused_until: Mono,
     offered_bytes: u64,
     /// The snapshot had at least this size.
     least_bytes: u64,
@@ -74,8 +95,21 @@ struct Shortage {
 }
 
 impl SnapshotAdmission {
-    /// Records an offer that waits. Returns for how long the spare space has not grown.
-    fn note_shortage(&mut self, now: Mono, spare_bytes: u64) -> Duration {
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// The expected size of all running snapshots.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.running.values().map(|snapshot| snapshot.bytes).fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn end_shortage(&mut self) {
+        self.shortage = None;
+    }
+
+    /// Records an offer or a copy that waits. Returns for how long the spare space has not grown.
+    pub(super) fn note_shortage(&mut self, now: Mono, spare_bytes: u64) -> Duration {
         self.shortage.take_if(|shortage| {
             spare_bytes > shortage.spare_bytes || now.since(shortage.last_offer) > SHORTAGE_LIFETIME
         });
@@ -88,33 +122,69 @@ impl SnapshotAdmission {
 impl Node {
     /// Decides whether a message may reach its replica. Only an offer can be refused.
     pub(super) fn admit_snapshot(&mut self, now: Now, from: NodeId, group: GroupId, message: &Message) -> bool {
-        let Body::Snapshot { chunk, .. } = &message.body else { return true };
-        let Some(offer) = &chunk.offer else { return true };
+        let Body::Snapshot { transfer, chunk, .. } = &message.body else { return true };
         // A new snapshot takes the place of the running one.
-        if self.snapshots.running.contains_key(&group) || !self.replicas.contains_key(&group) {
+        if let Some(running) = self.snapshots.running.get_mut(&group) {
+            running.note_chunk(now.mono, *transfer, chunk.number);
+            return true;
+        }
+        let Some(offer) = &chunk.offer else { return true };
+        if !self.replicas.contains_key(&group) {
             return true;
         }
 
         let abandoned = self.snapshots.abandoned.get(&group);
+        if abandoned.is_some_and(|abandoned| now.mono < abandoned.paused_until) {
+            return false;
+        }
         let bytes = abandoned.map_or(offer.bytes, |abandoned| abandoned.expected_bytes(offer.bytes));
         let spare_bytes = self.context.io.store.spare_bytes();
-        let is_admitted = if self.snapshots.running.is_empty() {
+        let reserved_bytes = self.snapshots.reserved_bytes().saturating_add(self.copies.reserved_bytes());
+        let is_admitted = if self.snapshots.is_idle() && reserved_bytes == 0 {
             bytes <= spare_bytes / 4 * 3 || self.resolve_shortage(now, from, group, message, bytes)
         } else {
-            let running = self.snapshots.running.values().map(|snapshot| snapshot.bytes);
-            running.fold(bytes, u64::saturating_add) <= spare_bytes / 2
+            reserved_bytes.saturating_add(bytes) <= spare_bytes / 2
         };
-
-        let store = &mut self.context.io.store;
-        if is_admitted {
-            let snapshot = RunningSnapshot { offered_bytes: offer.bytes, bytes, old_bytes: store.state_bytes(group) };
-            self.snapshots.running.insert(group, snapshot);
-            self.snapshots.abandoned.remove(&group);
-            self.snapshots.shortage = None;
-        } else {
-            store.want_space();
+        if !is_admitted {
+            self.context.io.store.want_space();
+            self.abandon_stalled_snapshots(now);
+            return false;
         }
-        is_admitted
+
+        let snapshot = RunningSnapshot {
+            offered_bytes: offer.bytes,
+            bytes,
+            old_bytes: self.context.io.store.state_bytes(group),
+            newest_chunk: (*transfer, chunk.number),
+            progressed_at: now.mono,
+        };
+        self.snapshots.running.insert(group, snapshot);
+        self.snapshots.abandoned.remove(&group);
+        self.snapshots.end_shortage();
+        true
+    }
+
+    /// Frees the space of the snapshots that make no progress. Only a shortage justifies that, because a stalled
+    /// snapshot can otherwise continue where it has stopped.
+    pub(super) fn abandon_stalled_snapshots(&mut self, now: Now) {
+        let is_stalled =
+            |_: &GroupId, snapshot: &mut RunningSnapshot| now.mono.since(snapshot.progressed_at) >= ABANDON_AFTER;
+        let stalled: Vec<_> = self.snapshots.running.extract_if(.., is_stalled).collect();
+
+        for (group, RunningSnapshot { offered_bytes, .. }) in stalled {
+            let paused_until = now.mono + PAUSE_AFTER_STALL;
+            self.snapshots.abandoned.insert(group, AbandonedSnapshot { paused_until, offered_bytes, least_bytes: 0 });
+            self.control(now, group, Input::AbandonSnapshot);
+        }
+    }
+
+    /// Reports that a snapshot or a copy of `bytes` does not fit, unless the last report is recent.
+    pub(super) fn report_shortage(&mut self, now: Mono, group: GroupId, bytes: u64) {
+        if now >= self.snapshots.next_report {
+            self.snapshots.next_report = now + REPORT_EVERY;
+            let spare_bytes = self.context.io.store.spare_bytes();
+            self.context.observe(Observation::SnapshotLacksSpace { group, bytes, spare_bytes });
+        }
     }
 
     /// Handles an offer of `bytes` that leaves too little room even alone. Returns whether to admit it all the same.
@@ -138,9 +208,8 @@ impl Node {
         {
             damage.want_rebuild_until(now.mono + SHORTAGE_LIFETIME);
         }
-        if waited >= ADMIT_TIGHT_AFTER && now.mono >= self.snapshots.next_report {
-            self.snapshots.next_report = now.mono + REPORT_EVERY;
-            self.context.observe(Observation::SnapshotLacksSpace { group, bytes, spare_bytes });
+        if waited >= ADMIT_TIGHT_AFTER {
+            self.report_shortage(now.mono, group, bytes);
         }
         false
     }
@@ -178,7 +247,8 @@ impl Node {
         for (group, snapshot) in std::mem::take(&mut snapshots.running) {
             let received_bytes = self.context.io.store.state_bytes(group).saturating_sub(snapshot.old_bytes);
             let least_bytes = received_bytes + received_bytes / 8;
-            let abandoned = AbandonedSnapshot { offered_bytes: snapshot.offered_bytes, least_bytes };
+            let abandoned =
+                AbandonedSnapshot { paused_until: now.mono, offered_bytes: snapshot.offered_bytes, least_bytes };
             self.snapshots.abandoned.insert(group, abandoned);
             self.control(now, group, Input::AbandonSnapshot);
         }
@@ -197,7 +267,7 @@ mod tests {
 
     #[test]
     fn deletes_lower_the_expected_size_after_an_abandoned_snapshot() {
-        let abandoned = AbandonedSnapshot { offered_bytes: 100, least_bytes: 300 };
+        let abandoned = AbandonedSnapshot { paused_until: Mono(0), offered_bytes: 100, least_bytes: 300 };
         assert_eq!([50, 100, 200, 400].map(|offered| abandoned.expected_bytes(offered)), [150, 300, 300, 400]);
     }
 }

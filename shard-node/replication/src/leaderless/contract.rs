@@ -182,8 +182,28 @@ pub trait Store {
         false
     }
 
+    /// The bytes that all records take on the disk, after compression and with their garbage. `None` if unknown.
+    fn disk_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// The slot of a key.
     fn slot_of(&self, key: &[u8]) -> Slot;
+}
+
+/// How much room the disk has for repairs and full copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskRoom {
+    /// All transfers run.
+    #[default]
+    Enough,
+    /// A full copy or a repair of more than one page waits, because it could fill the disk.
+    Short,
+    /// The node rejects writes that add data. Transfers run only if the quorums need this replica, or if it is ready and
+    /// expects no growth. They can then bring deletes.
+    Full,
+    /// No transfer runs.
+    Exhausted,
 }
 
 /// An encoded message between two replicas of a group. It is smaller than 15 MiB. It may be lost, duplicated or
@@ -207,8 +227,16 @@ pub enum Input {
     Persisted(WriteId),
     /// The metadata store holds this configuration. The core ignores older versions than its own.
     Configuration(GroupConfiguration),
+    /// Like [`Input::Configuration`], for the copy on the runner's disk. It can be much older.
+    SavedConfiguration(GroupConfiguration),
     /// The keyspace's options have changed.
     Alter(Box<Options>),
+    /// An operator gives up the writes of the members that have lost their data. It has an effect only while
+    /// [`Status::needs_forced_start`] holds.
+    ForceStart {
+        /// The configuration in which the runner has checked the command.
+        checked: ConfigVersion,
+    },
     /// A message has arrived.
     Message {
         /// The sender.
@@ -350,6 +378,9 @@ pub struct Status {
     pub version: ConfigVersion,
     /// Whether the replica has taken over the data and counts for quorums.
     pub ready: bool,
+    /// Whether so many members have lost their data that acknowledged writes may be missing. The replica then rejects
+    /// requests, until [`Input::ForceStart`].
+    pub needs_forced_start: bool,
     /// Whether the replica is ready and reaches enough members for a write.
     pub accepts_writes: bool,
     /// Whether the replica was removed, and the remaining replicas have all its writes.

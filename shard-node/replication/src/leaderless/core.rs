@@ -22,7 +22,8 @@ mod tests;
 use super::attempts::Attempt;
 use super::clock::Clock;
 use super::collect::{Collector, RECORDS_PER_FLUSH};
-use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Totals};
+use super::contract::{Counts, DiskRoom, Effect, Fault, Input, Message, Options, Start, Status, Store, Totals};
+use super::forced_start::ForcedStart;
 use super::handover::{Handover, has_handed_over};
 use super::message::{Body, Header, Page};
 use super::reads::{self, Reads};
@@ -32,7 +33,7 @@ use super::step::Step;
 use super::takeover::Takeover;
 use super::time::GroupTime;
 use super::writes::{self, Writes};
-use super::{inquiry, pages};
+use super::{inquiry, pages, transfer};
 use fulcrum_types::{DataId, Mono, NodeId, Now, WriteId, codec};
 use std::collections::BTreeMap;
 
@@ -53,6 +54,7 @@ pub struct Core {
     reads: Reads,
     /// Decides when this replica has enough data to count for quorums.
     takeover: Takeover,
+    forced_start: ForcedStart,
     /// Saves the last writes of replicas that leave the group.
     handover: Handover,
     scrubber: Scrubber,
@@ -76,6 +78,7 @@ impl Core {
             writes: Writes::new(replica.last_id()),
             reads: Reads::default(),
             takeover: Takeover::new(now.mono),
+            forced_start: ForcedStart::default(),
             handover: Handover::new(now.mono),
             scrubber: Scrubber::default(),
             collector: Collector::new(now.mono, &replica.state),
@@ -105,8 +108,13 @@ impl Core {
             Input::Tick => self.tick(step)?,
             Input::Flush => self.flush(step)?,
             Input::Persisted(id) => self.on_persisted(step, id)?,
-            Input::Configuration(configuration) => self.configure(step, configuration.into()),
+            Input::Configuration(configuration) => {
+                self.forced_start.confirm_configuration();
+                self.configure(step, configuration.into());
+            }
+            Input::SavedConfiguration(configuration) => self.configure(step, configuration.into()),
             Input::Alter(options) => self.replica.options = *options,
+            Input::ForceStart { checked } => self.force_start(step, checked),
             Input::Message { from, message } => self.receive(step, from, &message)?,
             Input::Write { id, requests, deadline } => self.write(step, id, requests, deadline)?,
             Input::Read { id, request, deadline } => self.read(step, id, request, deadline)?,
@@ -138,12 +146,22 @@ impl Core {
         self.records_per_tick = (RECORDS_PER_THREAD / replicas.max(1)).clamp(RECORDS_PER_FLUSH, RECORDS_PER_TICK);
     }
 
-    /// Begins or ends a pause, in which a replica that takes over its data asks for no further page. It ignores
-    /// the pause if the other members cannot form the quorums. A tick continues after the pause.
-    ///
-    /// With a full disk, no replica asks for a page.
-    pub fn pause_transfers(&mut self, is_paused: bool, is_disk_full: bool) {
-        self.replica.transfers.set_pause(is_paused, is_disk_full);
+    /// Pauses or continues the transfers. A tick continues after a pause.
+    pub fn set_disk_room(&mut self, room: DiskRoom) {
+        self.replica.transfers.set_room(room);
+    }
+
+    /// The bytes that the running transfer will still add to the disk, as an estimate. `None` unless it is a full copy,
+    /// or a repair of more than one page.
+    #[must_use]
+    pub fn transfer_growth(&self) -> Option<u64> {
+        transfer::growth(&self.replica)
+    }
+
+    /// Whether too many members have lost their data, so that the group waits for [`Input::ForceStart`].
+    #[must_use]
+    pub fn needs_forced_start(&self) -> bool {
+        self.forced_start.is_needed(&self.replica)
     }
 
     /// Whether the replica has taken over the data and serves requests.
@@ -195,12 +213,15 @@ impl Core {
         let Replica { state, peers, counts, .. } = &self.replica;
         let quorums = self.replica.quorums();
         let peer_status = |node: &NodeId| Some(peers.get(*node)?.status(*node, state, self.started, now));
+        let needs_forced_start = self.needs_forced_start();
+        let may_write = state.ready && !self.replica.is_leaving() && !needs_forced_start;
 
         Status {
             data: state.data,
             version: state.membership.version,
             ready: state.ready,
-            accepts_writes: state.ready && !self.replica.is_leaving() && quorums.reachable() >= quorums.write(),
+            needs_forced_start,
+            accepts_writes: may_write && quorums.reachable() >= quorums.write(),
             handed_over: has_handed_over(&self.replica),
             staleness: quorums.staleness(now),
             actors: state.clock.actors().len(),

@@ -134,6 +134,10 @@ pub(super) struct Report {
     pub sealed: DataId,
     pub floor: VersionVector,
     pub clock: Clock,
+    /// Size of the replica's keys and objects, in bytes.
+    pub data_bytes: u64,
+    /// The space that they need on a disk, in bytes. It is at most `data_bytes`.
+    pub disk_bytes: u64,
 }
 
 impl Report {

@@ -1,8 +1,8 @@
 //! Timelines: how a group continues after all its members have lost their data.
 //!
 //! Other replicas and the contexts of clients can then know later writes than the members. That knowledge must not
-//! remove the writes that the group acknowledges after the loss. The first replica that finds the loss therefore begins
-//! a new *timeline* in the group's configuration. A timeline is named by its first era.
+//! remove the writes that the group acknowledges after the loss. After a [forced start](super::forced_start), a replica
+//! therefore begins a new *timeline* in the group's configuration. A timeline is named by its first era.
 //!
 //! 1. The replica takes over the data of all members, and then admits them to the timeline with their new data ids.
 //! 2. The timeline becomes *active* when a member is ready. All members have synced their admission by then. If they

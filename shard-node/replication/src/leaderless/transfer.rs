@@ -1,6 +1,7 @@
 //! Requests the pages of a repair or a full copy. A replica has at most one such request in flight.
 //!
-//! It asks for a page only when the previous one is durable, so a slow disk slows the transfer down.
+//! It asks for a page only when the previous one is durable, so a slow disk slows the transfer down. The runner
+//! pauses a large transfer that could fill the disk ([`DiskRoom`]).
 //! `core/repair.rs` and `core/copy.rs` start the transfers and merge the pages.
 //!
 //! | transfer | asks for | after a timeout |
@@ -12,6 +13,7 @@
 //! floor needs a full copy, and takes over that floor at the end. A *mark* records that a request was applied or
 //! replaced, so that a retry changes nothing.
 
+use super::contract::DiskRoom;
 use super::message::{Body, Fetch};
 use super::peer::Peer;
 use super::replica::Replica;
@@ -28,9 +30,9 @@ const ATTEMPTS_PER_SOURCE: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     request: Option<PageRequest>,
-    /// See [`super::Core::pause_transfers`].
-    is_paused: bool,
-    is_disk_full: bool,
+    room: DiskRoom,
+    /// Whether the last page of a repair has left writes missing, so that many more pages can follow.
+    is_far_behind: bool,
 }
 
 #[derive(Debug)]
@@ -60,9 +62,8 @@ pub(super) enum CopyPosition {
 }
 
 impl Transfers {
-    pub fn set_pause(&mut self, is_paused: bool, is_disk_full: bool) {
-        self.is_paused = is_paused;
-        self.is_disk_full = is_disk_full;
+    pub fn set_room(&mut self, room: DiskRoom) {
+        self.room = room;
     }
 
     pub fn is_running(&self) -> bool {
@@ -76,6 +77,15 @@ impl Transfers {
 
     pub fn stop(&mut self) {
         self.request = None;
+    }
+
+    pub fn set_far_behind(&mut self, is_far_behind: bool) {
+        self.is_far_behind = is_far_behind;
+    }
+
+    /// Whether a transfer can have many pages.
+    fn is_large(&self, copy: Option<&FullCopy>) -> bool {
+        copy.is_some() || self.is_far_behind
     }
 
     pub fn copy_position(&self) -> Option<&CopyPosition> {
@@ -149,7 +159,7 @@ pub(super) fn retry(replica: &mut Replica, now: Mono) {
 /// Records a request, and sends it unless transfers are paused.
 fn send(replica: &mut Replica, now: Mono, source: NodeId, id: u64, copy: Option<FullCopy>) {
     let mut sent_at = None;
-    if !must_pause(replica) {
+    if !must_pause(replica, source, copy.as_ref()) {
         let body = match &copy {
             Some(copy) => Body::Fetch(fetch_at(id, &copy.position, replica.options.page_bytes)),
             None => Body::Pull { id, clock: replica.state.clock.clone() },
@@ -177,10 +187,37 @@ fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
     }
 }
 
-/// Whether the replica must not ask for a page now. See [`super::Core::pause_transfers`].
-fn must_pause(replica: &Replica) -> bool {
-    let is_dispensable = !replica.state.ready && replica.quorums().others_suffice();
-    replica.transfers.is_disk_full || (replica.transfers.is_paused && is_dispensable)
+/// Whether the replica must not ask for a page now.
+fn must_pause(replica: &Replica, source: NodeId, copy: Option<&FullCopy>) -> bool {
+    let is_large = replica.transfers.is_large(copy);
+    match replica.transfers.room {
+        DiskRoom::Enough => false,
+        DiskRoom::Short => is_large,
+        DiskRoom::Full => {
+            let adds_data = is_large && growth_from(replica, source) > 0;
+            (adds_data || !replica.state.ready) && replica.quorums().others_suffice()
+        }
+        DiskRoom::Exhausted => true,
+    }
+}
+
+/// See [`super::Core::transfer_growth`].
+pub(super) fn growth(replica: &Replica) -> Option<u64> {
+    let request = replica.transfers.request.as_ref()?;
+    if replica.transfers.is_large(request.copy.as_ref()) { Some(growth_from(replica, request.source)) } else { None }
+}
+
+/// The disk space for the data that `source` has in excess of this replica, in bytes. It is 0 if the source is silent,
+/// so that the request can time out.
+fn growth_from(replica: &Replica, source: NodeId) -> u64 {
+    let Some(report) = replica.peers.latest_report(source) else { return 0 };
+    if !replica.peers.is_reachable(source) {
+        return 0;
+    }
+
+    let missing_bytes = report.data_bytes.saturating_sub(replica.state.totals.bytes);
+    let compression = report.disk_bytes as f64 / report.data_bytes.max(1) as f64;
+    (missing_bytes as f64 * compression) as u64
 }
 
 /// A peer that can continue a copy whose source is silent. All marks must come from one source.

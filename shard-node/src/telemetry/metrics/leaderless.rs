@@ -14,8 +14,8 @@ fulcrum_server::declare_metrics! {
         read_repairs_total: IntCounterVec[keyspace] = "Objects that a read found outdated on a replica, and repaired.",
         repair_bytes_total: IntCounterVec[keyspace] =
             "Bytes that this node sent for background repair, including clocks and full copies.",
-        timelines_total: IntCounterVec[keyspace] =
-            "Times that all members of a leaderless group may have lost data. Each member counts for itself.",
+        leaderless_needs_forced_start: IntGaugeVec[keyspace, group] =
+            "1 while the leaderless replica on this node rejects requests, because too many members have lost data.",
         leaderless_accepts_writes: IntGaugeVec[keyspace, group] =
             "1 while the leaderless replica on this node is ready and reaches the write quorum.",
         leaderless_ready: IntGaugeVec[keyspace, group] =
@@ -46,10 +46,7 @@ impl LeaderlessMetrics {
 
         match observation {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
-            Observation::TimelineBegun { .. } => count(&self.timelines_total, &1),
             Observation::LeaderlessCounts { dropped_writes, read_repairs, repair_bytes, .. } => {
-                // Adding 0 only creates the series.
-                count(&self.timelines_total, &0);
                 count(&self.dropped_writes, dropped_writes);
                 count(&self.read_repairs_total, read_repairs);
                 count(&self.repair_bytes_total, repair_bytes);
@@ -63,6 +60,7 @@ impl LeaderlessMetrics {
         let gauges = [
             &self.leaderless_ready,
             &self.leaderless_accepts_writes,
+            &self.leaderless_needs_forced_start,
             &self.keys_with_siblings,
             &self.dot_index_entries,
             &self.repair_backlog,
@@ -78,6 +76,7 @@ impl LeaderlessMetrics {
             let set = |series: &IntGaugeVec, value: u64| series.with_label_values(&labels).set(gauge(value));
             set(&self.leaderless_ready, u64::from(status.ready));
             set(&self.leaderless_accepts_writes, u64::from(status.accepts_writes));
+            set(&self.leaderless_needs_forced_start, u64::from(status.needs_forced_start));
             set(&self.keys_with_siblings, status.totals.keys_with_siblings);
             set(&self.dot_index_entries, status.indexed);
 

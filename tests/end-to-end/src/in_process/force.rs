@@ -2,6 +2,7 @@
 //! replica.
 
 use crate::in_process::support::{TIMEOUT, connect, create};
+use fulcrum_client::v1::Role;
 use fulcrum_client::{Client, Error, GroupPrimary, GroupStatus, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
@@ -122,6 +123,30 @@ async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     cluster.crash_node(ahead).await;
     let led = force_until(&client, behind, Result::is_ok).await.unwrap();
     assert_eq!(NodeId(led.node), behind);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_leaderless_group_stops_after_the_loss_of_a_write_quorum_until_its_start_is_forced() {
+    let (mut cluster, client) = start(Mode::Leaderless, Duration::from_secs(10)).await;
+    let users = client.keyspace("users");
+    until("all have the write", &client, |group| group.replicas.iter().all(|replica| replica.keys == 1)).await;
+    let lost = [NodeId(1), NodeId(2)];
+    for node in lost {
+        cluster.crash_node(node).await;
+        std::fs::remove_dir_all(cluster.data_dir().join(format!("node-{}", node.0))).unwrap();
+    }
+    for node in lost {
+        cluster.restart_node(node).await.unwrap();
+    }
+
+    until("the group has stopped", &client, |group| group.needs_forced_start && !group.ready).await;
+    let names_the_command = |error: Error| error.to_string().contains("`fulcrum failover force`");
+    eventually!("a read names the command", users.get("k").await.is_err_and(names_the_command));
+
+    force_until(&client, NodeId(1), Result::is_ok).await.unwrap();
+    until("all serve", &client, |group| group.replicas.iter().all(|replica| replica.role() == Role::Peer)).await;
+    eventually!("the remaining data is readable", users.get("k").await.is_ok_and(|read| read.value.is_some()));
     cluster.stop().await;
 }
 

@@ -215,7 +215,8 @@ async fn errors_name_the_modes_and_limits_that_apply() {
     let (group, node) = (world.group.0, world.replicas[1].0);
     let promoted = error(world.admin.promote(v1::PromoteRequest { group, node }).await);
     let forced = error(world.admin.force_start(v1::ForceStartRequest { group, node }).await);
-    assert!(promoted == forced && forced.to_string().contains("has no primary"), "{promoted}");
+    assert!(promoted.to_string().contains("has no primary"), "{promoted}");
+    assert!(forced.to_string().contains("was not started"), "{forced}");
 
     let kv = &mut world.kv;
     assert_eq!(ok(kv.get(timed(get("k"))).await).value, None);

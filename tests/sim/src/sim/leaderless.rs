@@ -4,7 +4,7 @@
 //! (`replicas`).
 //!
 //! **Faults:** all faults of nodes, of the network and of the metadata store. Some seeds lose more disks than the write
-//! quorum tolerates.
+//! quorum tolerates, and an operator then forces the start of the group.
 //!
 //! **Checks:** the [`ledger`] judges every response when it arrives. It knows only what clients sent and received, and
 //! which disks were lost. After all faults have ended, `judge` checks convergence and garbage collection.
@@ -39,6 +39,8 @@ pub const REPLACED: &str = "replica replaced";
 pub const OLD_DISK: &str = "older disk";
 /// Event name: a read stated a staleness bound that repair had proved.
 pub const BOUND_BY_REPAIR: &str = "bound proved by repair";
+/// Event name: an operator forced the start of a group.
+pub const FORCED: &str = "forced start";
 
 /// An event of the simulation of leaderless keyspaces.
 #[derive(Debug)]
@@ -122,6 +124,7 @@ impl World {
             LeaderlessEvent::Silence(call) => self.leaderless_silence(call),
             LeaderlessEvent::Operate => {
                 self.check_leaderless_replicas();
+                self.force_stopped_groups();
                 self.copy_a_disk();
                 self.replace_a_replica();
                 self.plan_leaderless(100 * MS, LeaderlessEvent::Operate);

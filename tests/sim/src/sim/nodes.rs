@@ -321,7 +321,7 @@ impl World {
                 self.note_discarded(*group, node);
                 "data discarded"
             }
-            Observation::TimelineBegun { .. } => "new timeline",
+            Observation::MembersLostData { .. } => "leaderless group stopped",
             Observation::LockWaited { timed_out: true, .. } => "lock timeout",
             Observation::LockWaited { timed_out: false, .. } => "lock wait",
             Observation::TransactionResolved { on_its_own: true, .. } => "in-doubt transaction resolved by its group",

@@ -12,7 +12,7 @@ use crate::leaderless::membership::Membership;
 use crate::leaderless::message::Header;
 use crate::leaderless::step::Step;
 use crate::leaderless::timeline::{self, Timelines};
-use fulcrum_types::{Mono, NodeId};
+use fulcrum_types::{ConfigVersion, Mono, NodeId};
 
 impl Core {
     /// Takes a configuration from the metadata store.
@@ -120,6 +120,14 @@ impl Core {
         self.cancel_attempts();
     }
 
+    /// Continues without the writes of the lost members, unless the configuration has changed since the check.
+    pub(super) fn force_start(&mut self, step: &mut Step<'_>, checked: ConfigVersion) {
+        if checked == self.replica.membership().version {
+            self.forced_start.force(&self.replica);
+            self.advance_takeover(step);
+        }
+    }
+
     /// Takes the next step towards being ready, if one is possible.
     pub(super) fn advance_takeover(&mut self, step: &mut Step<'_>) {
         let now = step.now.mono;
@@ -137,6 +145,9 @@ impl Core {
         // Wait until repair has brought enough data, and no full copy is left unfinished.
         self.takeover.track_admission(replica);
         if !self.takeover.has_enough_data(replica) {
+            return;
+        }
+        if !replica.is_member() && self.forced_start.is_data_incomplete(replica) {
             return;
         }
         let is_settled = self.settle_copies(now);

@@ -160,7 +160,9 @@ impl Core {
             // The peer cannot supply the rest. Its next report shows what to do.
             peer.forget_uncovered_reports();
         }
-        if peer.oldest_uncovered_report().is_some() {
+        let needs_more = peer.oldest_uncovered_report().is_some();
+        self.replica.transfers.set_far_behind(needs_more);
+        if needs_more {
             transfer::pull(&mut self.replica, now, from);
         } else {
             self.advance_transfer(now);
@@ -199,6 +201,7 @@ fn next_source(replica: &Replica, now: Mono) -> Option<NodeId> {
 pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId, probe: Probe) {
     replica.peers.entry(from).note_incarnation(probe.incarnation);
 
+    let data_bytes = replica.state.totals.bytes;
     let report = Report {
         probe,
         responder: replica.state.responder(),
@@ -207,6 +210,8 @@ pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId,
         sealed: replica.state.reported_seal(),
         floor: replica.state.floor.clone(),
         clock: replica.state.clock.clone(),
+        data_bytes,
+        disk_bytes: step.store.disk_bytes().map_or(data_bytes, |bytes| bytes.min(data_bytes)),
     };
     replica.counts.repair_bytes += replica.post_when_durable(from, &Body::Report(report));
 }

@@ -136,6 +136,9 @@ impl Core {
 
     /// Checks that the replica can begin a request that needs `required` replicas.
     fn admit(&mut self, now: Mono, deadline: Mono, required: usize) -> Result<(), RequestError> {
+        if self.needs_forced_start() {
+            return Err(RequestError::NoDataLeft);
+        }
         if !self.replica.state.ready {
             return Err(RequestError::NotReady);
         }

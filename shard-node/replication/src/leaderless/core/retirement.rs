@@ -31,6 +31,11 @@ use fulcrum_types::{DataId, Dot, Mono, NodeId, VersionVector};
 impl Core {
     /// Raises the floor and takes the steps of retirement, as far as the covered reports allow.
     pub(super) fn raise_floor(&mut self, now: Mono) {
+        // The disks of lost members can return. After a retirement without them, they would discard their writes.
+        if self.forced_start.is_data_incomplete(&self.replica) {
+            return;
+        }
+
         let replica = &mut self.replica;
         let Some(reports) = reports_of_all_peers(replica) else { return };
         let sealed = sealable_below(&replica.state, &reports);

@@ -1,10 +1,10 @@
-//! Scenarios in which all members of a group lose their data.
+//! Scenarios in which too many members of a group lose their data.
 
 use super::script::{A, B, BLIND, C, D, MAJORITIES, get, group, started};
 use super::world::{World, options};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::MemoryStore;
-use fulcrum_types::{Conflicts, Epoch, Level, Mutation, NodeId, ReadRequest};
+use fulcrum_types::{Conflicts, Epoch, Level, Mutation, NodeId, ReadRequest, RequestError};
 
 const ALONE: (usize, usize, usize) = (1, 1, 1);
 
@@ -26,6 +26,69 @@ impl World {
         self.settle();
         self.get(A).context
     }
+}
+
+#[test]
+fn group_stops_exactly_if_a_write_quorum_or_all_members_lose_their_data() {
+    let cases: [(_, &[NodeId], _); 5] = [
+        (MAJORITIES, &[A], false),
+        (MAJORITIES, &[A, B], true),
+        (MAJORITIES, &[A, B, C], true),
+        ((3, 1, 1), &[A, B], false),
+        ((3, 1, 1), &[A, B, C], true),
+    ];
+    for (quorums, lost, stops) in cases {
+        let mut world = group(Conflicts::Siblings, quorums);
+        world.has_operator = false;
+        world.put(A, "saved", BLIND);
+        world.settle();
+        for node in lost {
+            let disk = world.node(*node).disk.clone();
+            world.swap_disk(*node, disk);
+        }
+        lost.iter().for_each(|node| world.start(*node));
+        let before = world.configuration.clone();
+        world.add_replica(D);
+        world.run(5000);
+
+        assert_eq!(world.configuration.in_sync == before.in_sync, stops, "{quorums:?} {lost:?}");
+        for node in [A, B, C, D] {
+            let error = world.ask(node, get(Level::Eventual)).err();
+            assert_eq!(error, stops.then_some(RequestError::NoDataLeft), "{quorums:?} {lost:?} at {node}");
+        }
+        world.has_operator = true;
+        world.assert_settles_on(&["saved"]);
+    }
+}
+
+#[test]
+fn stopped_group_takes_the_writes_of_disks_that_return() {
+    let mut world = group(Conflicts::Siblings, MAJORITIES);
+    world.has_operator = false;
+    world.isolate(C);
+    world.put(A, "saved", BLIND);
+    let disks = [A, B].map(|node| (node, world.node(node).disk.clone()));
+    [A, B].into_iter().for_each(|node| world.swap_disk(node, MemoryStore::default()));
+    world.cuts.clear();
+    [A, B].into_iter().for_each(|node| world.start(node));
+    world.run(10_000);
+
+    disks.into_iter().for_each(|(node, disk)| world.swap_disk(node, disk));
+    [A, B].into_iter().for_each(|node| world.start(node));
+    world.has_operator = true;
+    world.assert_settles_on(&["saved"]);
+}
+
+#[test]
+fn forced_start_does_not_cover_a_later_loss() {
+    let mut world = group(Conflicts::Siblings, MAJORITIES);
+    world.wipe(&[A, B]);
+    world.settle();
+    world.has_operator = false;
+    [A, B].into_iter().for_each(|node| world.swap_disk(node, MemoryStore::default()));
+    [A, B].into_iter().for_each(|node| world.start(node));
+    world.run(5000);
+    assert!([A, B, C].iter().all(|node| world.core(*node).unwrap().needs_forced_start()));
 }
 
 #[test]

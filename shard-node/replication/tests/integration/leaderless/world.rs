@@ -66,6 +66,8 @@ pub struct World {
     pub keeps_disks: bool,
     /// Messages above 1 MiB take this much longer.
     pub large_delay_ms: u64,
+    /// Whether an operator forces the start of a group as soon as it waits for that.
+    pub has_operator: bool,
     pub replies: BTreeMap<RequestId, Outcome>,
     /// The first invariant that a core has broken.
     pub broken_invariant: Option<String>,
@@ -93,6 +95,7 @@ impl World {
             disorder: 0,
             keeps_disks: true,
             large_delay_ms: 0,
+            has_operator: true,
             replies: BTreeMap::new(),
             broken_invariant: None,
             messages: 0,
@@ -317,6 +320,9 @@ impl World {
             let is_due = |core: &Core| core.next_tick() <= self.now(id).mono;
             if (now_ms / STEP_MS + id.0).is_multiple_of(3) && self.core(id).is_some_and(is_due) {
                 self.input(id, Input::Tick);
+            }
+            if self.has_operator && self.core(id).is_some_and(Core::needs_forced_start) {
+                self.input(id, Input::ForceStart { checked: self.configuration.version });
             }
             if self.core(id).is_some_and(Core::needs_flush) {
                 self.input(id, Input::Flush);

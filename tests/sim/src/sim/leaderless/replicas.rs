@@ -1,13 +1,14 @@
 //! The replicas of leaderless groups: their state, their lost disks and their replacement.
 
-use super::REPLACED;
 use super::ledger::Loss;
+use super::{FORCED, REPLACED};
 use crate::sim::metadata::Change;
 use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
+use fulcrum_node::event::Event;
 use fulcrum_replication::leaderless::Status;
 use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, GroupId, KeyspaceId, Member, NodeId, Sibling};
 
@@ -155,6 +156,20 @@ impl World {
 
     fn note_loss(&mut self, group: GroupId, node: NodeId, exceeds_quorum: bool) {
         self.leaderless.ledger.losses.push(Loss { at: self.now, group, node, exceeds_quorum });
+    }
+
+    /// Forces the start of each replica that waits for an operator. Only the loss of too many disks justifies that wait.
+    pub(super) fn force_stopped_groups(&mut self) {
+        for (group, node) in self.all_replicas() {
+            let Some(status) = self.leaderless_status(group, node).filter(|status| status.needs_forced_start) else {
+                continue;
+            };
+            if !self.leaderless.ledger.losses.iter().any(|loss| loss.group == group && loss.exceeds_quorum) {
+                return self.fail("forced start", format!("{node} has stopped {group} without a loss of writes"));
+            }
+            self.record.reached(FORCED);
+            self.deliver(node, Event::ForcePromotion { group, checked: status.version });
+        }
     }
 
     /// Sometimes copies a disk. A node that loses its disk can receive the copy.

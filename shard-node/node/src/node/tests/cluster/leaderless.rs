@@ -226,14 +226,25 @@ fn a_replica_that_may_have_lost_writes_copies_the_data_under_a_new_data_id() {
 }
 
 #[test]
-fn members_report_a_new_timeline_after_all_have_crashed_without_fsync() {
-    let is_timeline = |observation: &Observation| matches!(observation, Observation::TimelineBegun { .. });
-    let mut world = group(2, Fsync::Never);
-    assert!(!world.has_observed(is_timeline));
+fn a_group_keeps_its_data_and_waits_for_a_forced_start_after_all_have_crashed_without_fsync() {
+    let is_loss = |observation: &Observation| matches!(observation, Observation::MembersLostData { .. });
+    let mut world = group(2, Fsync::Interval);
+    world.store(NodeId(1), put("a", "1"));
+    world.pass(2000);
+    assert!(!world.has_observed(is_loss));
     NODES.into_iter().for_each(|node| world.crash(node));
     NODES.into_iter().for_each(|node| world.start(node));
+
+    world.pass(10_000);
+    assert!(world.has_observed(is_loss));
+    for node in NODES {
+        assert_eq!(world.ask(node, write(vec![put("a", "2")])), Err(RequestError::NoDataLeft));
+        assert_eq!(world.stored(node, "a"), ["1"]);
+    }
+
+    world.iterate(NodeId(2), Event::ForcePromotion { group: GROUP, checked: world.configuration.version });
     world.until_ready();
-    assert!(world.has_observed(is_timeline));
+    assert_eq!(world.siblings(NodeId(1), "a").0.values.len(), 1);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::rebuilds::{KEYS, ORDERED, Rebuild, VALUE_BYTES};
 use super::*;
+use fulcrum_replication::{Message, SnapshotChunk, SnapshotMeta, SnapshotOffer, TransferId};
 use fulcrum_storage::{Fullness, Generation, Reader, Space, StateKind, state_key};
 
 const DATA_BYTES: u64 = (KEYS * VALUE_BYTES) as u64;
@@ -158,4 +159,95 @@ fn a_snapshot_that_cannot_fit_is_replaced_after_deletes() {
 
     rebuild.world.pass(40_000);
     assert_eq!((learner_values(&rebuild), rebuild.world.in_sync().len()), (KEYS / 4, 3));
+}
+
+/// Returns a `raft` group whose learner has a part of a snapshot, and receives no further chunk.
+fn with_stalled_snapshot() -> Rebuild {
+    let mut rebuild = Rebuild::new(Mode::Raft);
+    rebuild.world.disks[&rebuild.learner].set_capacity(DATA_BYTES * 3 / 2);
+    rebuild.world.wire = Some(Vec::new());
+    rebuild.world.start(rebuild.learner);
+    while learner_values(&rebuild) < 10 {
+        rebuild.world.inbox.extend(rebuild.world.wire.replace(Vec::new()).unwrap());
+        rebuild.world.pass(20);
+    }
+
+    rebuild.world.loses_snapshots = true;
+    rebuild.world.wire = None;
+    rebuild
+}
+
+/// Returns whether the learner's node admits a large snapshot of another group.
+fn admits_other_snapshot(rebuild: &mut Rebuild, group: GroupId) -> bool {
+    let meta = SnapshotMeta { position: LogPosition::new(1, 1), time: Default::default(), epoch_starts: Vec::new() };
+    let offer = Some(Box::new(SnapshotOffer { bytes: DATA_BYTES, meta, is_dispensable: false }));
+    let chunk = SnapshotChunk { offer, number: 0, data: Default::default(), last: None };
+    let body = Body::Snapshot { transfer: TransferId(1), chunk, covers: Index(1) };
+    let message = Message { header: Default::default(), body };
+
+    let node = rebuild.world.nodes.get_mut(&rebuild.learner).unwrap();
+    node.admit_snapshot(at(rebuild.world.ms), rebuild.writer, group, &message)
+}
+
+#[test]
+fn a_stalled_snapshot_keeps_its_space_only_until_another_one_needs_it() {
+    let mut rebuild = with_stalled_snapshot();
+    let mut two_groups = map(rebuild.world.options.clone());
+    let keyspace = two_groups.add_keyspace("other", rebuild.world.options.clone()).unwrap();
+    let other = two_groups.groups_of(keyspace).next().unwrap();
+    rebuild.world.iterate(rebuild.learner, Event::Map(Arc::new(two_groups.with_version(MapVersion(2)))));
+
+    rebuild.world.pass(10_000);
+    assert!(!admits_other_snapshot(&mut rebuild, other));
+    rebuild.world.pass(20_000);
+    assert!(learner_values(&rebuild) >= 10);
+
+    assert!(!admits_other_snapshot(&mut rebuild, other));
+    rebuild.world.pass(1_000);
+    assert_eq!(learner_values(&rebuild), 0);
+    assert!(admits_other_snapshot(&mut rebuild, other));
+
+    rebuild.world.loses_snapshots = false;
+    rebuild.world.pass(50_000);
+    assert_eq!(learner_values(&rebuild), KEYS);
+}
+
+/// Starts a leaderless learner whose messages take 20 ms, and checks for 15 s that its disk does not fill up.
+fn run_leaderless_learner(rebuild: &mut Rebuild) {
+    rebuild.world.wire = Some(Vec::new());
+    rebuild.world.start(rebuild.learner);
+    for _ in 0..750 {
+        rebuild.world.inbox.extend(rebuild.world.wire.replace(Vec::new()).unwrap());
+        rebuild.world.pass(20);
+        assert_eq!(rebuild.world.nodes[&rebuild.learner].context.io.store.fullness(), Fullness::Normal);
+    }
+    rebuild.world.inbox.extend(rebuild.world.wire.take().unwrap());
+}
+
+#[test]
+fn a_leaderless_copy_or_repair_that_cannot_fit_waits_and_stops_no_write() {
+    // Only a full copy brings the writes that all replicas have once had.
+    let mut with_empty_disk = Rebuild::with_intact_disk(Mode::Leaderless);
+    let Rebuild { world, learner, .. } = &mut with_empty_disk;
+    world.start(*learner);
+    world.pass(5_000);
+    world.kill(*learner);
+    world.disks.insert(*learner, MemoryDisk::new());
+
+    let mut returning = Rebuild::with_intact_disk(Mode::Leaderless);
+    (KEYS..2 * KEYS).for_each(|key| returning.write(key));
+
+    for (mut rebuild, old_keys) in [(with_empty_disk, 0), (returning, KEYS)] {
+        let old_bytes = (old_keys * VALUE_BYTES) as u64;
+        rebuild.world.disks[&rebuild.learner].set_capacity(old_bytes + DATA_BYTES / 2);
+        run_leaderless_learner(&mut rebuild);
+        assert_eq!(count(&rebuild, |seen| matches!(seen, Observation::SnapshotLacksSpace { .. })), 1);
+        assert!(learner_values(&rebuild) < old_keys + KEYS / 8);
+        rebuild.world.ask(rebuild.writer, write(vec![put("small", "1")])).unwrap();
+
+        // The copy fits now, but not beside the usual headroom.
+        rebuild.world.disks[&rebuild.learner].set_capacity(old_bytes + DATA_BYTES * 9 / 8);
+        rebuild.world.pass(12_000);
+        assert_eq!(learner_values(&rebuild), old_keys + KEYS);
+    }
 }
