@@ -4,33 +4,32 @@
 //!
 //! 1. [`admission`] rejects it if the router is full, and delays it if its keyspace floods the router.
 //! 2. A write without an idempotency key gets one from the [`key_issuer`], so that it can be retried.
-//! 3. A [`ClientRequest`] carries it through its attempts. [`levels`] runs the reads that accept several levels.
+//! 3. A [`Requester`] waits for the result of its attempts. [`levels`] runs the reads that accept several levels.
 //! 4. [`proof`] checks that the receipt of the response proves the requested guarantees.
 
 pub(crate) mod key_issuer;
 pub(crate) mod proof;
 
 mod admission;
-mod client_request;
 mod levels;
 mod released;
-mod request;
+mod requester;
 
-pub(crate) use request::{RoutedRequest, find_keyspace, validate_bound};
+pub(crate) use fulcrum_server::routing::{RoutedRequest, find_keyspace, validate_bound};
 
-use crate::metrics::Metrics;
+use crate::metrics::{CompletedRequest, Metrics};
 use admission::{Admission, Permit};
-use client_request::ClientRequest;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::routing::levels::ReadHistory;
 use fulcrum_server::routing::{
-    Attempts, Backends, RequestKind, RoutedRequestRef, RoutingTable, RoutingView, into_answer,
+    Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer,
 };
-use fulcrum_types::{Answered, Mono, Participant, RequestError, TraceContext};
+use fulcrum_types::{Answered, Mono, RequestError, TraceContext};
 use key_issuer::KeyIssuer;
 use parking_lot::Mutex;
 use proof::Violation;
+use requester::Requester;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,6 +42,8 @@ pub(crate) struct Dispatch {
     pub(crate) backends: Backends,
     pub(crate) key_issuer: Arc<KeyIssuer>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Makes the attempts, with `table` and `backends`.
+    groups: StreamedGroupClient,
     admission: Admission,
     /// Counts the requests, to spread them over equally good replicas.
     rotation: AtomicU64,
@@ -75,6 +76,7 @@ impl Dispatch {
         in_flight_max: u32,
     ) -> Self {
         Self {
+            groups: StreamedGroupClient::new(table.clone(), backends.clone()),
             table,
             backends,
             key_issuer,
@@ -102,14 +104,17 @@ impl Dispatch {
             Ok(permit) => permit,
             Err(error) => {
                 let rejection = Err(self.new_attempts(&request).finally(error));
-                self.metrics.request(&request.sample(Duration::ZERO, 0), &rejection);
+                self.metrics.request(&CompletedRequest::of(&request, Duration::ZERO, 0), &rejection);
                 return callback(request, rejection);
             }
         };
 
-        let request = ClientRequest::new(permit, request, trace, callback);
-        if let Some(request) = self.admission.start_or_queue(now, request) {
-            request.send(self, view, now);
+        let mut requester = Requester::new(permit, &mut request, trace, callback);
+        let has_started = self.admission.start(requester.permit_mut());
+        if has_started {
+            requester.send(request, self, view, now);
+        } else {
+            self.admission.queue(now, request, requester);
         }
     }
 
@@ -157,7 +162,7 @@ impl Dispatch {
     pub(crate) async fn run_uncounted(&self, request: &RoutedRequest, started: Instant) -> Result<Reply, RequestError> {
         request.check_limits()?;
         let mut attempts = Attempts::new(request.group, request.kind, 0);
-        let reply = self.route(request, None).run(&mut attempts, started).await?;
+        let reply = self.groups.run(request, &mut attempts, started).await?;
         self.check_receipt(request, reply)
     }
 
@@ -176,19 +181,6 @@ impl Dispatch {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let attempts = Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt);
         if request.is_coalesced() { attempts.coalesced() } else { attempts }
-    }
-
-    fn route<'a>(&'a self, request: &'a RoutedRequest, trace: Option<TraceContext>) -> RoutedRequestRef<'a> {
-        RoutedRequestRef {
-            table: &self.table,
-            backends: &self.backends,
-            to: Participant::new(request.keyspace.id, request.group),
-            operation: &request.operation,
-            kind: request.kind,
-            until: request.until,
-            passthrough: request.passthrough,
-            trace,
-        }
     }
 
     /// Returns the response if its receipt proves the requested guarantees. Otherwise discards it and returns an error.

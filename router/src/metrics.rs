@@ -4,7 +4,7 @@ use crate::dispatch::proof::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
-use fulcrum_server::routing::{RequestKind, RoutingTable};
+use fulcrum_server::routing::{RequestKind, RoutedRequest, RoutingTable};
 use fulcrum_types::{GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;
@@ -60,6 +60,23 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) requests: usize,
     pub(crate) took: Duration,
     pub(crate) attempts: u32,
+}
+
+impl<'a> CompletedRequest<'a> {
+    /// Describes a request that stayed in the router's zone and was not lowered.
+    pub(crate) fn of(request: &'a RoutedRequest, took: Duration, attempts: u32) -> Self {
+        Self {
+            keyspace: &request.keyspace,
+            group: request.group,
+            left_zone: false,
+            is_lowered: false,
+            kind: request.kind,
+            operation: request.name,
+            requests: request.operation.requests(),
+            took,
+            attempts,
+        }
+    }
 }
 
 impl Metrics {

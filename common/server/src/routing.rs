@@ -11,10 +11,9 @@
 //!
 //! The other parts send the requests, and keep the view current:
 //!
-//! - [`Backends`] keeps the streams to shard-nodes. A [`RoutedRequestRef`] sends a request over these streams, and
-//!   retries as [`Attempts`] decides. An [`InFlightRequest`] does the same, but needs no task
-//!   until an attempt fails.
-//! - [`GroupClient`] calls a group without knowing its primary. [`StreamedGroupClient`] implements it.
+//! - [`Backends`] keeps the streams to shard-nodes. [`StreamedGroupClient`] sends a [`RoutedRequest`] over these
+//!   streams, and retries as [`Attempts`] decides.
+//! - [`GroupClient`] is its interface for transactions and slot moves, which tests can replace.
 //! - [`follow()`] updates the routing view from the metadata store.
 //! - [`NodeContact`] shows whether the process reaches any node. It reaches the others through a [`Relay`].
 //! - [`ClusterClock`] shows the groups' replicated time. Use it for timestamps that groups will check.
@@ -34,6 +33,7 @@ mod relay;
 mod relay_choice;
 mod request;
 mod request_kind;
+mod retries;
 mod stored_version;
 mod streamed;
 mod view;
@@ -45,13 +45,14 @@ pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use fulcrum_api::error::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
-pub use in_flight::{InFlightRequest, RequestOwner};
+pub use in_flight::RequestOwner;
 pub use moved::{has_moved, home_slot};
 pub use reachability::NodeContact;
 pub(crate) use reachability::probe_nodes;
 pub use read_options::{Fallback, ReadConsistency};
 pub use relay::{Relay, RelayService};
-pub use request::{RoutedRequestRef, into_answer};
+pub use request::{RoutedRequest, find_keyspace, validate_bound};
 pub use request_kind::RequestKind;
+pub use retries::into_answer;
 pub use streamed::StreamedGroupClient;
 pub use view::{Primary, RoutingTable, RoutingView, other_history};

@@ -240,20 +240,6 @@ impl GroupRequest {
     }
 }
 
-impl GroupRequest<&Operation> {
-    /// A copy that owns the operation.
-    #[must_use]
-    pub fn owned(&self) -> GroupRequest {
-        GroupRequest {
-            keyspace: self.keyspace,
-            group: self.group,
-            map_version: self.map_version,
-            deadline: self.deadline,
-            operation: self.operation.clone(),
-        }
-    }
-}
-
 /// Response of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {

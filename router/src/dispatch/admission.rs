@@ -7,11 +7,11 @@
 //! these steps:
 //!
 //! 1. [`Permit::acquire`] counts it, and gets the [`Ticket`] by which the fair queue knows it.
-//! 2. [`Admission::start_or_queue`] lets it start, or queues it for the task [`release_waiting`].
+//! 2. [`Admission::start`] lets it start, or [`Admission::queue`] keeps it for the task [`release_waiting`].
 //! 3. Dropping the permit ends it, which can make room for a queued request.
 
-use super::client_request::ClientRequest;
 use super::released::ReleasedRequests;
+use super::requester::Requester;
 use super::{Dispatch, RequestCallback, RoutedRequest};
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
 use fulcrum_server::metrics::gauge;
@@ -74,38 +74,35 @@ impl Admission {
         self.in_flight_gauge.set(gauge(requests as u64));
     }
 
-    /// Returns the request if the caller may send it now. Otherwise this thread sends it when its turn has come.
-    pub(super) fn start_or_queue<D: RequestCallback>(
-        &self,
-        now: Instant,
-        mut request: ClientRequest<D>,
-    ) -> Option<ClientRequest<D>> {
-        let mut waiting = self.waiting.lock();
-        let has_started = waiting.queue.start(&mut request.permit_mut().ticket);
-        if has_started {
-            drop(waiting);
-            // The request must not overtake those that have just left the queue.
-            if let Some(released) = self.released.existing() {
-                released.send_all();
-            }
-            return Some(request);
+    /// Returns whether the caller may send the request of `permit` now. Otherwise it must call [`Self::queue`].
+    pub(super) fn start(&self, permit: &mut Permit) -> bool {
+        let has_started = self.waiting.lock().queue.start(&mut permit.ticket);
+
+        // The request must not overtake those that have just left the queue.
+        if has_started && let Some(released) = self.released.existing() {
+            released.send_all();
         }
+        has_started
+    }
+
+    /// Keeps a request until its turn has come. This thread then sends it.
+    pub(super) fn queue<D: RequestCallback>(&self, now: Instant, request: RoutedRequest, mut requester: Requester<D>) {
+        let mut waiting = self.waiting.lock();
 
         // One task serves the whole queue, and exists only while requests wait.
         if !waiting.has_task {
             waiting.has_task = true;
-            tokio::spawn(release_waiting(request.permit_mut().dispatch.clone()));
+            tokio::spawn(release_waiting(requester.permit_mut().dispatch.clone()));
         }
 
-        let ticket = request.permit_mut().ticket;
-        let time_left = request.deadline() - now;
+        let ticket = requester.permit_mut().ticket;
+        let time_left = request.until - now;
         let released = self.released.local(ReleasedRequests::new).clone();
         let release = move |released_at: Instant, started_ticket: Ticket| {
-            request.permit_mut().ticket = started_ticket;
-            released.push(move || request.send_after_wait(released_at, released_at - now));
+            requester.permit_mut().ticket = started_ticket;
+            released.push(move || requester.send_after_wait(request, released_at, released_at - now));
         };
         waiting.queue.push(&ticket, time_left, Box::new(release));
-        None
     }
 }
 

@@ -15,7 +15,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::levels::{Candidate, LevelChoice, LevelStep, ReadPath, SILENT_AFTER};
 use fulcrum_server::routing::{AttemptError, Attempts, Fallback, Next, RequestKind, requires_split};
-use fulcrum_types::{Level, LoweredBy, Mono, NodeId, Operation, Query, ReadRequest, RequestError, TraceContext};
+use fulcrum_types::{Level, LoweredBy, Mono, NodeId, Operation, Query, ReadRequest, RequestError};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
@@ -61,7 +61,6 @@ struct FirstAttempt {
 pub(super) struct LevelReads<'a> {
     dispatch: &'a Dispatch,
     reads: &'a [PlainRead],
-    trace: Option<TraceContext>,
     choice: LevelChoice,
     /// The first node of each read that was sent.
     asked_nodes: Vec<NodeId>,
@@ -76,7 +75,6 @@ impl<'a> LevelReads<'a> {
         now: Instant,
         target: Option<Duration>,
         until: Instant,
-        trace: Option<TraceContext>,
     ) -> Self {
         let choice = LevelChoice::new(
             dispatch.mono(now),
@@ -85,12 +83,12 @@ impl<'a> LevelReads<'a> {
             until.saturating_duration_since(now),
             &mut dispatch.read_history.lock(),
         );
-        Self { dispatch, reads, trace, choice, asked_nodes: Vec::new(), in_flight: FuturesUnordered::new() }
+        Self { dispatch, reads, choice, asked_nodes: Vec::new(), in_flight: FuturesUnordered::new() }
     }
 
     /// The node that received the first read.
-    pub(super) fn first_node(&self) -> NodeId {
-        self.asked_nodes.first().copied().unwrap_or_default()
+    pub(super) fn first_node(&self) -> Option<NodeId> {
+        self.asked_nodes.first().copied()
     }
 
     /// Returns the result for a client that has `asked` for a level, and counts lowered and extra reads.
@@ -152,7 +150,7 @@ impl<'a> LevelReads<'a> {
         }
         let read = &self.reads[position];
         self.asked_nodes.push(read.candidate.path.node);
-        self.in_flight.push(Box::pin(read.run(self.dispatch, position, self.trace)));
+        self.in_flight.push(Box::pin(read.run(self.dispatch, position)));
     }
 
     /// Waits for a plain read to end, and tells the choice what has happened.
@@ -186,7 +184,7 @@ impl<'a> LevelReads<'a> {
 }
 
 impl PlainRead {
-    async fn run(&self, dispatch: &Dispatch, position: usize, trace: Option<TraceContext>) -> LevelResult {
+    async fn run(&self, dispatch: &Dispatch, position: usize) -> LevelResult {
         let note_lag = |failure: &AttemptError| {
             if matches!(failure, AttemptError::Rejected(RequestError::CannotServe { .. })) {
                 self.has_lagged.store(true, Ordering::Relaxed);
@@ -194,9 +192,8 @@ impl PlainRead {
         };
 
         let mut attempts = self.attempts.clone();
-        let routed = dispatch.route(&self.request, trace);
-        let first = routed.next_step(&dispatch.table.view(), &mut attempts);
-        let reply = routed.run_from(first, &mut attempts, Instant::now(), note_lag).await;
+        let first = dispatch.groups.next_step(&self.request, &dispatch.table.view(), &mut attempts);
+        let reply = dispatch.groups.run_from(&self.request, first, &mut attempts, Instant::now(), note_lag).await;
         let result = reply.and_then(|reply| dispatch.check_receipt(&self.request, reply));
         LevelResult { position, result, attempts, lowered: None }
     }
@@ -285,7 +282,7 @@ impl Dispatch {
     fn preview_attempt(&self, request: &RoutedRequest, rotation: u64) -> FirstAttempt {
         let attempts = Attempts::new(request.group, request.kind, rotation);
         let mut trial = attempts.clone();
-        match self.route(request, None).next_step(&self.table.view(), &mut trial) {
+        match self.groups.next_step(request, &self.table.view(), &mut trial) {
             Next::Send(node) => FirstAttempt { attempts, node, avoids_stale: trial.avoids_stale() },
             Next::Pause(_) | Next::Fail(_) => FirstAttempt { attempts, node: NodeId::ZERO, avoids_stale: false },
         }

@@ -23,8 +23,8 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     (Arc::new(Dispatch::new(table, Backends::default(), key_issuer, metrics, in_flight_max)), keyspace)
 }
 
-fn admitted<D: RequestCallback>(dispatch: &Arc<Dispatch>, request: RoutedRequest, done: D) -> ClientRequest<D> {
-    ClientRequest::new(Permit::acquire(dispatch, Instant::now(), &request).unwrap(), request, None, done)
+fn admitted<D: RequestCallback>(dispatch: &Arc<Dispatch>, request: &mut RoutedRequest, done: D) -> Requester<D> {
+    Requester::new(Permit::acquire(dispatch, Instant::now(), request).unwrap(), request, None, done)
 }
 
 fn write(ops: Vec<WriteOp>) -> Operation {
@@ -106,8 +106,8 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
         tokio::time::advance(Duration::from_millis(100)).await;
         let operation = write(vec![put(1, 1); 1_000]);
         let large = RoutedRequest::write(flooding.clone(), flooding.group_of(b"k"), operation, Instant::now());
-        let fills_window = dispatch.admission.start_or_queue(Instant::now(), admitted(&dispatch, large, |_, _| {}));
-        assert!(fills_window.is_some());
+        let mut fills_window = Permit::acquire(&dispatch, Instant::now(), &large).unwrap();
+        assert!(dispatch.admission.start(&mut fills_window));
         let flood = [(); 3].map(|()| submit(&flooding, 1_000));
         assert_eq!(flood[2].is_empty(), is_shared);
         assert!(!submit(other, 1).is_empty());
@@ -146,14 +146,14 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
     let (dispatch, keyspace) = dispatch(9);
     for lost in [false, true] {
         let group = keyspace.group_of(b"k");
-        let request = RoutedRequest::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
+        let mut request = RoutedRequest::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
         let reason = "reset".into();
         let failure = if lost { AttemptError::Lost(reason) } else { AttemptError::NotSent(reason) };
         let mut attempts = Attempts::new(group, request.kind, 0);
         attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
-        let submitted = admitted(&dispatch, request, move |request, _| assert_eq!(request.in_doubt, lost));
+        let submitted = admitted(&dispatch, &mut request, move |request, _| assert_eq!(request.in_doubt, lost));
         let error = attempts.out_of_time();
-        submitted.complete(Err(error), &attempts, NodeId(1), Duration::ZERO);
+        submitted.complete(request, Err(error), &attempts, Duration::ZERO);
     }
 }
 
@@ -177,7 +177,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
             ..WriteRequest::new(Some(key), vec![put(1, 1)])
         }])
     };
-    let request = RoutedRequest {
+    let mut request = RoutedRequest {
         session: Some(Arc::new(session.clone())),
         ..RoutedRequest::write(keyspace, old, operation(old), Instant::now())
     };
@@ -185,9 +185,9 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
     let mut attempts = dispatch.new_attempts(&request);
     attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
     let (sender, ended) = oneshot::channel();
-    let submitted = admitted(&dispatch, request, move |request, result| drop(sender.send((request, result))));
+    let submitted = admitted(&dispatch, &mut request, move |request, result| drop(sender.send((request, result))));
     let map_version = view.map.version();
-    submitted.complete(Err(RequestError::WrongGroup { map_version }), &attempts, NodeId(1), Duration::ZERO);
+    submitted.complete(request, Err(RequestError::WrongGroup { map_version }), &attempts, Duration::ZERO);
     let (request, result) = ended.await.unwrap();
     assert_eq!((request.group, request.operation), (new, operation(new)));
     assert!(matches!(result, Err(RequestError::Unknown { .. })), "{result:?}");

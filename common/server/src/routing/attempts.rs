@@ -127,6 +127,7 @@ struct History {
     lost_attempts: u32,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
+    first_node: Option<NodeId>,
     last_node: Option<NodeId>,
     last_error: Option<Box<RequestError>>,
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
@@ -216,6 +217,12 @@ impl Attempts {
     #[must_use]
     pub fn avoids_stale(&self) -> bool {
         !self.stale_replicas.is_empty()
+    }
+
+    /// Returns the node of the first attempt, if there was one.
+    #[must_use]
+    pub fn first_node(&self) -> Option<NodeId> {
+        self.history.first_node
     }
 
     /// Returns the node of the last attempt, if there was one.
@@ -595,6 +602,7 @@ impl Attempts {
 
     fn send(&mut self, node: NodeId) -> Next {
         self.history.count += 1;
+        self.history.first_node.get_or_insert(node);
         self.history.last_node = Some(node);
         Next::Send(node)
     }

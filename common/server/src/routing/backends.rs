@@ -5,18 +5,19 @@
 //! everything that has accumulated there as one message, and passes each response to its [`ResponseHandler`].
 //! [`liveness`] detects nodes that no longer respond. The [`route`] to a node can lead through another node.
 
+mod attempt;
 mod liveness;
 mod outbox;
 mod route;
 mod stream;
 mod tap;
 
-pub use liveness::OnSilence;
+pub(super) use attempt::Attempt;
 pub use route::CallHeaders;
 pub(super) use route::{RELAY_TO_HEADER, RelayAddresses, Route};
 pub use tap::{AttemptEnded, RequestTap};
 
-use super::{AttemptError, NodeContact};
+use super::{AttemptError, NodeContact, RoutedRequest};
 use crate::pools::Allowance;
 use crate::threads::PerThread;
 use crate::tls::Dialer;
@@ -25,7 +26,8 @@ use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_types::{GroupRequest, NodeId, Operation, TraceContext};
+use fulcrum_types::NodeId;
+use liveness::OnSilence;
 use outbox::Outbox;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -43,25 +45,10 @@ pub type NodeClient = ShardClient<InterceptedService<Channel, CallHeaders>>;
 /// The result of an attempt.
 pub type Outcome = Result<shard::Reply, AttemptError>;
 
-/// One attempt of a request.
-#[derive(Clone, Copy, Debug)]
-pub struct Attempt<'a> {
-    /// The request.
-    pub request: GroupRequest<&'a Operation>,
-    /// Whether the shard-node should encode the response for the client, to be forwarded unchanged.
-    pub passthrough: bool,
-    /// When to stop waiting for the response.
-    pub give_up: Instant,
-    /// What happens if the node stops responding before `give_up`.
-    pub on_silence: OnSilence,
-    /// The caller's span, if the trace is recorded.
-    pub trace: Option<TraceContext>,
-}
-
 /// Supplies a request for a node and handles the response.
-pub trait ResponseHandler: Send + 'static {
+pub(super) trait ResponseHandler: Send + 'static {
     /// Returns the request. Called only before [`Self::answered`].
-    fn attempt(&self) -> Attempt<'_>;
+    fn request(&self) -> &RoutedRequest;
 
     /// Handles the result. Called exactly once, on the task of the node's stream or on the submitting task. All
     /// responses of one message share the same `now`.
@@ -70,23 +57,13 @@ pub trait ResponseHandler: Send + 'static {
 
 /// A request whose result a task awaits.
 struct AwaitedAttempt {
-    request: GroupRequest,
-    passthrough: bool,
-    give_up: Instant,
-    on_silence: OnSilence,
-    trace: Option<TraceContext>,
+    request: RoutedRequest,
     answer: oneshot::Sender<Outcome>,
 }
 
 impl ResponseHandler for AwaitedAttempt {
-    fn attempt(&self) -> Attempt<'_> {
-        Attempt {
-            request: self.request.as_ref(),
-            passthrough: self.passthrough,
-            give_up: self.give_up,
-            on_silence: self.on_silence,
-            trace: self.trace,
-        }
+    fn request(&self) -> &RoutedRequest {
+        &self.request
     }
 
     fn answered(self: Box<Self>, outcome: Outcome, _: Instant) {
@@ -140,24 +117,17 @@ impl Backends {
     }
 
     /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
-    pub async fn call(
+    pub(super) async fn call(
         &self,
         node: NodeId,
         address: &str,
-        attempt: Attempt<'_>,
+        request: &RoutedRequest,
+        attempt: Attempt,
         allowance: Option<Allowance>,
     ) -> Outcome {
         let (answer, answered) = oneshot::channel();
-        let call = AwaitedAttempt {
-            request: attempt.request.owned(),
-            passthrough: attempt.passthrough,
-            give_up: attempt.give_up,
-            on_silence: attempt.on_silence,
-            trace: attempt.trace,
-            answer,
-        };
-
-        self.submit(node, address, Box::new(call), allowance);
+        let call = AwaitedAttempt { request: request.clone(), answer };
+        self.submit(node, address, Box::new(call), attempt, allowance);
         answered.await.unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
     }
 
@@ -166,9 +136,16 @@ impl Backends {
     ///
     /// Each stream has a single timer for all its requests. A timer per request would cost more than everything else
     /// here.
-    pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
+    pub(super) fn submit(
+        &self,
+        node: NodeId,
+        address: &str,
+        handler: Box<dyn ResponseHandler>,
+        attempt: Attempt,
+        allowance: Option<Allowance>,
+    ) {
         let handler = match self.tap.get() {
-            Some(tap) => tap::observe(tap.as_ref(), node, handler),
+            Some(tap) => tap::observe(tap.as_ref(), node, handler, &attempt),
             None => handler,
         };
 
@@ -178,7 +155,7 @@ impl Backends {
             self.get_or_connect(&mut nodes, node, address).map(|backend| backend.outbox.clone())
         };
         match outbox {
-            Ok(outbox) => outbox.submit(handler, allowance),
+            Ok(outbox) => outbox.submit(handler, attempt, allowance),
             Err(failure) => handler.answered(Err(failure), Instant::now()),
         }
     }

@@ -1,23 +1,23 @@
 //! Requests in flight. The first attempt of a request needs no task or timer of its own. If that attempt fails, the
 //! request continues in a new task.
 //!
-//! [`InFlightRequest::submit`] hands the request to the node's stream, whose task calls `answered` with the result. A
-//! success goes straight to the [`RequestOwner`]. After a failure, the new task runs the retry loop of
-//! [`RoutedRequestRef`].
+//! [`StreamedGroupClient::start`] hands the request to the node's stream, whose task calls `answered` with the result.
+//! A success goes straight to the [`RequestOwner`]. After a failure, the new task runs
+//! [`StreamedGroupClient::run_from`].
 
-use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
-use super::request::not_in_map;
-use super::{AttemptError, Attempts, Next, RoutedRequestRef, RoutingView};
+use super::backends::{Attempt, Outcome, ResponseHandler};
+use super::retries::not_in_map;
+use super::{AttemptError, Attempts, Next, RoutedRequest, RoutingView, StreamedGroupClient};
 use crate::pools::Account;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_types::{MapVersion, NodeId, RequestError};
+use fulcrum_types::{NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Owns a request in flight, checks the receipt of its response, and receives the result.
+/// Waits for the result of a request in flight, and checks the receipt of its response.
 pub trait RequestOwner: Send + Sized + 'static {
-    /// Returns the request.
-    fn request(&self) -> RoutedRequestRef<'_>;
+    /// Returns the client that has started the request.
+    fn groups(&self) -> &StreamedGroupClient;
 
     /// Returns the account that pays for the response. It is the current one during [`Self::complete`].
     fn account(&self) -> &Account;
@@ -26,91 +26,85 @@ pub trait RequestOwner: Send + Sized + 'static {
     ///
     /// # Errors
     /// The receipt does not prove the requested guarantees.
-    fn check(&self, reply: Reply) -> Result<Reply, RequestError> {
+    fn check(&self, _request: &RoutedRequest, reply: Reply) -> Result<Reply, RequestError> {
         Ok(reply)
     }
 
     /// Called when the first attempt fails. Does nothing by default.
     fn first_failed(&mut self, _node: NodeId, _failure: &AttemptError) {}
 
-    /// Receives the result. `first` is the node of the first attempt, and `took` is the time since the request was
-    /// submitted. Called exactly once.
-    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration);
+    /// Receives the request back, with its result. `took` is the time since its start. Called exactly once.
+    fn complete(self, request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts, took: Duration);
 }
 
 /// A request in flight. It completes when its response arrives.
-pub struct InFlightRequest<O> {
+struct InFlightRequest<O> {
+    request: RoutedRequest,
     owner: O,
     attempts: Attempts,
     started: Instant,
-    /// The map version of the first attempt.
-    map_version: MapVersion,
-    /// The node of the first attempt. It keeps the default id if `submit` sends nothing.
-    node: NodeId,
-    is_leaderless: bool,
+}
+
+impl StreamedGroupClient {
+    /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
+    pub fn start(
+        &self,
+        view: &RoutingView,
+        now: Instant,
+        request: RoutedRequest,
+        mut attempts: Attempts,
+        owner: impl RequestOwner,
+    ) {
+        let next = self.next_step(&request, view, &mut attempts);
+        let in_flight = Box::new(InFlightRequest { request, owner, attempts, started: now });
+
+        let Next::Send(node) = next else {
+            return in_flight.continue_in_task(next);
+        };
+        if now >= in_flight.request.until {
+            let error = in_flight.attempts.out_of_time();
+            return in_flight.deliver_result(now, Err(error));
+        }
+        let Some(address) = view.map.address(node) else {
+            return in_flight.answered(Err(not_in_map(node)), now);
+        };
+
+        // The task of the node's stream completes the request from here on.
+        let attempt = Attempt::new(&in_flight.request, &in_flight.attempts, &view.map, now);
+        let allowance = in_flight.owner.account().guess_allowance(&in_flight.request.operation);
+        self.backends.submit(node, address, in_flight, attempt, allowance);
+    }
 }
 
 impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
-    fn attempt(&self) -> Attempt<'_> {
-        let request = self.owner.request();
-        request.attempt(&self.attempts, self.map_version, self.is_leaderless, self.started)
+    fn request(&self) -> &RoutedRequest {
+        &self.request
     }
 
     fn answered(mut self: Box<Self>, outcome: Outcome, now: Instant) {
         let failure = match outcome {
             Ok(reply) => {
-                let checked = self.owner.check(reply);
+                let checked = self.owner.check(&self.request, reply);
                 return self.deliver_result(now, checked);
             }
             Err(failure) => failure,
         };
 
-        self.owner.first_failed(self.node, &failure);
+        let node = self.attempts.first_node().expect("only a request that has chosen a node gets an outcome");
+        self.owner.first_failed(node, &failure);
         let spent = now.saturating_duration_since(self.started);
-        let next = self.owner.request().step_after_failure(&mut self.attempts, self.node, failure, spent);
+        let next = self.owner.groups().step_after_failure(&self.request, &mut self.attempts, node, failure, spent);
         self.continue_in_task(next);
     }
 }
 
 impl<O: RequestOwner> InFlightRequest<O> {
-    /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
-    pub fn submit(backends: &Backends, view: &RoutingView, now: Instant, mut attempts: Attempts, owner: O) {
-        let request = owner.request();
-        let is_leaderless = view.map.is_leaderless(request.to.group);
-        let is_overdue = now >= request.until;
-        let next = request.next_step(view, &mut attempts);
-        let mut in_flight = Box::new(Self {
-            owner,
-            attempts,
-            started: now,
-            map_version: view.map.version(),
-            node: NodeId::default(),
-            is_leaderless,
-        });
-
-        let Next::Send(node) = next else {
-            return in_flight.continue_in_task(next);
-        };
-        if is_overdue {
-            let error = in_flight.attempts.out_of_time();
-            return in_flight.deliver_result(now, Err(error));
-        }
-
-        // The task of the node's stream completes the request from here on.
-        in_flight.node = node;
-        let allowance = in_flight.owner.account().guess_allowance(in_flight.owner.request().operation);
-        match view.map.address(node) {
-            Some(address) => backends.submit(node, address, in_flight, allowance),
-            None => in_flight.answered(Err(not_in_map(node)), now),
-        }
-    }
-
     /// Continues in a new task after a failed attempt.
     fn continue_in_task(mut self: Box<Self>, next: Next) {
         self.owner.account().clone().spawn(async move {
-            let request = self.owner.request();
-            let reply = request.run_from(next, &mut self.attempts, self.started, |_| {});
-            let result = reply.await.and_then(|reply| self.owner.check(reply));
+            let groups = self.owner.groups();
+            let reply = groups.run_from(&self.request, next, &mut self.attempts, self.started, |_| {}).await;
+            let result = reply.and_then(|reply| self.owner.check(&self.request, reply));
             self.deliver_result(Instant::now(), result);
         });
     }
@@ -118,6 +112,6 @@ impl<O: RequestOwner> InFlightRequest<O> {
     fn deliver_result(self, now: Instant, result: Result<Reply, RequestError>) {
         let took = now.saturating_duration_since(self.started);
         let account = self.owner.account().clone();
-        account.enter(|| self.owner.complete(result, &self.attempts, self.node, took));
+        account.enter(|| self.owner.complete(self.request, result, &self.attempts, took));
     }
 }

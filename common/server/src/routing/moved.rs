@@ -1,6 +1,6 @@
 //! Detects requests whose slots have moved to another group.
 //!
-//! The check hashes every key of a request, so the first attempt of an `InFlightRequest` skips it.
+//! The check hashes every key of a request, so the first attempt of a request without a task skips it.
 
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;

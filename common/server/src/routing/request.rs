@@ -1,233 +1,267 @@
-//! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
-//!
-//! [`Attempts`] decides each step without I/O. [`RoutedRequestRef::run_from`] performs the steps: it sends, pauses or
-//! fails. Before it sends a read, it obtains an [`Allowance`], which is the memory for the response.
+//! A request to one group: how the calls of the public API create it, and how it adapts to a slot move.
 
-use super::backends::{Attempt, Backends, OnSilence, Outcome};
-use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
-use crate::pools::{Account, Allowance};
+use super::{Fallback, ReadConsistency, RequestKind, RoutingView, has_moved, requires_split};
+use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
+use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_types::{
-    Answered, GroupRequest, MapVersion, NodeId, Operation, Participant, Query, ReadRequest, RequestError, TraceContext,
+    GroupId, Level, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, TraceContext,
+    WriteRequest,
 };
-use std::time::Duration;
+use std::sync::Arc;
 use tokio::time::Instant;
 
-/// First timeout of an attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
-/// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
-const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
-
-/// A borrowed request to a group, with its deadline and the means to reach the group.
-#[derive(Clone, Copy)]
-pub struct RoutedRequestRef<'a> {
-    /// The cluster map and the known primaries.
-    pub table: &'a RoutingTable,
-    /// The connections to the nodes.
-    pub backends: &'a Backends,
+/// A request to a group. It keeps this form until an attempt encodes it for a node.
+#[derive(Clone)]
+pub struct RoutedRequest {
+    /// The keyspace, as the cluster map showed it when the group was chosen.
+    pub keyspace: Arc<Keyspace>,
     /// The group that receives the request.
-    pub to: Participant,
+    pub group: GroupId,
     /// The operation to perform.
-    pub operation: &'a Operation,
+    pub operation: Operation,
     /// Determines which replicas can serve the request and whether it can be repeated.
     pub kind: RequestKind,
-    /// The deadline of the request.
+    /// Name of the operation in metrics.
+    pub name: &'static str,
+    /// The deadline.
     pub until: Instant,
-    /// Whether the shard-node should encode the response as a message of the public API. The router then forwards it to
-    /// the client unchanged.
+    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
     pub passthrough: bool,
+    /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
+    /// its operations inherit the value.
+    pub in_doubt: bool,
+    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
+    pub session: Option<Arc<SessionToken>>,
+    /// Set if this is a read that accepts weaker levels.
+    pub fallback: Option<Arc<Fallback>>,
     /// The span that runs the request, if the trace is recorded.
     pub trace: Option<TraceContext>,
 }
 
-impl<'a> RoutedRequestRef<'a> {
-    /// Creates the next attempt, which starts at `now` and uses the cluster map of the given version.
+impl RoutedRequest {
+    /// Creates a request whose response this process decodes itself.
     #[must_use]
-    pub(super) fn attempt(
-        &self,
-        attempts: &Attempts,
-        map_version: MapVersion,
-        is_leaderless: bool,
-        now: Instant,
-    ) -> Attempt<'a> {
-        let mut deadline = self.until.saturating_duration_since(now);
-        if self.is_retried_after_timeout() {
-            let is_large = self.operation.bytes() >= LARGE_BYTES;
-            let first_timeout = if is_large { LARGE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
-            deadline = deadline.min(attempts.timeout(first_timeout));
+    pub fn new(
+        name: &'static str,
+        kind: RequestKind,
+        keyspace: Arc<Keyspace>,
+        group: GroupId,
+        operation: Operation,
+        until: Instant,
+    ) -> Self {
+        Self {
+            keyspace,
+            group,
+            operation,
+            kind,
+            name,
+            until,
+            passthrough: false,
+            in_doubt: false,
+            session: None,
+            fallback: None,
+            trace: None,
         }
+    }
 
-        let needs_this_node = !is_leaderless && !self.is_read_at_any_replica();
-        let on_silence = if needs_this_node {
-            OnSilence::Wait
-        } else if self.is_retried_after_timeout() {
-            OnSilence::Leave
-        } else {
-            OnSilence::Suspect
+    /// Creates a write. It is safe to retry, because the router adds an idempotency key if the client has sent none.
+    /// [`Self::adapt_to_mode`] makes the exceptions for `leaderless` groups.
+    #[must_use]
+    pub fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> Self {
+        Self::new("write", RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
+    }
+
+    /// Creates the request of a put, delete or increment.
+    ///
+    /// # Errors
+    /// The request is malformed, or its keyspace does not exist.
+    pub fn single_write(
+        view: &RoutingView,
+        request: impl TryInto<SingleKeyWrite, Error = RequestError>,
+        until: Instant,
+    ) -> Result<Self, RequestError> {
+        let write = request.try_into()?;
+        Ok(Self::decoded_write(find_keyspace(view, &write.keyspace)?, write, until))
+    }
+
+    /// Like [`Self::single_write`], for a decoded write.
+    #[must_use]
+    pub fn decoded_write(keyspace: &Arc<Keyspace>, write: SingleKeyWrite, until: Instant) -> Self {
+        let group = keyspace.group_of(&write.op.key);
+        let (operation, session) = write.into_operation(group);
+        Self {
+            passthrough: true,
+            session: session.map(Arc::new),
+            ..Self::write(keyspace.clone(), group, operation, until)
+        }
+    }
+
+    /// Creates the request of a get.
+    ///
+    /// # Errors
+    /// The read options are invalid, or the keyspace does not exist.
+    pub fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let consistency = ReadConsistency::decode(keyspace, request.options)?;
+
+        let group = keyspace.group_of(&request.key);
+        let kind = consistency.kind(group);
+        let operation = consistency.request(group, Query::get(vec![request.key]));
+        Ok(Self {
+            passthrough: true,
+            session: consistency.session.map(Arc::new),
+            fallback: consistency.fallback,
+            ..Self::new("get", kind, keyspace.clone(), group, operation, until)
+        })
+    }
+
+    /// Creates the request for the stored outcome of a write.
+    ///
+    /// # Errors
+    /// The idempotency key is missing or malformed, or the keyspace does not exist.
+    pub fn outcome(view: &RoutingView, request: v1::GetOutcomeRequest, until: Instant) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let Some(key) = request.idempotency else {
+            let reason = "the `idempotency` field is missing; set it to the write's idempotency key".into();
+            return Err(RequestError::Invalid { reason });
         };
 
-        let Participant { keyspace, group } = self.to;
-        let request = GroupRequest { keyspace, group, map_version, deadline, operation: self.operation };
-        Attempt { request, passthrough: self.passthrough, give_up: now + deadline, on_silence, trace: self.trace }
+        let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
+        let operation = Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) };
+        Ok(Self::new("get_outcome", kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
     }
 
-    /// Whether an attempt may end before the deadline of the request, so that another one can follow.
-    fn is_retried_after_timeout(&self) -> bool {
-        // A step of a move can be large, and repeating it would only add load.
-        self.kind.may_repeat() && !matches!(self.operation, Operation::Move(_))
-    }
-
-    /// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
-    /// shows no fault.
-    fn is_read_at_any_replica(&self) -> bool {
-        matches!(self.kind, RequestKind::Read(_))
-            && matches!(self.operation, Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. }))
-    }
-
-    /// Tells `attempts` which replicas are suspected or too stale now.
-    fn avoid_bad_replicas(&self, view: &RoutingView, attempts: &mut Attempts) {
-        if matches!(self.kind, RequestKind::Read(_)) || view.map.is_leaderless(self.to.group) {
-            attempts.avoid(self.backends.suspects(view.map.replicas(self.to.group)));
-            attempts.avoid_stale(self.table);
-        }
-    }
-
-    /// Returns the first step, or the step after a pause.
-    pub fn next_step(&self, view: &RoutingView, attempts: &mut Attempts) -> Next {
-        self.avoid_bad_replicas(view, attempts);
-        attempts.next(view)
-    }
-
-    /// Returns the step after a failed attempt, and records what the failure shows about the replica.
-    pub(super) fn step_after_failure(
-        &self,
-        attempts: &mut Attempts,
-        node: NodeId,
-        failure: AttemptError,
-        spent: Duration,
-    ) -> Next {
-        if let AttemptError::Rejected(error) = &failure {
-            self.table.learn_staleness(self.to.group, node, error);
-        }
-
-        // Retries would use up the time in which the client can still ask another router.
-        if let AttemptError::NotSent(reason) = &failure
-            && self.backends.contact().is_cut_off()
-        {
-            let effect = if attempts.is_in_doubt() { "" } else { "; the request was not applied" };
-            let reason = format!("{reason}; no other node responds{effect}; see `fulcrum status`");
-            return Next::Fail(attempts.finally(RequestError::Unreachable { reason }));
-        }
-
-        let view = self.table.view();
-        self.avoid_bad_replicas(&view, attempts);
-        attempts.after(&view, node, failure, spent)
-    }
-
-    /// Sends and retries the request until it succeeds, fails with a final error or reaches its deadline. The current
-    /// [`Account`] pays for the response.
+    /// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.
     ///
     /// # Errors
-    /// The request failed with an error that is not retried, or its deadline passed. `WrongGroup` means that the
-    /// request [has moved](has_moved). An earlier attempt may then have been applied: check [`Attempts::is_in_doubt`].
-    pub async fn run(&self, attempts: &mut Attempts, started: Instant) -> Result<Reply, RequestError> {
-        let first = self.next_step(&self.table.view(), attempts);
-        self.run_from(first, attempts, started, |_| {}).await
-    }
-
-    /// Like [`Self::run`], but starts with the step `next`, and shows each failed attempt to `on_failure`.
-    ///
-    /// # Errors
-    /// See [`Self::run`].
-    pub async fn run_from(
-        &self,
-        mut next: Next,
-        attempts: &mut Attempts,
-        started: Instant,
-        on_failure: impl Fn(&AttemptError),
-    ) -> Result<Reply, RequestError> {
-        let mut changes = self.table.changes();
-        let account = Account::current();
-
-        loop {
-            // Do this before the view is read, so that every later change ends the next pause.
-            changes.mark_unchanged();
-            if !matches!(next, Next::Fail(_)) {
-                self.check_owner()?;
-            }
-
-            next = match next {
-                Next::Send(_) if Instant::now() >= self.until || account.is_evicted() => {
-                    return Err(attempts.out_of_time());
+    /// Names the limit.
+    pub fn check_limits(&self) -> Result<(), RequestError> {
+        match &self.operation {
+            Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
+            Operation::Read(read) => match &read.query {
+                Query::Get { keys, .. } => validate_keys(keys)?,
+                Query::Scan(scan) | Query::Current(scan) => {
+                    validate_bound(&scan.range.start)?;
+                    validate_bound(&scan.range.end)?;
                 }
-                Next::Send(node) => {
-                    let allowance = self.allowance(&account, attempts).await?;
-                    match self.send(attempts, node, allowance).await {
-                        Ok(reply) => {
-                            self.table.learn_primary(&reply);
-                            return Ok(reply);
-                        }
-                        Err(failure) => {
-                            on_failure(&failure);
-                            self.step_after_failure(attempts, node, failure, started.elapsed())
-                        }
-                    }
-                }
-                Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
-                Next::Pause(pause) => {
-                    // A new map or primary ends the pause early.
-                    let _ = tokio::time::timeout(pause, changes.changed()).await;
-                    self.next_step(&self.table.view(), attempts)
-                }
-                Next::Fail(error) => return Err(error),
-            };
-        }
-    }
-
-    /// Fails if the current map assigns a slot of the request to another group.
-    fn check_owner(&self) -> Result<(), RequestError> {
-        let map = &self.table.view().map;
-        if has_moved(map, self.to, self.operation) {
-            return Err(RequestError::WrongGroup { map_version: map.version() });
+                Query::Changes(_) => {}
+            },
+            Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => {}
         }
         Ok(())
     }
 
-    /// Returns the allowance for the next attempt. Waits for it if a node has named the size of the response.
-    async fn allowance(&self, account: &Account, attempts: &Attempts) -> Result<Option<Allowance>, RequestError> {
-        let Some(bytes) = attempts.needed_bytes() else {
-            return Ok(account.guess_allowance(self.operation));
-        };
-        let reserved = tokio::time::timeout_at(self.until, account.allowance(self.operation, bytes)).await;
-        reserved.unwrap_or(Err(RequestError::Overloaded))
+    /// Returns whether `view` assigns a slot of the request to another group.
+    #[must_use]
+    pub fn has_moved(&self, view: &RoutingView) -> bool {
+        has_moved(&view.map, Participant::new(self.keyspace.id, self.group), &self.operation)
     }
 
-    /// Makes one attempt.
-    async fn send(&self, attempts: &Attempts, node: NodeId, allowance: Option<Allowance>) -> Outcome {
-        let view = self.table.view();
-        let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
-        let is_leaderless = view.map.is_leaderless(self.to.group);
-        let attempt = self.attempt(attempts, view.map.version(), is_leaderless, Instant::now());
-        self.backends.call(node, address, attempt, allowance).await
+    /// Returns the slot of a request for one key.
+    fn slot(&self) -> Option<Slot> {
+        match &self.operation {
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) if keys.len() == 1 => {
+                Some(self.keyspace.slot_of(&keys[0]))
+            }
+            Operation::Write(requests) => match &requests[..] {
+                [WriteRequest { ops, .. }] if ops.len() == 1 => Some(self.keyspace.slot_of(&ops[0].key)),
+                _ => None,
+            },
+            Operation::Outcome { slot, .. } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Addresses a one-key request to the owner of its slot in `view`. Returns whether that is another group.
+    pub fn follow_slot(&mut self, view: &RoutingView) -> bool {
+        let Some(slot) = self.slot() else { return false };
+        let Some(keyspace) = view.map.keyspace(self.keyspace.id) else { return false };
+        let group = keyspace.slots.group_of(slot);
+        if group == self.group {
+            return false;
+        }
+        self.keyspace = keyspace.clone();
+        self.group = group;
+
+        // A position in the old owner's log means nothing to the new owner.
+        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group).copied());
+        match &mut self.operation {
+            Operation::Read(read) => {
+                let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
+                read.seen = seen;
+                read.seen_clock = clock.cloned().unwrap_or_default();
+                self.kind = RequestKind::of_read(read.level, seen);
+            }
+            Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
+            _ => {}
+        }
+        true
+    }
+
+    /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could
+    /// apply again.
+    ///
+    /// # Errors
+    /// The mode lacks a feature of the request, or an earlier owner of the slot may have applied it.
+    pub fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
+        self.keyspace.check_operation(&self.operation)?;
+        let options = &self.keyspace.options;
+        if options.mode.is_ordered() || self.operation.write_ops().all(|op| options.may_repeat(op)) {
+            return Ok(());
+        }
+
+        self.kind = RequestKind::Write { idempotent: false };
+        if self.in_doubt {
+            // The slot's earlier owner may have applied the write. The client is told that the outcome is unknown.
+            Err(RequestError::SlotMoving)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether the request contains several client requests.
+    #[must_use]
+    pub fn is_coalesced(&self) -> bool {
+        self.operation.requests() > 1
+    }
+
+    /// Returns whether this is a coalesced request that must be split after this result. Its operations are then sent
+    /// alone.
+    #[must_use]
+    pub fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
+        self.is_coalesced() && result.as_ref().is_err_and(requires_split)
+    }
+
+    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read
+    /// level. If the client relies on the default level, its retry uses the new default. If the client specified the
+    /// level explicitly, its retry fails with a final error.
+    #[must_use]
+    pub fn retryable_after_mode_change(&self, error: RequestError) -> RequestError {
+        match error {
+            RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
+                RequestError::CannotServe { level, bound: None, hint: None }
+            }
+            error => error,
+        }
     }
 }
 
-/// Creates the error for a node that is not in the cluster map. The request was not sent.
-#[must_use]
-pub fn not_in_map(node: NodeId) -> AttemptError {
-    AttemptError::NotSent(format!("{node} is not in the cluster map"))
-}
-
-/// Returns the decoded response.
+/// Returns the keyspace with this name.
 ///
 /// # Errors
-/// The response is encoded for passthrough to a client, so this server cannot use it.
-pub fn into_answer(reply: Reply) -> Result<Answered, RequestError> {
-    match reply {
-        Reply::Answered(answered) => Ok(*answered),
-        Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => Err(RequestError::Unknown {
-            reason: "internal error: the shard-node encoded its response for a client, not for this server".into(),
-        }),
-    }
+/// The keyspace does not exist, or this process cannot read it.
+pub fn find_keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {
+    view.map.keyspace_by_name(name).ok_or_else(|| view.map.missing_keyspace(name))
+}
+
+/// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
+///
+/// # Errors
+/// The bound is too long.
+pub fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
+    if bound.len() > MAX_KEY_BYTES + 1 { Err(LimitError::KeyTooLong(bound.len())) } else { Ok(()) }
 }

@@ -3,15 +3,15 @@
 //! A transaction's decision is stored with its **home slot**. If that slot moves, a call for the decision follows it to
 //! the new group. Every other call ends with `WrongGroup` after a move.
 
-use super::request::into_answer;
 use super::{
-    Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
-    RoutedRequestRef, RoutingTable, home_slot, probe_nodes,
+    Attempts, Backends, GroupCall, GroupClient, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
+    RoutingTable, home_slot, into_answer, probe_nodes,
 };
 use crate::pools::Account;
 use async_trait::async_trait;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
+use fulcrum_cluster::Keyspace;
+use fulcrum_types::{Answered, GroupId, KeyspaceId, Operation, Participant, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,10 +19,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Implements [`GroupClient`] over the streams of [`Backends`].
+/// Sends requests to groups over the streams of [`Backends`]. `retries` has its retry loop, and `in_flight` its way to
+/// send a request without a task.
 pub struct StreamedGroupClient {
-    table: Arc<RoutingTable>,
-    backends: Backends,
+    pub(super) table: Arc<RoutingTable>,
+    pub(super) backends: Backends,
     /// Counts the calls, to spread them over equally good replicas.
     rotation: AtomicU64,
     /// Notified by each call. The first one starts `_probes`.
@@ -51,49 +52,57 @@ impl StreamedGroupClient {
     }
 
     /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
-    async fn call(&self, mut call: GroupCall) -> Result<Answered, RequestError> {
+    async fn call(&self, call: GroupCall) -> Result<Answered, RequestError> {
         let started = Instant::now();
-        let mut in_doubt = false;
+        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(call.to.keyspace)).await;
+        let keyspace = keyspace.map_err(|_| RequestError::DeadlineExceeded)?;
+        let mut request = route(keyspace, call, started);
 
         loop {
-            let mut attempts = self.new_attempts(&call).of_doubt(in_doubt);
-            let result = self.route(&call, RequestKind::of(&call.operation), started).run(&mut attempts, started).await;
+            let mut attempts = self.new_attempts(&request);
+            let result = self.run(&request, &mut attempts, started).await;
             if let Err(RequestError::WrongGroup { .. }) = result
-                && let Some(home) = self.new_home(&call)
+                && let Some(home) = self.new_home(&request)
             {
-                call.to = home;
-                in_doubt = attempts.is_in_doubt();
+                request.group = home;
+                request.in_doubt = attempts.is_in_doubt();
                 continue;
             }
             return conclude(result, &attempts);
         }
     }
 
-    fn route<'a>(&'a self, call: &'a GroupCall, kind: RequestKind, started: Instant) -> RoutedRequestRef<'a> {
-        RoutedRequestRef {
-            table: &self.table,
-            backends: &self.backends,
-            to: call.to,
-            operation: &call.operation,
-            kind,
-            until: started + call.deadline,
-            passthrough: false,
-            trace: call.trace,
+    /// Waits until the cluster map has a keyspace. A transaction can name one that this process does not know yet.
+    async fn await_keyspace(&self, id: KeyspaceId) -> Arc<Keyspace> {
+        let mut changes = self.table.changes();
+        loop {
+            if let Some(keyspace) = self.table.view().map.keyspace(id) {
+                return keyspace.clone();
+            }
+            changes.changed().await.expect("the table holds the sender");
         }
     }
 
-    /// Returns the owner of the call's home slot, if the call was sent to another group.
-    fn new_home(&self, call: &GroupCall) -> Option<Participant> {
-        let slot = home_slot(&call.operation)?;
-        let group = self.table.view().map.keyspace(call.to.keyspace)?.slots.group_of(slot);
-        (group != call.to.group).then_some(Participant { group, ..call.to })
+    /// Returns the owner of the request's home slot, if the request was sent to another group.
+    fn new_home(&self, request: &RoutedRequest) -> Option<GroupId> {
+        let slot = home_slot(&request.operation)?;
+        let group = self.table.view().map.keyspace(request.keyspace.id)?.slots.group_of(slot);
+        (group != request.group).then_some(group)
     }
 
-    fn new_attempts(&self, call: &GroupCall) -> Attempts {
+    fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
         self.has_called.notify_one();
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        Attempts::for_operation(call.to.group, &call.operation, rotation)
+        Attempts::for_operation(request.group, &request.operation, rotation).of_doubt(request.in_doubt)
     }
+}
+
+/// Creates the request of a call that begins at `started`.
+fn route(keyspace: Arc<Keyspace>, call: GroupCall, started: Instant) -> RoutedRequest {
+    let kind = RequestKind::of(&call.operation);
+    let until = started + call.deadline;
+    let request = RoutedRequest::new("call", kind, keyspace, call.to.group, call.operation, until);
+    RoutedRequest { trace: call.trace, ..request }
 }
 
 /// Decodes the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
@@ -112,41 +121,42 @@ impl GroupClient for StreamedGroupClient {
         self.call(call).await
     }
 
-    fn submit(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
-        // Only a task can follow a slot to its new owner.
-        if home_slot(&request.operation).is_some() {
-            tokio::spawn(async move { callback(self.call(request).await) });
-            return;
-        }
+    fn submit(self: Arc<Self>, call: GroupCall, callback: ResponseCallback) {
+        // Only a task can wait for the keyspace, or follow a slot to its new owner.
+        let view = self.table.view();
+        let keyspace = match view.map.keyspace(call.to.keyspace) {
+            Some(keyspace) if home_slot(&call.operation).is_none() => keyspace,
+            _ => {
+                tokio::spawn(async move { callback(self.call(call).await) });
+                return;
+            }
+        };
 
         let started = Instant::now();
-        let kind = RequestKind::of(&request.operation);
+        let request = route(keyspace.clone(), call, started);
         let attempts = self.new_attempts(&request);
-        let call = CallInFlight { groups: self.clone(), kind, started, request, account: Account::current(), callback };
-        InFlightRequest::submit(&self.backends, &self.table.view(), started, attempts, call);
+        let caller = Caller { groups: self.clone(), account: Account::current(), callback };
+        self.start(&view, started, request, attempts, caller);
     }
 }
 
-/// A request in flight, with the callback for its response.
-struct CallInFlight {
+/// Waits for the response to a submitted call.
+struct Caller {
     groups: Arc<StreamedGroupClient>,
-    request: GroupCall,
-    kind: RequestKind,
-    started: Instant,
     account: Account,
     callback: ResponseCallback,
 }
 
-impl RequestOwner for CallInFlight {
-    fn request(&self) -> RoutedRequestRef<'_> {
-        self.groups.route(&self.request, self.kind, self.started)
+impl RequestOwner for Caller {
+    fn groups(&self) -> &StreamedGroupClient {
+        &self.groups
     }
 
     fn account(&self) -> &Account {
         &self.account
     }
 
-    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, _: NodeId, _: Duration) {
+    fn complete(self, _: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts, _: Duration) {
         (self.callback)(conclude(result, attempts));
     }
 }
@@ -155,6 +165,19 @@ impl RequestOwner for CallInFlight {
 mod tests {
     use super::*;
     use fulcrum_types::{AbortCause, Decide, Level, TransactionId, TransactionOperation};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_waits_for_its_keyspace_until_the_deadline() {
+        use fulcrum_cluster::{ClusterMap, map::ClusterId};
+
+        let table = RoutingTable::new(Arc::new(ClusterMap::new(ClusterId::of_number(1))));
+        let client = StreamedGroupClient::new(Arc::new(table), Backends::default());
+        let list = Operation::Transaction(TransactionOperation::List { limit: 1 });
+        let started = Instant::now();
+        let result = client.ask(Participant::new(KeyspaceId(1), GroupId(1)), list, Duration::from_secs(3)).await;
+        assert_eq!(result.err(), Some(RequestError::DeadlineExceeded));
+        assert_eq!(started.elapsed(), Duration::from_secs(3));
+    }
 
     #[test]
     fn recorded_steps_go_to_the_primary_and_can_be_repeated() {

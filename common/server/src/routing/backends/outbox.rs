@@ -9,7 +9,7 @@
 use super::liveness::Liveness;
 use super::{Attempt, OnSilence, Outcome, ResponseHandler};
 use crate::pools::Allowance;
-use crate::routing::AttemptError;
+use crate::routing::{AttemptError, RoutedRequest};
 use bytes::Bytes;
 use fulcrum_api::in_flight_table::InFlightTable;
 use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch, item_id};
@@ -67,13 +67,18 @@ impl SendQueue {
     }
 
     /// Adds a request and returns its id, unless the queue or a message has no room for it.
-    fn push(&mut self, attempt: &Attempt<'_>, allowance: Option<&Allowance>) -> Result<u64, RequestError> {
+    fn push(
+        &mut self,
+        request: &RoutedRequest,
+        attempt: &Attempt,
+        allowance: Option<&Allowance>,
+    ) -> Result<u64, RequestError> {
         if self.unsent_count() >= QUEUE_REQUESTS {
             return Err(RequestError::Overloaded);
         }
         let queued_bytes = self.unsent.queued_bytes();
         if queued_bytes >= QUEUE_BYTES {
-            let bytes = attempt.request.operation.bytes();
+            let bytes = request.operation.bytes();
             if bytes >= LARGE_BYTES || queued_bytes >= QUEUE_BYTES_IF_SMALL {
                 return Err(RequestError::throttled(bytes));
             }
@@ -82,8 +87,8 @@ impl SendQueue {
         // Only the encoding shows the exact size of the request.
         let id = self.last_id + 1;
         let allowed_bytes = allowance.map_or(0, Allowance::bytes);
-        let Attempt { request, passthrough, trace, .. } = attempt;
-        shard::push_traced_request(&mut self.unsent, id, request, *passthrough, *trace, allowed_bytes);
+        let message = attempt.message(request);
+        shard::push_traced_request(&mut self.unsent, id, &message, request.passthrough, request.trace, allowed_bytes);
         if let Some(error) = self.unsent.remove_oversized() {
             return Err(error.into());
         }
@@ -99,15 +104,14 @@ impl Outbox {
     }
 
     /// Queues the request of `handler`, or passes it the reason for the rejection.
-    pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
-        let attempt = handler.attempt();
+    pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, attempt: Attempt, allowance: Option<Allowance>) {
         let Attempt { give_up, on_silence, .. } = attempt;
 
         let mut queue = self.queue.lock();
         let pushed = match &queue.rejection {
             Some(failure) => Err(failure.clone()),
             None if queue.is_closed => Err(self.closing_error()),
-            None => queue.push(&attempt, allowance.as_ref()).map_err(AttemptError::Rejected),
+            None => queue.push(handler.request(), &attempt, allowance.as_ref()).map_err(AttemptError::Rejected),
         };
         let id = match pushed {
             Ok(id) => id,
@@ -260,27 +264,23 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{GroupId, GroupRequest, KeyspaceId, MapVersion, Mutation, Operation, WriteOp, WriteRequest};
+    use crate::routing::Attempts;
+    use fulcrum_cluster::map::ClusterId;
+    use fulcrum_cluster::{ClusterMap, KeyspaceOptions, NodeInfo};
+    use fulcrum_types::{Mode, Mutation, Operation, WriteOp, WriteRequest};
     use std::sync::Arc;
-    use std::time::Duration;
 
     type Ended = Arc<Mutex<Vec<(u64, Outcome)>>>;
 
     struct Test {
-        request: GroupRequest,
+        request: RoutedRequest,
         number: u64,
         ended: Ended,
     }
 
     impl ResponseHandler for Test {
-        fn attempt(&self) -> Attempt<'_> {
-            Attempt {
-                request: self.request.as_ref(),
-                passthrough: false,
-                give_up: Instant::now(),
-                on_silence: OnSilence::Wait,
-                trace: None,
-            }
+        fn request(&self) -> &RoutedRequest {
+            &self.request
         }
 
         fn answered(self: Box<Self>, outcome: Outcome, _: Instant) {
@@ -295,14 +295,18 @@ mod tests {
 
     fn submit_bytes(outbox: &Outbox, ended: &Ended, number: u64, bytes: usize) {
         let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; bytes]));
-        let request = GroupRequest {
-            keyspace: KeyspaceId(1),
-            group: GroupId(1),
-            map_version: MapVersion(1),
-            deadline: Duration::from_secs(1),
-            operation: Operation::Write(vec![WriteRequest::new(None, vec![op])]),
-        };
-        outbox.submit(Box::new(Test { request, number, ended: ended.clone() }), None);
+        let mut map = ClusterMap::new(ClusterId::of_number(1));
+        map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+        let id = map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+        let keyspace = map.keyspace(id).unwrap().clone();
+        let group = keyspace.group_of(b"k");
+
+        // The deadline has passed, so the next sweep fails the request.
+        let now = Instant::now();
+        let request =
+            RoutedRequest::write(keyspace, group, Operation::Write(vec![WriteRequest::new(None, vec![op])]), now);
+        let attempt = Attempt::new(&request, &Attempts::new(group, request.kind, 0), &map, now);
+        outbox.submit(Box::new(Test { request, number, ended: ended.clone() }), attempt, None);
     }
 
     fn take_ended(ended: &Ended) -> (Vec<u64>, bool) {

@@ -1,7 +1,7 @@
 //! An optional observer of the requests that a process sends to shard-nodes. Only the lab installs one.
 
 use super::{Attempt, Outcome, ResponseHandler};
-use crate::routing::AttemptError;
+use crate::routing::{AttemptError, RoutedRequest};
 use fulcrum_types::{GroupRequest, NodeId, Operation};
 use tokio::time::Instant;
 
@@ -21,8 +21,13 @@ struct TappedHandler {
 }
 
 /// Shows the attempt of `handler` to `tap`. Returns the handler to submit.
-pub(super) fn observe(tap: &dyn RequestTap, to: NodeId, handler: Box<dyn ResponseHandler>) -> Box<dyn ResponseHandler> {
-    let ended = tap.attempt(to, handler.attempt().request);
+pub(super) fn observe(
+    tap: &dyn RequestTap,
+    to: NodeId,
+    handler: Box<dyn ResponseHandler>,
+    attempt: &Attempt,
+) -> Box<dyn ResponseHandler> {
+    let ended = tap.attempt(to, attempt.message(handler.request()));
     match ended {
         Some(ended) => Box::new(TappedHandler { handler, ended }),
         None => handler,
@@ -30,8 +35,8 @@ pub(super) fn observe(tap: &dyn RequestTap, to: NodeId, handler: Box<dyn Respons
 }
 
 impl ResponseHandler for TappedHandler {
-    fn attempt(&self) -> Attempt<'_> {
-        self.handler.attempt()
+    fn request(&self) -> &RoutedRequest {
+        self.handler.request()
     }
 
     fn answered(self: Box<Self>, outcome: Outcome, now: Instant) {

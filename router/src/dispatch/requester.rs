@@ -1,6 +1,6 @@
-//! A client's request between its admission and its result.
+//! The client's side of a request, between its admission and its result.
 //!
-//! [`InFlightRequest`] makes the attempts within one group, and reports that group's result to
+//! [`StreamedGroupClient`] makes the attempts within one group, and reports that group's result to
 //! [`RequestOwner::complete`]. The result decides what happens next:
 //!
 //! | result of the group | next step | counted in the metrics |
@@ -19,19 +19,16 @@ use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::fair_queue::{Response, reply_cost};
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::{
-    AttemptError, Attempts, Fallback, InFlightRequest, RequestOwner, RoutedRequestRef, RoutingView,
-};
+use fulcrum_server::routing::{AttemptError, Attempts, Fallback, RequestOwner, RoutingView, StreamedGroupClient};
 use fulcrum_types::{NodeId, Operation, ReadRequest, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A client request in flight.
-pub(super) struct ClientRequest<D> {
+/// Waits for the result of a request on behalf of a client, and accounts for it.
+pub(super) struct Requester<D> {
     /// Counts the request as in flight, and gives access to the [`Dispatch`].
     permit: Permit,
-    request: RoutedRequest,
     /// Pays for the memory of the response.
     account: Account,
     span: Span,
@@ -41,24 +38,29 @@ pub(super) struct ClientRequest<D> {
     time_spent: Duration,
     /// Number of attempts at the groups that have returned a result.
     attempts_made: u32,
+    /// The node of the first attempt.
+    first_node: Option<NodeId>,
     /// Whether the response has a weaker level than the read asked for.
     is_lowered: bool,
     /// Receives the result, exactly once.
     callback: D,
 }
 
-impl<D: RequestCallback> ClientRequest<D> {
+impl<D: RequestCallback> Requester<D> {
     /// Starts the span of the request, and gives a write an idempotency key if it has none.
-    pub(super) fn new(permit: Permit, mut request: RoutedRequest, parent: Option<TraceContext>, callback: D) -> Self {
+    pub(super) fn new(permit: Permit, request: &mut RoutedRequest, parent: Option<TraceContext>, callback: D) -> Self {
         let key_guard = permit.dispatch.key_issuer.add_missing_key(&mut request.operation);
+        let span = trace::follow(trace::SpanSide::Client, "forward", parent);
+        request.trace = span.context();
+
         Self {
             permit,
-            request,
             account: Account::current(),
-            span: trace::follow(trace::SpanSide::Client, "forward", parent),
+            span,
             _key_guard: key_guard.map(Box::new),
             time_spent: Duration::ZERO,
             attempts_made: 0,
+            first_node: None,
             is_lowered: false,
             callback,
         }
@@ -68,40 +70,43 @@ impl<D: RequestCallback> ClientRequest<D> {
         &mut self.permit
     }
 
-    pub(super) fn deadline(&self) -> Instant {
-        self.request.until
-    }
-
     /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
-    pub(super) fn send(self, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
-        let attempts = dispatch.new_attempts(&self.request);
-        if let Some(fallback) = self.request.fallback.clone()
-            && let Operation::Read(read) = &self.request.operation
+    pub(super) fn send(self, request: RoutedRequest, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
+        let attempts = dispatch.new_attempts(&request);
+        if let Some(fallback) = request.fallback.clone()
+            && let Operation::Read(read) = &request.operation
         {
             let read = read.clone();
-            self.account.clone().spawn(self.read_at_best_level(read, fallback, now));
+            self.account.clone().spawn(self.read_at_best_level(request, read, fallback, now));
         } else {
-            InFlightRequest::submit(&dispatch.backends, view, now, attempts, self);
+            dispatch.groups.start(view, now, request, attempts, self);
         }
     }
 
     /// Like [`Self::send`], for a request that has `waited` in the fair queue.
-    pub(super) fn send_after_wait(mut self, now: Instant, waited: Duration) {
+    pub(super) fn send_after_wait(mut self, request: RoutedRequest, now: Instant, waited: Duration) {
         self.time_spent = waited;
         let dispatch = self.permit.dispatch.clone();
-        self.send(&dispatch, &dispatch.table.view(), now);
+        self.send(request, &dispatch, &dispatch.table.view(), now);
     }
 
     /// Completes the request with the strongest level that arrives in time.
-    async fn read_at_best_level(mut self, read: ReadRequest, fallback: Arc<Fallback>, started: Instant) {
+    async fn read_at_best_level(
+        mut self,
+        request: RoutedRequest,
+        read: ReadRequest,
+        fallback: Arc<Fallback>,
+        started: Instant,
+    ) {
         let dispatch = self.permit.dispatch.clone();
-        let plain_reads = dispatch.plain_reads(&self.request, &read, &fallback);
+        let plain_reads = dispatch.plain_reads(&request, &read, &fallback);
         let target = fallback.within.map(|within| within.saturating_sub(self.time_spent));
-        let mut reads = LevelReads::new(&dispatch, &plain_reads, started, target, self.deadline(), self.span.context());
+        let mut reads = LevelReads::new(&dispatch, &plain_reads, started, target, request.until);
 
         let best = reads.run(read.level).await;
         self.is_lowered = best.lowered.is_some();
-        self.complete(best.result, &best.attempts, reads.first_node(), started.elapsed());
+        self.first_node = reads.first_node();
+        self.complete(request, best.result, &best.attempts, started.elapsed());
 
         // The client has its response. The slower reads still improve the latency estimates.
         reads.await_remaining().await;
@@ -109,55 +114,55 @@ impl<D: RequestCallback> ClientRequest<D> {
 
     /// Handles a group that has rejected the request because it does not own a slot. `Attempts::finally` turns an error
     /// into `Unknown` if an earlier attempt may have been applied.
-    fn on_wrong_group(mut self, wrong_group: RequestError, attempts: &Attempts, first_node: NodeId) {
+    fn on_wrong_group(self, mut request: RoutedRequest, wrong_group: RequestError, attempts: &Attempts) {
         // Only a request for one key can follow its slot. Several keys may now belong to several groups.
         let view = self.permit.dispatch.table.view();
-        let has_new_owner = self.request.follow_slot(&view);
+        let has_new_owner = request.follow_slot(&view);
         if has_new_owner {
-            self.request.in_doubt = attempts.is_in_doubt();
-            match self.request.adapt_to_mode() {
-                Ok(()) => self.resend(&view),
-                Err(error) => self.count_and_return(Err(attempts.finally(error)), attempts, first_node),
+            request.in_doubt = attempts.is_in_doubt();
+            match request.adapt_to_mode() {
+                Ok(()) => self.resend(request, &view),
+                Err(error) => self.count_and_return(request, Err(attempts.finally(error)), attempts),
             }
-        } else if self.request.has_moved(&view) {
-            self.return_to_caller(Err(wrong_group), attempts, first_node);
+        } else if request.has_moved(&view) {
+            self.return_to_caller(request, Err(wrong_group), attempts);
         } else {
-            self.count_and_return(Err(attempts.finally(wrong_group)), attempts, first_node);
+            self.count_and_return(request, Err(attempts.finally(wrong_group)), attempts);
         }
     }
 
     /// Starts the request again, after [`RoutedRequest::follow_slot`] has addressed it to the new owner of its slot.
-    fn resend(mut self, view: &RoutingView) {
-        let group = self.request.group;
+    fn resend(mut self, request: RoutedRequest, view: &RoutingView) {
+        let group = request.group;
         self.span.event(|| format!("the slot moved to {group}").into());
         let dispatch = self.permit.dispatch.clone();
-        self.send(&dispatch, view, Instant::now());
+        self.send(request, &dispatch, view, Instant::now());
     }
 
     /// Counts the request in the metrics, and returns its final result.
-    fn count_and_return(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
-        let result = result.map_err(|error| self.request.retryable_after_mode_change(error));
+    fn count_and_return(self, request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts) {
+        let result = result.map_err(|error| request.retryable_after_mode_change(error));
 
         let dispatch = &self.permit.dispatch;
         let sample = CompletedRequest {
             left_zone: attempts.last_node().is_some_and(|node| dispatch.table.view().is_outside_zone(node)),
             is_lowered: self.is_lowered,
-            ..self.request.sample(self.time_spent, self.attempts_made)
+            ..CompletedRequest::of(&request, self.time_spent, self.attempts_made)
         };
         dispatch.metrics.request(&sample, &result);
 
-        self.return_to_caller(result, attempts, first_node);
+        self.return_to_caller(request, result, attempts);
     }
 
     /// Ends the span, releases the permit, and passes the result to the callback.
-    fn return_to_caller(self, result: Result<Reply, RequestError>, attempts: &Attempts, first_node: NodeId) {
-        let Self { permit, mut request, mut span, callback, .. } = self;
+    fn return_to_caller(self, mut request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts) {
+        let Self { permit, mut span, callback, .. } = self;
         if span.is_recorded() {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", request.name);
             span.set("fulcrum.keyspace", request.keyspace.name.clone());
             span.set("fulcrum.group", request.group.number());
-            span.set("fulcrum.first_node", first_node.0);
+            span.set("fulcrum.first_node", self.first_node.unwrap_or_default().0);
             span.set("fulcrum.attempts", u64::from(self.attempts_made));
         }
         span.end(result.as_ref().err());
@@ -171,17 +176,17 @@ impl<D: RequestCallback> ClientRequest<D> {
     }
 }
 
-impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
-    fn request(&self) -> RoutedRequestRef<'_> {
-        self.permit.dispatch.route(&self.request, self.span.context())
+impl<D: RequestCallback> RequestOwner for Requester<D> {
+    fn groups(&self) -> &StreamedGroupClient {
+        &self.permit.dispatch.groups
     }
 
     fn account(&self) -> &Account {
         &self.account
     }
 
-    fn check(&self, reply: Reply) -> Result<Reply, RequestError> {
-        self.permit.dispatch.check_receipt(&self.request, reply)
+    fn check(&self, request: &RoutedRequest, reply: Reply) -> Result<Reply, RequestError> {
+        self.permit.dispatch.check_receipt(request, reply)
     }
 
     fn first_failed(&mut self, node: NodeId, failure: &AttemptError) {
@@ -190,22 +195,23 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
 
     fn complete(
         mut self,
+        request: RoutedRequest,
         result: Result<Reply, RequestError>,
         attempts: &Attempts,
-        first_node: NodeId,
         took: Duration,
     ) {
+        self.first_node = self.first_node.or(attempts.first_node());
         self.time_spent += took;
         self.attempts_made += attempts.count();
 
         // If the caller splits the request, the metrics count only its parts.
-        if self.request.must_split(&result) {
-            return self.return_to_caller(result, attempts, first_node);
+        if request.must_split(&result) {
+            return self.return_to_caller(request, result, attempts);
         }
         let Err(wrong_group @ RequestError::WrongGroup { .. }) = result else {
-            return self.count_and_return(result, attempts, first_node);
+            return self.count_and_return(request, result, attempts);
         };
 
-        self.on_wrong_group(wrong_group, attempts, first_node);
+        self.on_wrong_group(request, wrong_group, attempts);
     }
 }
