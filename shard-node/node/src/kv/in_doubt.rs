@@ -343,6 +343,10 @@ impl InDoubt {
 
     /// Removes and returns the decisions that were learned in this iteration.
     pub(super) fn take_resolutions(&mut self) -> Vec<Resolution> {
+        // Most iterations learn none, and even an empty tree is costly to take apart.
+        if self.to_propose.is_empty() {
+            return Vec::new();
+        }
         std::mem::take(&mut self.to_propose).into_iter().map(|(id, verdict)| Resolution { id, verdict }).collect()
     }
 }

@@ -174,6 +174,9 @@ impl PendingReads {
     /// Stops further reads from sharing the unsent decision lookups, which are about to be sent. Later reads need new
     /// lookups.
     pub(super) fn close_lookups(&mut self) {
-        self.unsent.clear();
+        // Each iteration calls this for each active replica, and `clear` is costly even for an empty tree.
+        if !self.unsent.is_empty() {
+            self.unsent.clear();
+        }
     }
 }

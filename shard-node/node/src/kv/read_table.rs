@@ -255,6 +255,10 @@ impl Reads {
     /// Renews the limit of work, and makes the parked reads due whose fetches have ended.
     pub(super) fn begin_iteration(&mut self) {
         self.work = 0;
+        if self.parked.is_empty() {
+            return;
+        }
+
         self.parked.retain(|(_, id)| self.waiting.get(*id).is_some());
 
         let is_fetched = |id| self.waiting.get(id).is_some_and(|read| !read.fetch.is_pending());

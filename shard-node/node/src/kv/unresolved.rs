@@ -145,6 +145,9 @@ impl UnresolvedCommits {
 
     /// Removes and returns the commits that all participants have resolved.
     pub(super) fn take_finished(&mut self) -> Vec<TransactionId> {
+        if self.finished.is_empty() {
+            return Vec::new();
+        }
         std::mem::take(&mut self.finished).into_iter().collect()
     }
 }

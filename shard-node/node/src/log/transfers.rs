@@ -130,7 +130,12 @@ impl Transfers {
 
     /// Whether [`Self::next_input`] has work.
     pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica) -> bool {
-        self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some()
+        !self.is_empty() && (self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some())
+    }
+
+    /// Whether no transfer runs. That is the usual case, and each iteration checks it for each active replica.
+    fn is_empty(&self) -> bool {
+        self.readers.is_empty() && self.snapshots.is_empty()
     }
 
     /// Returns a page for the core, if one may be sent now.
@@ -140,6 +145,9 @@ impl Transfers {
         core: &dyn Replica,
         store: &GroupStore,
     ) -> Result<Option<Input>, ReplicaFault> {
+        if self.is_empty() {
+            return Ok(None);
+        }
         let page = if let Some(to) = self.due_reader(io, core) {
             self.next_entries(io, store, to)
         } else if let Some((to, transfer)) = self.due_snapshot(io, core) {
