@@ -3,6 +3,8 @@
 //! A line counts as written after it is appended and synced. A failed write may leave an incomplete line, so the next
 //! write begins with a newline. The writer reopens the path if the file was moved or replaced, so log rotation only
 //! needs to rename the file.
+//!
+//! On Linux, the file reserves disk space beyond its end. The actions that free a full disk need entries too.
 
 use fulcrum_metadata::error::StartError;
 use std::fs::{File, OpenOptions};
@@ -23,6 +25,10 @@ const MAX_REJECTIONS: usize = 32;
 const MODE: u32 = 0o640;
 /// Time limit for a write. A slower write counts as failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The disk space that is reserved for further lines. It holds those of about 500 actions.
+#[cfg(target_os = "linux")]
+const RESERVED_BYTES: u64 = 512 * 1024;
 
 /// A line for the writer thread.
 struct Job {
@@ -125,6 +131,7 @@ struct AuditFile {
 impl AuditFile {
     fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).mode(MODE).open(path)?;
+        reserve_space(&file);
         let metadata = file.metadata()?;
         Ok(Self {
             path: path.to_owned(),
@@ -148,9 +155,22 @@ impl AuditFile {
         self.file.write_all(format!("{begin}{line}\n").as_bytes())?;
         self.file.sync_data()?;
         self.torn = false;
+
+        reserve_space(&self.file);
         Ok(())
     }
 }
+
+/// Allocates blocks beyond the end of the file. If the disk is full, those that are allocated already remain.
+#[cfg(target_os = "linux")]
+fn reserve_space(file: &File) {
+    if let Ok(metadata) = file.metadata() {
+        let _ = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, metadata.len(), RESERVED_BYTES);
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn reserve_space(_: &File) {}
 
 /// Whether the file ends with a complete line. Returns `false` if the file cannot be read.
 fn ends_with_line(path: &Path) -> bool {
@@ -171,6 +191,23 @@ mod tests {
 
     fn lines(path: &Path) -> Vec<String> {
         std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_file_holds_disk_space_beyond_its_last_line() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        AuditFile::open(&path).unwrap().append("a").unwrap();
+
+        // Some file systems reserve nothing.
+        let probe = File::create(folder.path().join("probe")).unwrap();
+        let _ = rustix::fs::fallocate(&probe, rustix::fs::FallocateFlags::KEEP_SIZE, 0, RESERVED_BYTES);
+        let reservable_blocks = probe.metadata().unwrap().blocks();
+
+        let metadata = std::fs::metadata(&path).unwrap();
+        assert_eq!(metadata.len(), 2);
+        assert!(metadata.blocks() >= reservable_blocks);
     }
 
     #[tokio::test]
