@@ -2,6 +2,8 @@
 //!
 //! The node writes the file before it uses a cluster map with a newer version, and checks the file before it opens its
 //! store. An older release therefore never touches newer data, even if the metadata store is down or was restored.
+//!
+//! A second file has a copy, so that damage to one does not prevent a start.
 
 use fulcrum_metadata::StartError;
 use fulcrum_os::durable_file;
@@ -11,6 +13,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "cluster-version";
+const COPY_NAME: &str = "cluster-version-copy";
 
 pub(crate) struct VersionFile {
     directory: PathBuf,
@@ -37,7 +40,7 @@ impl VersionFile {
         }
 
         let directory = self.directory.clone();
-        let write = move || store(&directory, format!("{version}\n").as_bytes());
+        let write = move || store_both(&directory, version);
         let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
         written.map_err(|error| {
             format!(
@@ -51,9 +54,26 @@ impl VersionFile {
     }
 }
 
-/// Returns the version in the file, or `None` if the file does not exist.
+/// Returns the recorded version, or `None` if no file exists. Repairs a file that differs from it.
 fn load(directory: &Path) -> Result<Option<ClusterVersion>, StartError> {
-    let path = directory.join(NAME);
+    let first = read(directory, NAME);
+    let copy = read(directory, COPY_NAME);
+
+    // The node uses a version only after both files have it, so the lower one is right after an interrupted write.
+    let Some(&version) = first.iter().chain(&copy).flatten().min() else {
+        return first.and(copy);
+    };
+
+    let are_equal = matches!((first, copy), (Ok(first), Ok(copy)) if first == copy);
+    if !are_equal && let Err(error) = store_both(directory, version) {
+        tracing::warn!(%error, "cannot repair the file {NAME} or its copy; the next start tries again");
+    }
+    Ok(Some(version))
+}
+
+/// Returns the version in one file, or `None` if the file does not exist.
+fn read(directory: &Path, name: &str) -> Result<Option<ClusterVersion>, StartError> {
+    let path = directory.join(name);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -68,12 +88,18 @@ fn load(directory: &Path) -> Result<Option<ClusterVersion>, StartError> {
     Ok(Some(version))
 }
 
-/// Replaces the file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the
+fn store_both(directory: &Path, version: ClusterVersion) -> io::Result<()> {
+    let text = format!("{version}\n");
+    store(directory, NAME, text.as_bytes())?;
+    store(directory, COPY_NAME, text.as_bytes())
+}
+
+/// Replaces a file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the
 /// text fits into one sector and never gets shorter.
-fn store(directory: &Path, text: &[u8]) -> io::Result<()> {
-    match durable_file::replace(directory, NAME, &[text]) {
+fn store(directory: &Path, name: &str, text: &[u8]) -> io::Result<()> {
+    match durable_file::replace(directory, name, &[text]) {
         Err(full) if matches!(full.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            let mut file = OpenOptions::new().write(true).open(directory.join(NAME)).map_err(|_| full)?;
+            let mut file = OpenOptions::new().write(true).open(directory.join(name)).map_err(|_| full)?;
             file.write_all(text)?;
             file.sync_all()
         }
@@ -99,8 +125,22 @@ mod tests {
         file.raise(ClusterVersion(newest.0 + 1)).await.unwrap();
         file.raise(newest).await.unwrap();
         assert!(matches!(VersionFile::open(path), Err(StartError::Unsupported { .. })));
+    }
+
+    #[test]
+    fn one_intact_file_repairs_the_other() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        store_both(path, ClusterVersion(3)).unwrap();
+        for (name, damage) in [(NAME, ""), (COPY_NAME, "\u{1}"), (NAME, "7\n")] {
+            std::fs::write(path.join(name), damage).unwrap();
+            assert_eq!(load(path).unwrap(), Some(ClusterVersion(3)));
+            assert_eq!(std::fs::read_to_string(path.join(name)).unwrap(), "3\n");
+        }
+
         std::fs::write(path.join(NAME), "").unwrap();
-        assert!(matches!(VersionFile::open(path), Err(StartError::CorruptStore { .. })));
+        std::fs::remove_file(path.join(COPY_NAME)).unwrap();
+        assert!(matches!(load(path), Err(StartError::CorruptStore { .. })));
     }
 
     #[cfg(target_os = "linux")]
@@ -108,9 +148,9 @@ mod tests {
     fn a_full_disk_does_not_prevent_a_newer_version() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        store(path, b"1\n").unwrap();
+        store(path, NAME, b"1\n").unwrap();
         std::os::unix::fs::symlink("/dev/full", path.join(format!("{NAME}.new"))).unwrap();
-        store(path, b"2\n").unwrap();
+        store(path, NAME, b"2\n").unwrap();
         assert_eq!(std::fs::read_to_string(path.join(NAME)).unwrap(), "2\n");
     }
 }

@@ -181,7 +181,9 @@ impl Cluster {
         assert!(refusal.contains(&format!("cannot open {}", self.world.data_dir(1).display())), "{refusal}");
         println!("{refusal}");
         // Without that file, the node's copy of the metadata stops it.
-        std::fs::remove_file(self.world.data_dir(1).join("cluster-version")).unwrap();
+        for name in ["cluster-version", "cluster-version-copy"] {
+            std::fs::remove_file(self.world.data_dir(1).join(name)).unwrap();
+        }
         self::refusal(self.world.shard_node(1, "test", &self.world.data_dir(1))).await;
         self.world.without_etcd = None;
         self.start_node(1, NEXT).await;
