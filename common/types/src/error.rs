@@ -436,7 +436,7 @@ impl fmt::Display for Cause<'_> {
             | RequestError::Unfinished { reason }
             | RequestError::Unreachable { reason } => f.write_str(reason),
             RequestError::Stopped { reason } => write!(f, "the server cannot serve the request: {reason}"),
-            RequestError::NoDataLeft => f.write_str("no remaining replica has the group's data"),
+            RequestError::NoDataLeft => f.write_str("no replica is known to have all of the group's data"),
             RequestError::Aborted { id, cause } => write!(f, "transaction {id} was aborted: {cause}"),
             RequestError::Locked { by } => write!(f, "the key is locked by transaction {by}"),
             RequestError::PausedForBackup => f.write_str("the group's transactions are paused for a backup"),
