@@ -8,21 +8,29 @@
 //! - `synced`: the [watermark](super::watermark).
 //! - `checkpoint`: the [manifest](super::tables::Manifest) of the tables.
 //! - `tables`: the files of the [tables](super::tables).
-//! - `ballast`: a part of the [reserve](super::reserve).
+//! - `ballast`, `spare-inodes`: a part of the [reserve](super::reserve).
 //! - `damaged`: the files that a [salvage](super::salvage()) has set aside.
-//! - `cluster-version`: the newest cluster version that the node has used (module `version_file`).
+//! - `cluster-version`, `cluster-version-copy`: the newest cluster version that the node has used.
 
 pub(super) mod identity;
 
 use super::error::StorageError;
 use super::os::{File, OpenMode, os};
 use fulcrum_types::NodeId;
+use rustix::io::Errno;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Format version of the data directory. This program reads and writes no other version.
 pub(super) const FORMAT: u64 = 11;
+
+/// The unit in which a read fails.
+const PAGE_BYTES: usize = 4096;
+/// Stands for the content of a bad sector. Zeros would look like the end of the journal.
+const UNREADABLE_BYTE: u8 = 0xa5;
+const REREAD_AFTER: Duration = Duration::from_secs(1);
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +98,29 @@ impl Directory {
     /// Whether the disk still returns a small file.
     pub(super) fn is_readable(&self) -> bool {
         identity::FILES.iter().any(|name| os().read(&self.file(name)).is_ok())
+    }
+
+    /// Returns the content of a file, with wrong bytes in place of bad sectors. The checksums then decide what is lost.
+    ///
+    /// # Errors
+    /// The whole disk has failed, or the error is not one of the medium.
+    pub(super) fn read_despite_bad_sectors(&self, file: &File) -> io::Result<Vec<u8>> {
+        let is_bad_sector = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::IO) && self.is_readable();
+        match file.read_all() {
+            Err(error) if is_bad_sector(&error) => {}
+            result => return result,
+        }
+
+        // A short outage of a network disk must not count as damage, so the second read comes later.
+        os().sleep(REREAD_AFTER);
+        let mut bytes = vec![0; file.length()? as usize];
+        for (offset, page) in (0..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
+            match file.read_exact_at(page, offset) {
+                Err(error) if is_bad_sector(&error) => page.fill(UNREADABLE_BYTE),
+                result => result?,
+            }
+        }
+        Ok(bytes)
     }
 
     pub(super) fn display_path(&self) -> String {
@@ -217,5 +248,55 @@ mod tests {
         drop(directory);
         assert!(open().1);
         assert!(!open().1, "the second open follows an unclean shutdown");
+    }
+
+    /// A file of three pages of ones. Reads that touch the second page fail with this error.
+    struct BadSector(Errno);
+
+    impl crate::os::OpenFile for BadSector {
+        fn length(&self) -> io::Result<u64> {
+            Ok(3 * PAGE_BYTES as u64)
+        }
+        fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+            if (offset as usize..offset as usize + bytes.len()).contains(&PAGE_BYTES) {
+                return Err(self.0.into());
+            }
+            bytes.fill(1);
+            Ok(())
+        }
+        fn has_name(&self) -> io::Result<bool> {
+            unreachable!()
+        }
+        fn try_lock(&self) -> Result<(), TryLockError> {
+            unreachable!()
+        }
+        fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+            unreachable!()
+        }
+        fn set_len(&self, _: u64) -> io::Result<()> {
+            unreachable!()
+        }
+        fn sync_data(&self) -> io::Result<()> {
+            unreachable!()
+        }
+        fn sync_all(&self) -> io::Result<()> {
+            unreachable!()
+        }
+        fn plain_fsync(&self) -> io::Result<()> {
+            unreachable!()
+        }
+    }
+
+    #[test]
+    fn a_bad_sector_reads_as_wrong_bytes_unless_the_whole_disk_has_failed() {
+        let temporary = tempfile::tempdir().unwrap();
+        let (directory, _) = Directory::open(temporary.path(), &owner("one", 1)).unwrap();
+        let read = |error| directory.read_despite_bad_sectors(&(Box::new(BadSector(error)) as File));
+
+        let expected = [1, UNREADABLE_BYTE, 1].map(|byte| [byte; PAGE_BYTES]).concat();
+        assert_eq!(read(Errno::IO).unwrap(), expected);
+        assert!(read(Errno::NOMEM).is_err());
+        std::fs::remove_dir_all(temporary.path()).unwrap();
+        assert!(read(Errno::IO).is_err());
     }
 }

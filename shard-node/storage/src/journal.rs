@@ -324,7 +324,7 @@ impl JournalFile {
     /// Opens or creates a file, and returns its content.
     fn read(directory: &Directory, name: &str) -> io::Result<(Self, Bytes)> {
         let file = os().open(&directory.file(name), OpenMode::Create)?;
-        let bytes = file.read_all()?;
+        let bytes = directory.read_despite_bad_sectors(&file)?;
         let length = bytes.len() as u64;
         Ok((JournalFile { file, length }, bytes.into()))
     }

@@ -68,6 +68,11 @@ pub(crate) trait Os {
     fn sync_folder(&self, path: &Path) -> io::Result<()>;
     fn space(&self, path: &Path) -> io::Result<DiskSpace>;
 
+    /// How many more files the file system can hold. `None` if it has no such limit.
+    fn free_inodes(&self, _path: &Path) -> Option<u64> {
+        None
+    }
+
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.open(path, OpenMode::Read)?.read_all()
     }
@@ -158,6 +163,11 @@ impl Os for RealOs {
 
     fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         DiskSpace::of(path)
+    }
+
+    fn free_inodes(&self, path: &Path) -> Option<u64> {
+        let status = rustix::fs::statvfs(path).ok()?;
+        (status.f_files > 0).then_some(status.f_favail)
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

@@ -16,8 +16,11 @@
 //! | rewrites of sparse files | 1/12 |
 //! | batches | 1/24 |
 //! | batches that drop a replica, and the manifest | 0 |
+//!
+//! A file system can also run out of inodes. The node keeps some spare ones, which the same table divides.
 
 mod ballast;
+mod spare_inodes;
 
 use super::directory::Directory;
 use super::health::Fullness;
@@ -26,6 +29,7 @@ use crate::DiskSpace;
 use ballast::Ballast;
 use fulcrum_types::Mono;
 use parking_lot::Mutex;
+use spare_inodes::SpareInodes;
 use std::path::PathBuf;
 
 /// The name of the ballast in the data directory.
@@ -75,6 +79,8 @@ pub(super) struct Reserve {
     bytes: u64,
     directory: PathBuf,
     ballast: Ballast,
+    /// One for each share of the working space. `None` if the file system has no limit on inodes.
+    spare_inodes: Option<SpareInodes>,
     state: Mutex<State>,
 }
 
@@ -94,11 +100,13 @@ impl Reserve {
     /// Chooses the reserve for checkpoints of at most `checkpoint_bytes`.
     pub(super) fn new(directory: &Directory, checkpoint_bytes: u64) -> Self {
         let bytes_max = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_DIVISOR);
+        let has_inode_limit = os().free_inodes(directory.path()).is_some();
         let reserve = Self {
             checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
             bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
             ballast: Ballast::open(directory.file(BALLAST_FILE)),
+            spare_inodes: has_inode_limit.then(|| SpareInodes::new(directory.file("spare-inodes"), SHARES)),
             state: Mutex::new(State { available_bytes: u64::MAX, ..State::default() }),
         };
         reserve.measure();
@@ -223,8 +231,16 @@ impl Reserve {
         }
     }
 
-    /// Frees about `bytes` of the ballast for a write that has found no space. Returns false if the write must wait.
+    /// Frees an inode, or about `bytes` of the ballast, for a write that has found no space. Returns false if the write
+    /// must wait.
     pub(super) fn release(&self, claim: Claim, bytes: u64) -> bool {
+        if let Some(spares) = &self.spare_inodes
+            && os().free_inodes(&self.directory) == Some(0)
+            && spares.release(claim as u64)
+        {
+            return true;
+        }
+
         let kept_bytes = self.shares(&self.state(), claim as u64);
         let has_released = self.ballast.shrink(bytes.max(scaled(SLACK_BYTES)), kept_bytes);
         self.measure();
@@ -233,6 +249,10 @@ impl Reserve {
 
     /// Gives the ballast its size, as far as the disk allows. Then measures the available space.
     pub(super) fn restore_ballast(&self) {
+        if let Some(spares) = &self.spare_inodes {
+            spares.restore();
+        }
+
         let wanted_bytes = self.ballast_bytes();
         let held_bytes = self.ballast.bytes();
 

@@ -37,7 +37,7 @@ impl Watermark {
             other => other.map_err(failed)?,
         };
 
-        let record = file.read_all().map_err(failed)?;
+        let record = directory.read_despite_bad_sectors(&file).map_err(failed)?;
         // Damage counts like a write of the file that a power loss has undone.
         let through = decode(tag, &record).unwrap_or(0);
         Ok(Watermark { file, tag, through })

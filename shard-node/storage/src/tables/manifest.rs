@@ -10,7 +10,7 @@ use super::file::FileSummary;
 use super::{Tree, TreeId, Trees};
 use crate::directory::Directory;
 use crate::error::StorageError;
-use crate::os::os;
+use crate::os::{OpenMode, os};
 use crate::pins::PinId;
 use crate::record::{add_checksum, strip_checksum};
 use bytes::Bytes;
@@ -43,8 +43,10 @@ impl Manifest {
     /// file beside that folder is damage.
     pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = Self::path(directory);
-        let bytes = match os().read(&path) {
-            Ok(bytes) => Bytes::from(bytes),
+        let bytes = match os().open(&path, OpenMode::Read) {
+            Ok(file) => {
+                Bytes::from(directory.read_despite_bad_sectors(&file).map_err(|error| directory.io_error(error))?)
+            }
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(directory.io_error(error)),
             Err(_) if os().exists(&directory.tables()) => {
                 return Err(directory.corrupt(&path, "the file is missing".into()));

@@ -13,11 +13,14 @@ pub(crate) fn temporary() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempfile::tempdir().unwrap())
 }
 
-/// Returns all files below a directory, sorted.
+/// Returns all files below a directory, sorted. Omits the spare inodes, which have no content.
 pub(super) fn all(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
+        if path.ends_with("spare-inodes") {
+            continue;
+        }
         if path.is_dir() {
             found.extend(all(&path));
         } else {
