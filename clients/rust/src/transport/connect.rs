@@ -68,7 +68,7 @@ impl Endpoint {
         self.authority.host().trim_start_matches('[').trim_end_matches(']')
     }
 
-    /// Makes one attempt. Reports each failure to `causes` when it occurs.
+    /// Makes one attempt. Reports each error to `causes` when it occurs. A timeout reports nothing.
     pub(super) async fn connect(&self, causes: &Causes) -> Option<Connection> {
         let default_port = if self.tls.is_some() { HTTPS_PORT } else { HTTP_PORT };
         let port = self.authority.port_u16().unwrap_or(default_port);

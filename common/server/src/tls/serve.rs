@@ -1,7 +1,8 @@
 //! Accepts connections to a service and performs the TLS handshake if TLS is configured.
 //!
-//! Handshakes run concurrently, with a time limit of 5 s. A silent client cannot block others. At 512 concurrent
-//! handshakes, the oldest is dropped for each new one. A rejected client receives only a TLS alert.
+//! Handshakes run concurrently, with a time limit of 5 s. A silent client cannot block others. The serving threads
+//! share a limit of 512 handshakes equally. A thread at its limit drops its oldest one for each new one. A rejected
+//! client receives only a TLS alert.
 //!
 //! One thread runs [`accepted`], which enforces the connection limit. Each serving thread passes its share of the
 //! sockets to [`connections`], which runs the handshakes and yields a [`Connection`] for tonic.

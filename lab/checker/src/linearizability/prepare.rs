@@ -118,8 +118,8 @@ impl Evidence {
 
         // A write that matters can have a condition, which makes further writes matter. Repeat until nothing is added.
         loop {
-            let counts = |op: &&Op| op.has_known_outcome() || evidence.can_matter(&op.action);
-            let more = Evidence::collect(ops.iter().filter(counts));
+            let is_relevant = |op: &&Op| op.has_known_outcome() || evidence.can_matter(&op.action);
+            let more = Evidence::collect(ops.iter().filter(is_relevant));
             if more == evidence {
                 return evidence;
             }
@@ -130,13 +130,13 @@ impl Evidence {
     /// Collects the evidence of exactly these operations.
     fn collect<'a>(ops: impl Iterator<Item = &'a Op>) -> Self {
         let mut evidence = Evidence::default();
-        let mut required = Vec::new();
-        let mut reported = BTreeSet::new();
+        let mut versions_in_conditions = Vec::new();
+        let mut versions_of_writes = BTreeSet::new();
         for op in ops {
             match op.action {
                 Action::Observe { seen, refused } => evidence.observe(seen, refused),
                 Action::Write { condition, version, .. } => {
-                    reported.extend(version);
+                    versions_of_writes.extend(version);
                     match condition {
                         None => {}
                         Some(Condition::Absent) => evidence.needs_absence = true,
@@ -144,15 +144,15 @@ impl Evidence {
                         Some(Condition::ValueIs(value)) => {
                             evidence.values.insert(value);
                         }
-                        Some(Condition::VersionIs(version)) => required.push(version),
+                        Some(Condition::VersionIs(version)) => versions_in_conditions.push(version),
                     }
                 }
             }
         }
 
-        // Any write of a value can have created a version that only a condition names.
-        let known = |v: &Index| reported.contains(v) || evidence.versions.contains_key(v);
-        evidence.needs_presence |= !required.iter().all(known);
+        // A condition can name a version that no response explains. Any put may have created it, so all puts matter.
+        let known = |v: &Index| versions_of_writes.contains(v) || evidence.versions.contains_key(v);
+        evidence.needs_presence |= !versions_in_conditions.iter().all(known);
         evidence
     }
 
@@ -242,9 +242,9 @@ fn rank_writes(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
     }
 
     // The rank of a write is its position in this order.
-    for (place, (_, i)) in order.iter().enumerate() {
+    for (position, (_, i)) in order.iter().enumerate() {
         if let Action::Write { rank, .. } = &mut ops[*i].action {
-            *rank = u32::try_from(place).ok();
+            *rank = u32::try_from(position).ok();
         }
     }
     Ok(order.into_iter().map(|(version, _)| version).collect())

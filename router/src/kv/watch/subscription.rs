@@ -59,40 +59,43 @@ impl PageCache {
     }
 }
 
+/// An estimate of the memory that a cached page takes without its changes: the page, and its entry in the cache.
+const PAGE_OVERHEAD_BYTES: usize = 2 * size_of::<WatchPage>();
+
 /// One sequence of polls to a group, and the watches that share it.
 struct Subscription {
     id: SubscriptionId,
     fan_out: Mutex<FanOut>,
     /// Interrupts the poll in flight when a watch joins.
-    joined: Notify,
+    watch_joined: Notify,
 }
 
 /// The subscriptions of one watch, at most one for each group. The watch leaves them when this is dropped.
 pub(super) struct Memberships {
     pub(super) subscriber: Arc<Subscriber>,
     /// Ordered by group. Take this lock after that of the frontier, and before those of the subscriptions.
-    joined: Mutex<Vec<Arc<Subscription>>>,
+    subscriptions: Mutex<Vec<Arc<Subscription>>>,
 }
 
 impl Memberships {
     pub(super) fn new(selection: &Selection, groups: usize) -> Self {
-        Self { subscriber: Subscriber::new(selection), joined: Mutex::new(Vec::with_capacity(groups)) }
+        Self { subscriber: Subscriber::new(selection), subscriptions: Mutex::new(Vec::with_capacity(groups)) }
     }
 
     pub(super) fn groups(&self) -> Vec<GroupId> {
-        self.joined.lock().iter().map(|subscription| subscription.id.group).collect()
+        self.subscriptions.lock().iter().map(|subscription| subscription.id.group).collect()
     }
 
     /// Runs `access` on the state of the group's subscription, if the watch has joined one.
     pub(super) fn with<T>(&self, group: GroupId, access: impl FnOnce(&mut FanOut, &Subscriber) -> T) -> Option<T> {
-        let joined = self.joined.lock();
+        let joined = self.subscriptions.lock();
         let index = joined.binary_search_by_key(&group, |subscription| subscription.id.group).ok()?;
         Some(access(&mut joined[index].fan_out.lock(), &self.subscriber))
     }
 
     /// Leaves the subscriptions of the groups that match.
     pub(super) fn leave(&self, matches: impl Fn(GroupId) -> bool) {
-        for subscription in self.joined.lock().extract_if(.., |subscription| matches(subscription.id.group)) {
+        for subscription in self.subscriptions.lock().extract_if(.., |subscription| matches(subscription.id.group)) {
             subscription.fan_out.lock().leave(&self.subscriber);
         }
     }
@@ -108,7 +111,7 @@ impl Subscriptions {
     /// Adds a watch to a subscription, unless it has one for the group. Only a response of the group can start a new
     /// subscription, because the position in a token may be old or invented. Does nothing if that `start` is missing.
     pub(super) fn join(self: &Arc<Self>, id: SubscriptionId, watch: &Watch, start: Option<Origin>) {
-        let mut joined = watch.memberships.joined.lock();
+        let mut joined = watch.memberships.subscriptions.lock();
         let Err(index) = joined.binary_search_by_key(&id.group, |subscription| subscription.id.group) else { return };
 
         // The lock keeps the subscription from ending before the watch has joined.
@@ -118,14 +121,16 @@ impl Subscriptions {
             Entry::Vacant(entry) => {
                 let Some(start) = start else { return };
                 let fan_out = Mutex::new(FanOut::new(id, start));
-                let new = entry.insert(Arc::new(Subscription { id, fan_out, joined: Notify::new() }));
+                let new = entry.insert(Arc::new(Subscription { id, fan_out, watch_joined: Notify::new() }));
                 tokio::spawn(self.clone().run(new.clone(), watch.service.dispatch.clone(), watch.keyspace.clone()));
                 new.clone()
             }
         };
 
         subscription.fan_out.lock().join(watch.memberships.subscriber.clone());
-        subscription.joined.notify_waiters();
+        subscription.watch_joined.notify_waiters();
+
+        // The watch pays for one entry per group, so the list must not double its capacity.
         joined.reserve_exact(1);
         joined.insert(index, subscription);
     }
@@ -151,7 +156,7 @@ impl Subscriptions {
         let mut short_until = Instant::now();
         loop {
             // Listen before the selection is computed, so that no later join is missed.
-            let joined = subscription.joined.notified();
+            let joined = subscription.watch_joined.notified();
             if self.remove_if_unused(subscription) {
                 return Ok(());
             }
@@ -193,7 +198,7 @@ impl Subscriptions {
             }
         }
 
-        let bytes = 2 * size_of::<WatchPage>() + page.changes.iter().map(memory_of).sum::<usize>();
+        let bytes = PAGE_OVERHEAD_BYTES + page.changes.iter().map(memory_of).sum::<usize>();
         let page = Arc::new(page);
         self.cache.lock().insert(page.clone(), bytes);
         page

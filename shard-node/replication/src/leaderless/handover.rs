@@ -67,16 +67,18 @@ impl Handover {
 
         // Each member that stays must have reported these writes, under the data id that the configuration lists.
         let membership = replica.membership();
-        let has_all_writes = |member: &Member| {
+        let has_final_writes = |member: &Member| {
             let report = replica.peers.latest_report(member.node);
             report.is_some_and(|report| report.responder.data == member.data && report.clock.includes(final_clock))
         };
-        let mut staying =
-            membership.in_sync.iter().filter(|member| membership.replicas.contains(&member.node)).peekable();
-        let has_handed_over = staying.peek().is_some() && staying.all(has_all_writes);
+        let staying =
+            Vec::from_iter(membership.in_sync.iter().filter(|member| membership.replicas.contains(&member.node)));
+        let may_leave = !staying.is_empty() && staying.into_iter().all(has_final_writes);
 
-        // A replica that has lost its data cannot be admitted again, and the others may be waiting for that.
-        if has_handed_over || !replica.is_member() {
+        // The in-sync set can list this node under the id of data that it has lost. The replica then cannot hand that
+        // data over or be admitted again, and the others may be waiting for it to leave.
+        let has_lost_data = !replica.is_member();
+        if may_leave || has_lost_data {
             step.effects.push(Effect::Leave(membership.version));
         }
     }

@@ -271,7 +271,7 @@ impl Driver {
         }
 
         // Finish what this driver or an earlier one has begun.
-        if let Some(effect) = self.end_pause_without_source() {
+        if let Some(effect) = self.claim_to_end_foreign_seal() {
             return effect;
         }
         if !self.has_lost_progress
@@ -411,7 +411,7 @@ impl Driver {
             Some(batch) => batch,
             None => self.next_batch(),
         };
-        batch.renew_seal(now);
+        batch.reseal_if_old(now);
 
         let burst_bytes = self.settings.burst_bytes;
         let SlotMove { from, to, round, .. } = self.assignment.record;

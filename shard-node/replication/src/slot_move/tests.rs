@@ -342,9 +342,9 @@ fn a_long_last_pass_renews_its_seal_in_the_map_after_1_s() {
     let (mut batch, sealed) = (Batch::new(SlotSet::ALL), Stage::Sealed(Seal::default()));
     (batch.stage, batch.sealed_in_map_at, batch.pass.resume) = (sealed, Some(Mono(0)), "more".into());
     let [early, since] = [999, 1_000].map(|ms| Mono(0) + Duration::from_millis(ms));
-    batch.renew_seal(early);
+    batch.reseal_if_old(early);
     assert_eq!(batch.stage, sealed);
-    batch.renew_seal(since);
+    batch.reseal_if_old(since);
     assert_eq!((batch.stage, batch.sealed_in_map_at), (Stage::Sealing { since }, None));
     assert_eq!(batch.pass.resume, "more");
 }

@@ -107,8 +107,8 @@ impl Values {
             // Compare the sizes first, so that a small condition cannot cause the read of a large value.
             Condition::ValueIs(value) if found.length != Some(value.len()) => false,
             Condition::ValueIs(value) => {
-                let found = self.read_record(store, key)?.and_then(|record| record.visible(now));
-                found.is_some_and(|found| found.value == *value)
+                let visible = self.read_record(store, key)?.and_then(|record| record.visible(now));
+                visible.is_some_and(|stored| stored.value == *value)
             }
             Condition::UnchangedSince(version) => found.version.is_none_or(|changed| changed <= *version),
         })
@@ -247,20 +247,22 @@ impl Values {
     fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) -> u64 {
         let summary = Summary::from(record.clone());
         self.size.replace(replaced.size(key), summary.size(key));
-        let mut cost = added_cost(key, self.write_stored(store, key, &summary));
+        let encoded_summary = self.write_stored(store, key, &summary);
+        let mut move_cost = added_cost(key, encoded_summary);
 
         // A large value has a record of its own, which must go when a small value replaces it.
         if let Content::Value { value, .. } = &record.content
             && summary.is_large()
         {
             store.put(Space::State, self.place.key(StateKind::LargeValue, key), value.clone());
-            cost = added_cost(key, value);
+            move_cost = added_cost(key, value);
         } else if replaced.is_large() {
             store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
         }
 
+        // Only a new key adds to what a move must copy.
         let is_new_key = replaced.length.is_none();
-        if is_new_key { cost } else { 0 }
+        if is_new_key { move_cost } else { 0 }
     }
 
     /// Writes a record of the kind `Value`. Returns its encoding.

@@ -75,7 +75,7 @@ pub(super) struct TouchedKey {
     pub(super) key: Bytes,
 }
 
-/// The change numbers above `after`, up to and including `through`.
+/// The change numbers above `after`, up to and including `through`. The steps of a move carry them as versions.
 #[derive(Clone, Copy)]
 pub(super) struct ChangeRange {
     pub(super) after: Version,
@@ -162,6 +162,7 @@ impl TouchedKeys {
         changes: ChangeRange,
         start: &[u8],
     ) -> impl Iterator<Item = Result<TouchedKey, StorageError>> + use<'a> {
+        // The end of the entries of `after` is the first key above them.
         let first = touched_end(slot, changes.after);
         let end = touched_end(slot, changes.through);
         let start = start.max(&first[..]).min(&end[..]);
@@ -193,9 +194,12 @@ impl TouchedKeys {
         let Some(entries) = self.cleanup_fetch.attempt(read) else { return Ok(()) };
 
         // The cleanup continues only while it finds entries.
-        self.cleanup = Cleanup::Finished;
-        for (store_key, _) in entries? {
-            self.cleanup = Cleanup::Reached(store_key.slice(STATE_PREFIX..));
+        let entries = entries?;
+        self.cleanup = match entries.last() {
+            Some((last_key, _)) => Cleanup::Reached(last_key.slice(STATE_PREFIX..)),
+            None => Cleanup::Finished,
+        };
+        for (store_key, _) in entries {
             store.delete(Space::State, store_key);
         }
         Ok(())

@@ -5,6 +5,8 @@
 //! A leaderless group has no log, so the cluster map holds its seal and its slots. Any change of the move's record ends
 //! that seal. A leaderless group also responds only while all its replicas run, so no step that ends a pause of slots
 //! may wait for it.
+//!
+//! A driver *opens* a move at the destination, and *claims* it by writing its id into the move's record.
 
 use super::{Driver, Settings};
 use crate::slot_move::batch::{Batch, Stage};
@@ -32,7 +34,7 @@ impl Settings {
 
 impl Batch {
     /// Goes back to sealing if the seal in the cluster map is old. The slots stay sealed, and the pass continues.
-    pub(crate) fn renew_seal(&mut self, now: Mono) {
+    pub(crate) fn reseal_if_old(&mut self, now: Mono) {
         let is_in_last_pass = matches!(self.stage, Stage::Sealed(_)) && self.is_within_pass();
         let is_old = self.sealed_in_map_at.is_some_and(|at| now.since(at) >= RENEW_SEAL_AFTER);
         if is_in_last_pass && is_old {
@@ -48,8 +50,8 @@ impl Batch {
 }
 
 impl Driver {
-    /// Ends a seal without a response from a leaderless source.
-    pub(crate) fn end_pause_without_source(&self) -> Option<Effect> {
+    /// Ends a seal that belongs to no batch of this driver, without a response from a leaderless source.
+    pub(crate) fn claim_to_end_foreign_seal(&self) -> Option<Effect> {
         let record = &self.assignment.record;
         if !self.assignment.is_leaderless || self.has_lost_progress {
             return None;
