@@ -3,7 +3,8 @@
 //! The node writes the file before it uses a cluster map with a newer version, and checks the file before it opens its
 //! store. An older release therefore never touches newer data, even if the metadata store is down or was restored.
 //!
-//! A second file has a copy, so that damage to one does not prevent a start.
+//! A second file has a copy, so that damage to one does not prevent a start. The copy holds the number twice, which
+//! shows its own damage.
 
 use fulcrum_metadata::StartError;
 use fulcrum_os::durable_file;
@@ -19,23 +20,32 @@ pub(crate) struct VersionFile {
     directory: PathBuf,
     /// `None` until the directory has received its first cluster map.
     recorded: Option<ClusterVersion>,
+    /// Whether both files hold `recorded`.
+    is_intact: bool,
 }
 
 impl VersionFile {
     /// Reads the file, and checks that this release supports its version.
     pub(crate) fn open(directory: &Path) -> Result<Self, StartError> {
-        let recorded = load(directory)?;
+        // The node uses a version only after the copy has it too, so an intact copy is always right.
+        let copy = std::fs::read(directory.join(COPY_NAME)).ok().and_then(|bytes| parse_copy(&bytes));
+        let (recorded, is_intact) = match (load(directory), copy) {
+            (first, Some(copy)) => (Some(copy), first.is_ok_and(|first| first == Some(copy))),
+            (first, None) => (first?, false),
+        };
+
         if let Some(version) = recorded {
             Release::current()
                 .check(version)
                 .map_err(|source| StartError::Unsupported { path: directory.to_owned(), source })?;
         }
-        Ok(Self { directory: directory.to_owned(), recorded })
+        Ok(Self { directory: directory.to_owned(), recorded, is_intact })
     }
 
-    /// Records a version durably, unless the file has it or a newer one.
+    /// Records a version durably, unless both files have it or a newer one. This also repairs a damaged file.
     pub(crate) async fn raise(&mut self, version: ClusterVersion) -> Result<(), String> {
-        if self.recorded.is_some_and(|recorded| recorded >= version) {
+        let version = self.recorded.map_or(version, |recorded| recorded.max(version));
+        if self.is_intact && self.recorded == Some(version) {
             return Ok(());
         }
 
@@ -50,30 +60,14 @@ impl VersionFile {
         })?;
 
         self.recorded = Some(version);
+        self.is_intact = true;
         Ok(())
     }
 }
 
-/// Returns the recorded version, or `None` if no file exists. Repairs a file that differs from it.
+/// Returns the version in the first file, or `None` if the file does not exist.
 fn load(directory: &Path) -> Result<Option<ClusterVersion>, StartError> {
-    let first = read(directory, NAME);
-    let copy = read(directory, COPY_NAME);
-
-    // The node uses a version only after both files have it, so the lower one is right after an interrupted write.
-    let Some(&version) = first.iter().chain(&copy).flatten().min() else {
-        return first.and(copy);
-    };
-
-    let are_equal = matches!((first, copy), (Ok(first), Ok(copy)) if first == copy);
-    if !are_equal && let Err(error) = store_both(directory, version) {
-        tracing::warn!(%error, "cannot repair the file {NAME} or its copy; the next start tries again");
-    }
-    Ok(Some(version))
-}
-
-/// Returns the version in one file, or `None` if the file does not exist.
-fn read(directory: &Path, name: &str) -> Result<Option<ClusterVersion>, StartError> {
-    let path = directory.join(name);
+    let path = directory.join(NAME);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -89,9 +83,12 @@ fn read(directory: &Path, name: &str) -> Result<Option<ClusterVersion>, StartErr
 }
 
 fn store_both(directory: &Path, version: ClusterVersion) -> io::Result<()> {
-    let text = format!("{version}\n");
-    store(directory, NAME, text.as_bytes())?;
-    store(directory, COPY_NAME, text.as_bytes())
+    store(directory, NAME, format!("{version}\n").as_bytes())?;
+    match store(directory, COPY_NAME, format!("{version} {version}\n").as_bytes()) {
+        // A full disk must not stop the node. A missing copy cannot hold an outdated version.
+        Err(_) if !directory.join(COPY_NAME).exists() => Ok(()),
+        result => result,
+    }
 }
 
 /// Replaces a file. On a full disk, overwrites it in place, which needs no new block. That is atomic too, because the
@@ -101,6 +98,8 @@ fn store(directory: &Path, name: &str, text: &[u8]) -> io::Result<()> {
         Err(full) if matches!(full.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             let mut file = OpenOptions::new().write(true).open(directory.join(name)).map_err(|_| full)?;
             file.write_all(text)?;
+            // Damage may have made the file longer.
+            file.set_len(text.len() as u64)?;
             file.sync_all()
         }
         replaced => replaced,
@@ -109,6 +108,11 @@ fn store(directory: &Path, name: &str, text: &[u8]) -> io::Result<()> {
 
 fn parse(bytes: &[u8]) -> Option<ClusterVersion> {
     str::from_utf8(bytes).ok()?.trim().parse().ok().map(ClusterVersion)
+}
+
+fn parse_copy(bytes: &[u8]) -> Option<ClusterVersion> {
+    let (first, second) = str::from_utf8(bytes).ok()?.trim().split_once(' ')?;
+    if first == second { parse(first.as_bytes()) } else { None }
 }
 
 #[cfg(test)]
@@ -127,20 +131,23 @@ mod tests {
         assert!(matches!(VersionFile::open(path), Err(StartError::Unsupported { .. })));
     }
 
-    #[test]
-    fn one_intact_file_repairs_the_other() {
+    #[tokio::test]
+    async fn one_intact_file_repairs_the_other() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        store_both(path, ClusterVersion(3)).unwrap();
-        for (name, damage) in [(NAME, ""), (COPY_NAME, "\u{1}"), (NAME, "7\n")] {
+        let newest = Release::current().newest;
+        store_both(path, newest).unwrap();
+
+        for (name, damage) in [(NAME, ""), (NAME, "0\n"), (NAME, "77\n"), (COPY_NAME, "0 1\n")] {
+            let intact = std::fs::read(path.join(name)).unwrap();
             std::fs::write(path.join(name), damage).unwrap();
-            assert_eq!(load(path).unwrap(), Some(ClusterVersion(3)));
-            assert_eq!(std::fs::read_to_string(path.join(name)).unwrap(), "3\n");
+            VersionFile::open(path).unwrap().raise(ClusterVersion(0)).await.unwrap();
+            assert_eq!(std::fs::read(path.join(name)).unwrap(), intact);
         }
 
         std::fs::write(path.join(NAME), "").unwrap();
-        std::fs::remove_file(path.join(COPY_NAME)).unwrap();
-        assert!(matches!(load(path), Err(StartError::CorruptStore { .. })));
+        std::fs::write(path.join(COPY_NAME), "").unwrap();
+        assert!(matches!(VersionFile::open(path), Err(StartError::CorruptStore { .. })));
     }
 
     #[cfg(target_os = "linux")]

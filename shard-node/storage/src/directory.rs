@@ -28,7 +28,7 @@ pub(super) const FORMAT: u64 = 11;
 
 /// The unit in which a read fails.
 const PAGE_BYTES: usize = 4096;
-/// Stands for the content of a bad sector. Zeros would look like the end of the journal.
+/// Stands for the content of a bad sector. It matches no checksum and no end marker.
 const UNREADABLE_BYTE: u8 = 0xa5;
 const REREAD_AFTER: Duration = Duration::from_secs(1);
 
@@ -41,13 +41,19 @@ pub struct DataDirectoryOwner {
     pub node: NodeId,
 }
 
+/// The result of [`Directory::read_despite_bad_sectors`].
+pub(super) struct FileContent {
+    pub(super) bytes: Vec<u8>,
+    pub(super) has_bad_sectors: bool,
+}
+
 /// A data directory in use.
 pub(super) struct Directory {
     path: PathBuf,
     tag: u64,
     had_damaged_identity: bool,
     /// Dropping the file releases the lock.
-    _lock: File,
+    lock: File,
 }
 
 impl Directory {
@@ -65,7 +71,7 @@ impl Directory {
         }
 
         let tag = os().random_u64();
-        let mut directory = Directory { path: path.to_owned(), tag, had_damaged_identity: false, _lock: lock };
+        let mut directory = Directory { path: path.to_owned(), tag, had_damaged_identity: false, lock };
         let is_new = directory.load_or_create_identity(owner)?;
         let clean = if is_new { true } else { directory.take_clean_mark().map_err(failed)? };
         Ok((directory, clean))
@@ -104,23 +110,30 @@ impl Directory {
     ///
     /// # Errors
     /// The whole disk has failed, or the error is not one of the medium.
-    pub(super) fn read_despite_bad_sectors(&self, file: &File) -> io::Result<Vec<u8>> {
-        let is_bad_sector = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::IO) && self.is_readable();
+    pub(super) fn read_despite_bad_sectors(&self, file: &File) -> io::Result<FileContent> {
+        let is_bad_sector = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::IO);
         match file.read_all() {
             Err(error) if is_bad_sector(&error) => {}
-            result => return result,
+            result => return result.map(|bytes| FileContent { bytes, has_bad_sectors: false }),
         }
 
         // A short outage of a network disk must not count as damage, so the second read comes later.
         os().sleep(REREAD_AFTER);
         let mut bytes = vec![0; file.length()? as usize];
+        let mut has_bad_sectors = false;
         for (offset, page) in (0..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
             match file.read_exact_at(page, offset) {
-                Err(error) if is_bad_sector(&error) => page.fill(UNREADABLE_BYTE),
+                Err(error) if is_bad_sector(&error) => {
+                    // A read of another file could come from the page cache, so only a sync shows that the disk works.
+                    self.lock.set_len(0)?;
+                    self.lock.sync_all()?;
+                    page.fill(UNREADABLE_BYTE);
+                    has_bad_sectors = true;
+                }
                 result => result?,
             }
         }
-        Ok(bytes)
+        Ok(FileContent { bytes, has_bad_sectors })
     }
 
     pub(super) fn display_path(&self) -> String {
@@ -250,7 +263,7 @@ mod tests {
         assert!(!open().1, "the second open follows an unclean shutdown");
     }
 
-    /// A file of three pages of ones. Reads that touch the second page fail with this error.
+    /// A file of three pages of ones. Syncs, and reads that touch the second page, fail with this error.
     struct BadSector(Errno);
 
     impl crate::os::OpenFile for BadSector {
@@ -274,13 +287,13 @@ mod tests {
             unreachable!()
         }
         fn set_len(&self, _: u64) -> io::Result<()> {
-            unreachable!()
+            Ok(())
         }
         fn sync_data(&self) -> io::Result<()> {
             unreachable!()
         }
         fn sync_all(&self) -> io::Result<()> {
-            unreachable!()
+            Err(self.0.into())
         }
         fn plain_fsync(&self) -> io::Result<()> {
             unreachable!()
@@ -290,13 +303,15 @@ mod tests {
     #[test]
     fn a_bad_sector_reads_as_wrong_bytes_unless_the_whole_disk_has_failed() {
         let temporary = tempfile::tempdir().unwrap();
-        let (directory, _) = Directory::open(temporary.path(), &owner("one", 1)).unwrap();
+        let (mut directory, _) = Directory::open(temporary.path(), &owner("one", 1)).unwrap();
         let read = |error| directory.read_despite_bad_sectors(&(Box::new(BadSector(error)) as File));
 
         let expected = [1, UNREADABLE_BYTE, 1].map(|byte| [byte; PAGE_BYTES]).concat();
-        assert_eq!(read(Errno::IO).unwrap(), expected);
+        let content = read(Errno::IO).unwrap();
+        assert_eq!((content.bytes, content.has_bad_sectors), (expected, true));
         assert!(read(Errno::NOMEM).is_err());
-        std::fs::remove_dir_all(temporary.path()).unwrap();
-        assert!(read(Errno::IO).is_err());
+
+        directory.lock = Box::new(BadSector(Errno::IO));
+        assert!(directory.read_despite_bad_sectors(&directory.lock).is_err());
     }
 }

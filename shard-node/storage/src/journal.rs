@@ -32,7 +32,7 @@
 pub(super) mod fuzz;
 
 use super::batch::Batch;
-use super::directory::Directory;
+use super::directory::{Directory, FileContent};
 use super::error::StorageError;
 use super::os::{File, OpenMode, os, scaled};
 use super::record::checksum;
@@ -86,6 +86,8 @@ pub(super) struct Journal {
 struct JournalFile {
     file: File,
     length: u64,
+    /// Whether the start could not read a part of the file.
+    has_bad_sectors: bool,
 }
 
 /// The result of reading the journal at startup.
@@ -109,6 +111,11 @@ impl Journal {
         let (first, first_bytes) = JournalFile::read(directory, FILES[0]).map_err(failed)?;
         let (second, second_bytes) = JournalFile::read(directory, FILES[1]).map_err(failed)?;
         let mut unread = [first_bytes, second_bytes];
+
+        // A bad sector can hide batches together with the headers that prove them. It would also fail later appends.
+        if let Some(file) = [&first, &second].iter().position(|file| file.has_bad_sectors) {
+            return Err(directory.corrupt(&directory.file(FILES[file]), "the disk cannot read a part of it".into()));
+        }
 
         // Replay the frames in the order of their numbers. A change of the file shows that a checkpoint had begun.
         let mut changes = Batch::default();
@@ -191,7 +198,7 @@ impl Journal {
         // The frame has no end marker, so recovery also reports a dropped tail.
         let mut frame = Vec::new();
         encode_frame(&mut frame, [record], last + 1, last, tag);
-        let JournalFile { file, length } = &files[newest_file];
+        let JournalFile { file, length, .. } = &files[newest_file];
         file.write_all_at(&frame, *length).map_err(failed)?;
         file.sync_all().map_err(failed)?;
         directory.sync().map_err(failed)?;
@@ -223,7 +230,7 @@ impl Journal {
         self.active = 0;
         self.end = 0;
         self.synced_end = 0;
-        for JournalFile { file, length } in self.files.iter_mut().filter(|file| file.length > 0) {
+        for JournalFile { file, length, .. } in self.files.iter_mut().filter(|file| file.length > 0) {
             file.set_len(0)?;
             *length = 0;
         }
@@ -256,7 +263,7 @@ impl Journal {
         encode_frame(&mut self.frame, batches, self.last + 1, self.synced.through(), self.tag);
 
         // The same write adds the end marker, and the zeros by which the file grows.
-        let JournalFile { file, length } = &mut self.files[self.active];
+        let JournalFile { file, length, .. } = &mut self.files[self.active];
         let end = self.end + self.frame.len() as u64;
         let mut marker = [0; HEADER_BYTES];
         Header::default().write(&mut marker, self.tag);
@@ -305,7 +312,7 @@ impl Journal {
         self.synced_end = 0;
 
         // Return disk space if the writes have slowed down.
-        let JournalFile { file, length } = &mut self.files[self.active];
+        let JournalFile { file, length, .. } = &mut self.files[self.active];
         if *length > 2 * needed_bytes {
             file.set_len(needed_bytes)?;
             *length = needed_bytes;
@@ -324,9 +331,9 @@ impl JournalFile {
     /// Opens or creates a file, and returns its content.
     fn read(directory: &Directory, name: &str) -> io::Result<(Self, Bytes)> {
         let file = os().open(&directory.file(name), OpenMode::Create)?;
-        let bytes = directory.read_despite_bad_sectors(&file)?;
+        let FileContent { bytes, has_bad_sectors } = directory.read_despite_bad_sectors(&file)?;
         let length = bytes.len() as u64;
-        Ok((JournalFile { file, length }, bytes.into()))
+        Ok((JournalFile { file, length, has_bad_sectors }, bytes.into()))
     }
 
     /// Copies `end`, the last bytes of this file, to a new file in `folder`. Then removes them here.

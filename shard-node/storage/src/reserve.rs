@@ -34,6 +34,8 @@ use std::path::PathBuf;
 
 /// The name of the ballast in the data directory.
 pub(super) const BALLAST_FILE: &str = "ballast";
+/// The name of the folder with the spare inodes.
+pub(super) const SPARE_INODES_FOLDER: &str = "spare-inodes";
 
 const MIB: u64 = 1024 * 1024;
 /// The reserve holds this many checkpoints: both journal files, the changes in memory, and the output of a merge.
@@ -106,7 +108,7 @@ impl Reserve {
             bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
             directory: directory.path().to_owned(),
             ballast: Ballast::open(directory.file(BALLAST_FILE)),
-            spare_inodes: has_inode_limit.then(|| SpareInodes::new(directory.file("spare-inodes"), SHARES)),
+            spare_inodes: has_inode_limit.then(|| SpareInodes::new(directory.file(SPARE_INODES_FOLDER), SHARES)),
             state: Mutex::new(State { available_bytes: u64::MAX, ..State::default() }),
         };
         reserve.measure();

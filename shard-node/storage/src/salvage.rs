@@ -17,7 +17,7 @@ use super::disk_version::note_lost_writes;
 use super::error::StorageError;
 use super::journal::{self, Journal};
 use super::os::os;
-use super::reserve::BALLAST_FILE;
+use super::reserve::{BALLAST_FILE, SPARE_INODES_FOLDER};
 use super::tables::Manifest;
 use super::watermark;
 use std::io;
@@ -38,10 +38,14 @@ pub fn salvage(path: &Path, owner: &DataDirectoryOwner) -> Result<(), StorageErr
     let (directory, _clean) = Directory::open(path, owner)?;
     let failed = |error| directory.io_error(error);
 
-    // On a full disk, the copy of the journal needs the space of the ballast. The next start restores that file.
+    // On a full disk, the copy of the journal needs the space and the inodes of the reserve. The next start restores it.
     let ballast = directory.file(BALLAST_FILE);
     if os().exists(&ballast) {
         os().remove(&ballast).map_err(failed)?;
+    }
+    let spares = directory.file(SPARE_INODES_FOLDER);
+    if os().exists(&spares) {
+        os().list_folder(&spares).map_err(failed)?.iter().try_for_each(|spare| os().remove(spare)).map_err(failed)?;
     }
 
     // Create the folder of this salvage durably, before any file moves into it.

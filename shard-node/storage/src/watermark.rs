@@ -37,9 +37,15 @@ impl Watermark {
             other => other.map_err(failed)?,
         };
 
-        let record = directory.read_despite_bad_sectors(&file).map_err(failed)?;
+        // A write into a bad sector would have to read it first, so such a file needs a replacement.
+        let content = directory.read_despite_bad_sectors(&file).map_err(failed)?;
+        if content.has_bad_sectors {
+            directory.write_file(NAME, &encode(tag, 0)).map_err(failed)?;
+            return Ok(Watermark { file: open().map_err(failed)?, tag, through: 0 });
+        }
+
         // Damage counts like a write of the file that a power loss has undone.
-        let through = decode(tag, &record).unwrap_or(0);
+        let through = decode(tag, &content.bytes).unwrap_or(0);
         Ok(Watermark { file, tag, through })
     }
 

@@ -1,7 +1,7 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
 //!
-//! [`Attempts`] decides each step without I/O. [`StreamedGroupClient::run_from`] performs the steps: it sends, pauses or
-//! fails. Before it sends a read, it obtains an [`Allowance`], which is the memory for the response.
+//! [`Attempts`] decides each step without I/O. [`StreamedGroupClient::run_from`] performs the steps: it sends,
+//! pauses or fails. Before it sends a read, it obtains an [`Allowance`], which is the memory for the response.
 
 use super::backends::{Attempt, Outcome};
 use super::{AttemptError, Attempts, Next, RequestKind, RoutedRequest, RoutingView, StreamedGroupClient};
@@ -58,7 +58,8 @@ impl StreamedGroupClient {
     ///
     /// # Errors
     /// The request failed with an error that is not retried, or its deadline passed. `WrongGroup` means that the
-    /// request [has moved](super::has_moved). An earlier attempt may then have been applied: check [`Attempts::is_in_doubt`].
+    /// request [has moved](super::has_moved). An earlier attempt may then have been applied: check
+    /// [`Attempts::is_in_doubt`].
     pub async fn run(
         &self,
         request: &RoutedRequest,

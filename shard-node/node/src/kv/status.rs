@@ -94,7 +94,8 @@ impl KeyValueService {
         let status = self.replica.log.status(now);
         if status.needs_forced_start {
             return Err(format!(
-                "{id}: no replica is known to have all of the group's data; an operator must run `fulcrum failover force`"
+                "{id}: no replica is known to have all of the group's data; an operator must run \
+                 `fulcrum failover force`"
             ));
         }
         if let Some(member) = status.waits_for.first() {

@@ -45,7 +45,7 @@ impl Manifest {
         let path = Self::path(directory);
         let bytes = match os().open(&path, OpenMode::Read) {
             Ok(file) => {
-                Bytes::from(directory.read_despite_bad_sectors(&file).map_err(|error| directory.io_error(error))?)
+                Bytes::from(directory.read_despite_bad_sectors(&file).map_err(|error| directory.io_error(error))?.bytes)
             }
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(directory.io_error(error)),
             Err(_) if os().exists(&directory.tables()) => {
