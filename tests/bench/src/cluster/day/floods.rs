@@ -25,6 +25,9 @@ const DEPTH: u64 = 128;
 const KEYS: u64 = CALLERS as u64 * DEPTH;
 const LARGE_BYTES: usize = 256 * 1024;
 const DEADLINE: Duration = Duration::from_secs(30);
+/// The light keyspace starts in the middle of a flood, so its first requests wait behind the whole backlog. In a short
+/// round they would be a tenth of all requests, and decide the p99.
+const ONSET: Duration = Duration::from_secs(1);
 const RATIO_MIN: f64 = 0.85;
 
 /// What each of 64 callers sends without a pause.
@@ -89,7 +92,7 @@ async fn measure(progress: &Progress, light: &mut LightKeyspace<'_>, plan: Plan)
     sleep(REST).await;
     for _ in 0..plan.rounds {
         let before = progress.rate(plan.round).await;
-        beside.push(light.beside(async { Ok(progress.rate(3 * plan.round).await) }).await?);
+        beside.push(light.beside_after(ONSET, async { Ok(progress.rate(3 * plan.round).await) }).await?);
         sleep(REST).await;
         alone.push(before.midpoint(progress.rate(plan.round).await));
     }

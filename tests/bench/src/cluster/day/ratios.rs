@@ -26,6 +26,8 @@ pub(super) struct LightKeyspace<'a> {
     p99_alone_ms: f64,
     /// The requests since the last row.
     samples: Vec<Sample>,
+    /// The requests since the last row that met a flood before the scheduler had adapted to them.
+    onset_samples: Vec<Sample>,
 }
 
 impl<'a> LightKeyspace<'a> {
@@ -34,7 +36,8 @@ impl<'a> LightKeyspace<'a> {
         let keyspace = scenario::keyspace(&site.client, plan.mode.name(), plan.mode, REPLICAS, GROUPS).await?;
         // The router connects to the primaries now, so that this does not raise the baseline.
         scenario::fill(&keyspace, 100).await?;
-        let mut light = Self { site, mode: plan.mode, p99_alone_ms: 0.0, samples: Vec::new() };
+        let mut light =
+            Self { site, mode: plan.mode, p99_alone_ms: 0.0, samples: Vec::new(), onset_samples: Vec::new() };
         light
             .beside(async {
                 sleep(3 * plan.round).await;
@@ -47,14 +50,29 @@ impl<'a> LightKeyspace<'a> {
 
     /// Sends requests while `work` runs.
     pub(super) async fn beside<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        self.beside_after(Duration::ZERO, work).await
+    }
+
+    /// Like [`Self::beside`], but begins `work` only after the requests of the `onset`. Those are reported separately.
+    pub(super) async fn beside_after<T>(
+        &mut self,
+        onset: Duration,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let workload = Workload { modes: vec![self.mode], connections: 1, watches: 0, locks: 0 };
         let clients = Clients::start(self.site, workload).await?;
         let observations = clients.observations.clone();
+        let started = Instant::now();
+        sleep(onset).await;
+
         let begun = Instant::now();
         let result = work.await?;
         let period = begun..Instant::now();
         clients.finish().await?;
         self.samples.extend(observations.samples(&period).await);
+        if !onset.is_zero() {
+            self.onset_samples.extend(observations.samples(&(started..begun)).await);
+        }
         Ok(result)
     }
 
@@ -64,10 +82,14 @@ impl<'a> LightKeyspace<'a> {
         let load = summary(&std::mem::take(&mut self.samples));
         let [p50, p99, of_gets] = [load.p50_us, load.p99_us, gets.p99_us].map(|us| us / 1e3);
         let alone = self.p99_alone_ms;
-        let detail = format!(
+        let mut detail = format!(
             "p99 {p99:.1} ms, {of_gets:.1} ms of gets, {alone:.1} ms alone; p50 {p50:.1} ms; {} requests",
             load.answered
         );
+        if !self.onset_samples.is_empty() {
+            let slowest_ms = summary(&std::mem::take(&mut self.onset_samples)).slowest_us / 1e3;
+            detail += &format!("; slowest of the onset {slowest_ms:.1} ms");
+        }
         Row::new(&format!("{work}, added p99"), p99 - alone, "ms", detail).bar(Bar::AtMost(ADDED_P99_MAX_MS))
     }
 }
