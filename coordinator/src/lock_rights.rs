@@ -9,13 +9,19 @@ use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
     Fingerprint, Locking, Priority, RequestError, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
+use std::time::Duration;
 use tokio::time::Instant;
 
+/// Longest lifetime of the locks of a caller that may write nowhere. Such a caller must not make writes fail, so this is
+/// well below their default deadline.
+const READER_LOCK_AGE: Duration = Duration::from_secs(2);
+
 impl Coordinator {
-    /// Executes a read that takes or releases locks.
+    /// Executes a read that takes or releases locks. `is_writer` tells whether the caller may write in any keyspace.
     pub(crate) async fn read_with_rights(
         &self,
         read: TransactionRead,
+        is_writer: bool,
         may_write: impl Fn(&str) -> bool,
         until: Instant,
         trace: Option<TraceContext>,
@@ -25,7 +31,8 @@ impl Coordinator {
         };
 
         // The limited locks come first, because they can wait for their turn.
-        self.change_limited_locks(&read_only, until).await?;
+        let age_max = if is_writer { MAX_TRANSACTION_AGE } else { READER_LOCK_AGE };
+        self.change_limited_locks(&read_only, age_max, until).await?;
         if let Some(writable) = part_in(&read, may_write) {
             self.read(writable, until, trace).await?;
         }
@@ -37,7 +44,12 @@ impl Coordinator {
     }
 
     /// Takes or releases limited locks, as `read` requests.
-    async fn change_limited_locks(&self, read: &TransactionRead, until: Instant) -> Result<(), RequestError> {
+    async fn change_limited_locks(
+        &self,
+        read: &TransactionRead,
+        age_max: Duration,
+        until: Instant,
+    ) -> Result<(), RequestError> {
         self.check_start_time(read.id)?;
         let map = self.map_for_session(&read.session, until).await?;
         let (parts, _) = split_read(&map, read)?;
@@ -45,16 +57,16 @@ impl Coordinator {
         // Dropping the locks releases them.
         let Some(locks) = self.admit_locks(read.id, Fingerprint::LIMITED_READ_LOCKS, &parts) else { return Ok(()) };
         if read.locking == Locking::Acquire {
-            locks.acquire(self.limited_priority(read), &parts, until).await;
+            locks.acquire(self.limited_priority(read, age_max), &parts, until).await;
             locks.leave_to_client();
         }
         Ok(())
     }
 
-    /// Limits the age that the caller claims. A transaction on several groups can meet the locks in one group after
-    /// the other, and breaks them once it is older.
-    fn limited_priority(&self, read: &TransactionRead) -> Priority {
-        let begun_at_ms = self.now_ms().saturating_sub(MAX_TRANSACTION_AGE.as_millis() as u64);
+    /// Limits the age that the caller claims, which is also the lifetime of the locks. A transaction on several groups
+    /// can meet them in one group after the other, and breaks them once it is older.
+    fn limited_priority(&self, read: &TransactionRead, age_max: Duration) -> Priority {
+        let begun_at_ms = self.now_ms().max(read.id.begun_at_ms).saturating_sub(age_max.as_millis() as u64);
         let oldest = TransactionId { begun_at_ms, ..read.id };
         Priority(read.first_attempt.unwrap_or(read.id).max(oldest))
     }

@@ -104,7 +104,8 @@ impl TransactionsService {
             Locking::None => self.coordinator.read(read, until, trace).await,
             _ => {
                 let may_write = |keyspace: &str| caller.has(Right::Write, keyspace);
-                Box::pin(self.coordinator.read_with_rights(read, may_write, until, trace)).await
+                let is_writer = caller.has_anywhere(Right::Write);
+                Box::pin(self.coordinator.read_with_rights(read, is_writer, may_write, until, trace)).await
             }
         };
         measurement.end(&self.requests, values.as_ref().err());

@@ -31,7 +31,8 @@ async fn locks_of(writable: &[&str]) -> Vec<(Fingerprint, u64)> {
         locking: Locking::Acquire,
         ..TransactionRead::default()
     };
-    let values = coordinator.read_with_rights(read, |name| writable.contains(&name), until(), None);
+    let values =
+        coordinator.read_with_rights(read, !writable.is_empty(), |name| writable.contains(&name), until(), None);
     assert_eq!(values.await.unwrap().observed.len(), 2);
     assert_eq!(groups.count("resolve"), 0);
     groups.locks.lock().clone()
@@ -43,7 +44,7 @@ async fn locks_without_the_right_to_write_are_limited() {
     let limited = (Fingerprint::LIMITED_READ_LOCKS, 30_000);
     assert_eq!(locks_of(&["orders", "prices"]).await, [unlimited, unlimited]);
     assert_eq!(locks_of(&["orders"]).await, [limited, unlimited]);
-    assert_eq!(locks_of(&[]).await, [limited, limited]);
+    assert_eq!(locks_of(&[]).await, [(Fingerprint::LIMITED_READ_LOCKS, 2_000); 2]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -135,7 +135,7 @@ impl Caller {
 
     /// Whether the caller has a right in at least one keyspace.
     #[must_use]
-    fn has_anywhere(&self, right: Right) -> bool {
+    pub fn has_anywhere(&self, right: Right) -> bool {
         self.grants().iter().any(|grant| grant.right.covers(right))
     }
 
