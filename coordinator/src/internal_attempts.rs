@@ -12,11 +12,12 @@
 
 use crate::coordinator::{Coordinator, unexpected_reply};
 use crate::event::ClientOperation;
+use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_two_phase::{Plan, Reply, Shape};
 use fulcrum_types::{
-    AbortCause, Decision, Mutation, Operation, Priority, Receipt, RequestError, TraceContext, TransactionOperation,
-    TransactionState,
+    AbortCause, Decision, ErrorAction, GroupId, Mutation, Operation, Priority, Receipt, RequestError, TraceContext,
+    TransactionOperation, TransactionState,
 };
 use futures::future::try_join_all;
 use std::time::Duration;
@@ -54,10 +55,10 @@ impl Coordinator {
         // All attempts have the same priority, so one of them eventually wins every conflict.
         let mut pause_limit = PAUSE_FIRST;
         let (reply, cause) = loop {
-            let id = plan.id.internal_attempt(random_u64());
+            let id = plan.id.internal_attempt(random_u64() % LIMITED_LOCKS_FROM);
             let attempt = Plan { id, priority: Priority(plan.id), ..plan.clone() };
             let reply = self.ask(ClientOperation::Commit(attempt), attempts_until, trace).await;
-            let Some(cause) = cause_of_failure(&reply) else { return reply };
+            let Some(cause) = cause_of_failure(&reply, plan.home.group) else { return reply };
 
             let is_lock_conflict = matches!(cause, AbortCause::Conflict { .. } | AbortCause::LockTimeout { .. });
             if !is_lock_conflict || Instant::now() + pause_limit >= attempts_until {
@@ -67,10 +68,12 @@ impl Coordinator {
             pause_limit = PAUSE_MAX.min(pause_limit * 2);
         };
 
-        match self.settle(&plan, cause, until, trace).await? {
+        match self.settle(&plan, cause, until, trace).await {
             // The attempt's own reply has the receipt of the group that tested the condition.
-            Reply::ConditionFailed { .. } if reply.is_ok() => reply,
-            settled => Ok(settled),
+            Ok(Reply::ConditionFailed { .. }) if reply.is_ok() => reply,
+            // A refusal says more than the abort that it has caused.
+            Err(RequestError::Aborted { .. }) if reply.as_ref().is_err_and(is_refusal) => reply,
+            settled => settled,
         }
     }
 
@@ -126,7 +129,7 @@ impl Coordinator {
 
 /// Returns the cause with which a failed internal attempt aborts the client's id. Returns `None` after a commit, and
 /// after an error that leaves the client's id undecided, such as an overload.
-fn cause_of_failure(reply: &Result<Reply, RequestError>) -> Option<AbortCause> {
+fn cause_of_failure(reply: &Result<Reply, RequestError>, home: GroupId) -> Option<AbortCause> {
     match *reply {
         Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
             Some(AbortCause::ConditionFailed { group, condition, current })
@@ -136,8 +139,16 @@ fn cause_of_failure(reply: &Result<Reply, RequestError>) -> Option<AbortCause> {
         Err(RequestError::Unknown { .. } | RequestError::DeadlineExceeded | RequestError::OutcomeExpired) => {
             Some(AbortCause::OutOfTime)
         }
+        Err(ref error) if is_refusal(error) => Some(AbortCause::NotPrepared { group: home }),
         _ => None,
     }
+}
+
+/// Whether a group has refused an internal attempt for good. Such an error tells the client that nothing was applied,
+/// which holds only once its id is aborted.
+fn is_refusal(error: &RequestError) -> bool {
+    matches!(error, RequestError::WrongGroup { .. } | RequestError::DiskFull { .. })
+        || error.action() == ErrorAction::FixRequest
 }
 
 /// Converts an error after which an internal attempt of any request may have committed.
@@ -145,5 +156,18 @@ fn unknown_outcome(error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { .. } => error,
         other => RequestError::Unknown { reason: format!("cannot confirm the outcome ({})", other.code()) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_aborts_the_clients_id_and_an_overload_leaves_it_open() {
+        let group = GroupId(1);
+        let refusal = Err(RequestError::Invalid { reason: String::new() });
+        assert_eq!(cause_of_failure(&refusal, group), Some(AbortCause::NotPrepared { group }));
+        assert_eq!(cause_of_failure(&Err(RequestError::Overloaded), group), None);
     }
 }

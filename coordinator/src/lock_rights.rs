@@ -16,6 +16,10 @@ use tokio::time::Instant;
 /// well below their default deadline.
 const READER_LOCK_AGE: Duration = Duration::from_secs(2);
 
+/// The sequence numbers from this one up name limited locks. A release aborts the id of its locks, so it must not be able
+/// to name the transaction of another client.
+pub(crate) const LIMITED_LOCKS_FROM: u64 = 1 << 63;
+
 impl Coordinator {
     /// Executes a read that takes or releases locks. `is_writer` tells whether the caller may write in any keyspace.
     pub(crate) async fn read_with_rights(
@@ -55,7 +59,8 @@ impl Coordinator {
         let (parts, _) = split_read(&map, read)?;
 
         // Dropping the locks releases them.
-        let Some(locks) = self.admit_locks(read.id, Fingerprint::LIMITED_READ_LOCKS, &parts) else { return Ok(()) };
+        let id = TransactionId::new(read.id.begun_at_ms, read.id.client, read.id.sequence.0 | LIMITED_LOCKS_FROM);
+        let Some(locks) = self.admit_locks(id, Fingerprint::LIMITED_READ_LOCKS, &parts) else { return Ok(()) };
         if read.locking == Locking::Acquire {
             locks.acquire(self.limited_priority(read, age_max), &parts, until).await;
             locks.leave_to_client();
