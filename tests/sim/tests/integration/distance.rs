@@ -69,6 +69,13 @@ fn two_distant_candidates_do_not_split_the_vote_forever() {
     assert_eq!(run_plan(plan, false).failure, None);
 }
 
+/// The saved configuration of that replica listed only itself.
+#[test]
+fn a_distant_leaderless_replica_on_an_old_disk_does_not_stop_its_group() {
+    let plan = Plan::of(135, in_zones(Some(Mode::Leaderless), Profile::Mixed));
+    assert_eq!(run_plan(plan, false).failure, None);
+}
+
 #[test]
 fn seeds_that_found_bugs_in_one_zone_stay_there() {
     for prefix in ["", "t", "r", "p", "m", "l"] {
