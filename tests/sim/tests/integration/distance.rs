@@ -5,7 +5,7 @@ use fulcrum_sim::sim::faults::Fault;
 use fulcrum_sim::sim::moves::FINISHED;
 use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
 use fulcrum_sim::sim::pool::Summary;
-use fulcrum_sim::sim::run::{REGRESSIONS, run_plan, seeds_of};
+use fulcrum_sim::sim::run::{REGRESSIONS, run, run_plan, seeds_of};
 use fulcrum_types::Mode;
 
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless];
@@ -72,8 +72,7 @@ fn two_distant_candidates_do_not_split_the_vote_forever() {
 /// The saved configuration of that replica listed only itself.
 #[test]
 fn a_distant_leaderless_replica_on_an_old_disk_does_not_stop_its_group() {
-    let plan = Plan::of(135, in_zones(Some(Mode::Leaderless), Profile::Mixed));
-    assert_eq!(run_plan(plan, false).failure, None);
+    assert_eq!(run(135, in_zones(Some(Mode::Leaderless), Profile::Mixed), false).failure, None);
 }
 
 #[test]
