@@ -254,7 +254,7 @@ impl GroupStore {
         self.log.truncate(store, from);
     }
 
-    /// Moves the base forward, and removes the entries before it that nobody needs.
+    /// Moves the base forward, and removes the entries before it that are no longer needed.
     fn compact(&mut self, store: &mut Store, base: LogBase) {
         if base.position.index <= self.base.position.index {
             return;

@@ -101,7 +101,7 @@ impl Material {
     }
 }
 
-/// Checks that a client who trusts `roots` would accept the certificate from a server. Ignores the host name.
+/// Checks that a client that trusts `roots` would accept the certificate from a server. Ignores the host name.
 fn verify_as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), rustls::Error> {
     let (own, intermediates) = identity.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
     rustls::client::verify_server_cert_signed_by_trust_anchor(
