@@ -14,9 +14,9 @@ use crate::coordinator::{Coordinator, unexpected_reply};
 use crate::event::ClientOperation;
 use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_os::entropy::random_u64;
-use fulcrum_two_phase::{Plan, Reply, Shape};
+use fulcrum_two_phase::{Plan, Reply, Shape, is_final};
 use fulcrum_types::{
-    AbortCause, Decision, ErrorAction, GroupId, Mutation, Operation, Priority, Receipt, RequestError, TraceContext,
+    AbortCause, Decision, GroupId, Mutation, Operation, Priority, Receipt, RequestError, TraceContext,
     TransactionOperation, TransactionState,
 };
 use futures::future::try_join_all;
@@ -72,7 +72,7 @@ impl Coordinator {
             // The attempt's own reply has the receipt of the group that tested the condition.
             Ok(Reply::ConditionFailed { .. }) if reply.is_ok() => reply,
             // A refusal says more than the abort that it has caused.
-            Err(RequestError::Aborted { .. }) if reply.as_ref().is_err_and(is_refusal) => reply,
+            Err(RequestError::Aborted { .. }) if reply.as_ref().is_err_and(is_final) => reply,
             settled => settled,
         }
     }
@@ -139,16 +139,10 @@ fn cause_of_failure(reply: &Result<Reply, RequestError>, home: GroupId) -> Optio
         Err(RequestError::Unknown { .. } | RequestError::DeadlineExceeded | RequestError::OutcomeExpired) => {
             Some(AbortCause::OutOfTime)
         }
-        Err(ref error) if is_refusal(error) => Some(AbortCause::NotPrepared { group: home }),
+        // The error tells the client that nothing was applied, which holds only once its id is aborted.
+        Err(ref error) if is_final(error) => Some(AbortCause::NotPrepared { group: home }),
         _ => None,
     }
-}
-
-/// Whether a group has refused an internal attempt for good. Such an error tells the client that nothing was applied,
-/// which holds only once its id is aborted.
-fn is_refusal(error: &RequestError) -> bool {
-    matches!(error, RequestError::WrongGroup { .. } | RequestError::DiskFull { .. })
-        || error.action() == ErrorAction::FixRequest
 }
 
 /// Converts an error after which an internal attempt of any request may have committed.

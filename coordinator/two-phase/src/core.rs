@@ -296,8 +296,9 @@ pub(crate) fn record_retry_reason(last: &mut Option<RequestError>, error: Reques
     }
 }
 
-/// Returns whether repeating the call cannot succeed.
-pub(crate) fn is_final(error: &RequestError) -> bool {
+/// Returns whether repeating a call to a group cannot succeed.
+#[must_use]
+pub fn is_final(error: &RequestError) -> bool {
     match error {
         // This error is unexpected, because groups report an abort as a vote or a decision. Treat it as retryable.
         RequestError::Aborted { .. } => false,

@@ -40,4 +40,4 @@ mod transaction;
 mod votes;
 
 pub use contract::*;
-pub use core::TwoPhase;
+pub use core::{TwoPhase, is_final};
