@@ -9,6 +9,8 @@
 //! A [window](fulcrum_types::window) keeps the backlog out of those places. It applies to background work, and to a
 //! lane that **floods**: its unanswered requests are much more work than those of another lane in use.
 //!
+//! **Precedence.** The windows stay closed while a request of a light lane is in flight, within a budget of time.
+//!
 //! **Bulk writes.** A replica applies everything that one acknowledgement commits in one step. The queue therefore
 //! limits the large writes of a keyspace that have started and are unanswered, also for a lone keyspace.
 //!
@@ -22,6 +24,7 @@
 
 mod cost;
 mod lane;
+mod precedence;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -33,6 +36,7 @@ use foldhash::fast::RandomState;
 use fulcrum_types::window::{TARGET_DELAY, WindowPermit};
 use fulcrum_types::{KeyspaceId, Mono, NodeId, Operation};
 use lane::Lane;
+use precedence::Precedence;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use target::Target;
@@ -98,6 +102,7 @@ pub struct FairQueue<T> {
     target: Option<Target>,
     /// The lowest delay that `target` may choose.
     target_floor: Duration,
+    precedence: Precedence,
     next_classification: Mono,
     next_period: Mono,
 }
@@ -112,6 +117,7 @@ impl<T> Default for FairQueue<T> {
             lightest: None,
             target: None,
             target_floor: TARGET_DELAY,
+            precedence: Precedence::default(),
             next_classification: Mono(0),
             next_period: Mono(0),
         }
@@ -151,14 +157,20 @@ impl<T> FairQueue<T> {
         let lane = self.lane_or_create(&ticket);
         lane.arrive(&mut ticket);
         lane.classify(lightest);
+        if let Some(usual) = lane.usual_if_light()
+            && self.target.is_some()
+        {
+            self.precedence.offer(&ticket, usual);
+        }
         self.unanswered_work += ticket.cost();
         ticket
     }
 
     /// Starts a request without queueing it, if nothing of its lane waits. Returns whether it did.
     pub fn start(&mut self, ticket: &mut Ticket) -> bool {
+        let precedence_ends_at = self.precedence.ends_at();
         let lane = self.lane_or_create(ticket);
-        let may_start = lane.queued() == 0 && lane.allows_at(ticket) <= ticket.arrived;
+        let may_start = lane.queued() == 0 && lane.allows_at(ticket, precedence_ends_at) <= ticket.arrived;
         if may_start {
             lane.start(ticket.arrived, ticket);
         }
@@ -183,7 +195,7 @@ impl<T> FairQueue<T> {
         let mut blocked = 0;
         while blocked < self.turns.len() {
             let lane = self.lanes.get_mut(&self.turns[0])?;
-            if lane.starts_at()? > now {
+            if lane.starts_at(self.precedence.ends_at())? > now {
                 blocked += 1;
             } else if let Some(started) = lane.pop(now) {
                 if lane.queued() == 0 {
@@ -204,7 +216,8 @@ impl<T> FairQueue<T> {
     /// nothing is queued.
     #[must_use]
     pub fn idle_for(&self, now: Mono) -> Option<Duration> {
-        let first = self.turns.iter().filter_map(|id| self.lanes.get(id)?.starts_at()).min()?;
+        let first =
+            self.turns.iter().filter_map(|id| self.lanes.get(id)?.starts_at(self.precedence.ends_at())).min()?;
         Some(first.since(now).min(CLASSIFY_EVERY))
     }
 
@@ -213,6 +226,8 @@ impl<T> FairQueue<T> {
         if ticket.work.class == Class::Control {
             return;
         }
+        self.precedence.complete(now, ticket);
+
         let Some(lane) = self.lanes.get_mut(&ticket.lane_id()) else { return };
         lane.release(now, ticket);
         self.unanswered_work -= ticket.cost();

@@ -28,11 +28,15 @@ const BYTES_PER_COST: usize = 512;
 pub const WINDOW_MIN: u64 = 512;
 /// A new window admits 48 single puts, or 512 KiB. More would delay other requests before the first response.
 const WINDOW_INITIAL: u64 = 2 * WINDOW_MIN;
-/// A full window doubles after this time without a response, in addition to two usual latencies. Requests to one
-/// unavailable group would otherwise block those to all other groups.
+/// A full window doubles after this time without a response, in addition to twice the last latency. Requests to
+/// one unavailable group would otherwise block those to all other groups.
 const STALL: Duration = Duration::from_millis(100);
 /// A baseline remembers the lowest latency of the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(2);
+/// Without unloaded work, a baseline averages this many responses, even if they have queued.
+const FIRST_RESPONSES: u32 = 8;
+/// A new latency changes a baseline by its difference, divided by this number.
+const AVERAGED_RESPONSES: u32 = 4;
 
 /// The cost to store a page of this many bytes.
 #[must_use]
@@ -45,6 +49,9 @@ pub fn page_cost(bytes: usize) -> u64 {
 pub struct Baseline {
     /// `None` before the first response.
     usual: Option<Duration>,
+    /// Whether any work has run without a backlog.
+    has_seen_unloaded: bool,
+    responses: u32,
     /// The lowest latency of the current period.
     lowest: Duration,
     /// The lowest latency of the previous period.
@@ -55,8 +62,11 @@ pub struct Baseline {
 impl Baseline {
     /// Records a latency, and returns the usual one. `is_unloaded` says that no backlog can have delayed the work.
     ///
-    /// The usual latency is an average, so that the jitter of a link or a disk does not count as queueing. It is at most
-    /// twice the lowest latency, so that it does not absorb the backlog of another process.
+    /// The usual latency is an average of the unloaded work, so that the jitter of a link or a disk does not count as
+    /// queueing. Other work must not raise it, because the queue of a window would then grow without end. If a link
+    /// becomes slower, the window shrinks until its work is unloaded, and the usual latency follows.
+    ///
+    /// A flood may never be unloaded, so its first responses serve as an estimate.
     pub fn observe(&mut self, now: Mono, latency: Duration, is_unloaded: bool) -> Duration {
         if now >= self.next_period {
             self.next_period = now + PERIOD;
@@ -64,20 +74,29 @@ impl Baseline {
             self.lowest = latency;
         }
         self.lowest = self.lowest.min(latency);
-        let ceiling = 2 * self.lowest.min(self.previous_lowest);
+        self.has_seen_unloaded |= is_unloaded;
+        self.responses = self.responses.saturating_add(1);
 
-        // Each new latency has a weight of a quarter.
         let mut usual = self.usual.unwrap_or(latency);
-        if is_unloaded {
-            usual = (3 * usual + latency.min(ceiling)) / 4;
+        let is_first_estimate = !self.has_seen_unloaded && self.responses <= FIRST_RESPONSES;
+        if is_unloaded || is_first_estimate {
+            let weight = self.responses.min(AVERAGED_RESPONSES);
+            usual = ((weight - 1) * usual + latency.min(self.ceiling())) / weight;
         }
-        *self.usual.insert(usual.min(ceiling))
+        *self.usual.insert(usual.min(self.ceiling()))
     }
 
-    /// Whether the usual latency is higher than this one.
+    /// The usual latency. It is zero before the first response.
     #[must_use]
-    pub fn exceeds(&self, latency: Duration) -> bool {
-        self.usual.is_some_and(|usual| usual > latency)
+    pub fn usual(&self) -> Duration {
+        self.usual.unwrap_or_default()
+    }
+
+    /// Limits the usual latency, so that it does not absorb the backlog of another process. The limit is tighter while
+    /// only loaded work has contributed.
+    fn ceiling(&self) -> Duration {
+        let lowest = self.lowest.min(self.previous_lowest);
+        if self.has_seen_unloaded { 2 * lowest } else { lowest * 9 / 8 }
     }
 }
 
@@ -128,10 +147,11 @@ impl GrowthBoost {
 pub struct Window {
     size: u64,
     in_flight: u64,
-    /// The usual latency of the last response.
-    usual: Duration,
+    last_latency: Duration,
     /// When work last started or ended.
     advanced_at: Mono,
+    /// When work last started behind a backlog. A backlog fills at least the smallest window.
+    backlog_at: Option<Mono>,
     /// When the window was last full. An unused window must not grow.
     full_at: Option<Mono>,
     /// Whether no work has ended since then.
@@ -146,8 +166,9 @@ impl Default for Window {
         Self {
             size: WINDOW_INITIAL,
             in_flight: 0,
-            usual: Duration::ZERO,
+            last_latency: Duration::ZERO,
             advanced_at: Mono(0),
+            backlog_at: None,
             full_at: None,
             is_closed: false,
             burst_at: None,
@@ -166,7 +187,11 @@ impl Window {
     /// When more work may start, unless other work ends earlier.
     #[must_use]
     pub fn opens_at(&self) -> Mono {
-        if self.has_room() { self.burst_at.unwrap_or_default() } else { self.advanced_at + STALL + 2 * self.usual }
+        if self.has_room() {
+            self.burst_at.unwrap_or_default()
+        } else {
+            self.advanced_at + STALL + 2 * self.last_latency
+        }
     }
 
     /// Counts work as in flight, even if the window is full.
@@ -179,6 +204,9 @@ impl Window {
 
         self.in_flight += cost;
         self.advanced_at = now;
+        if ahead >= WINDOW_MIN && cost > 0 {
+            self.backlog_at = Some(now);
+        }
         if self.in_flight >= self.size {
             self.full_at = Some(now);
             self.is_closed = true;
@@ -204,10 +232,13 @@ impl Window {
     /// doubles or halves.
     pub fn adapt(&mut self, now: Mono, work: WindowPermit, baseline: &mut Baseline, target: Duration) -> Duration {
         let latency = now.since(work.admitted_at);
-        let is_unloaded = work.ahead < WINDOW_MIN;
-        self.usual = baseline.observe(now, latency, is_unloaded);
-        let allowed = self.usual + target;
-        let delay = latency.saturating_sub(self.usual);
+        self.last_latency = latency;
+
+        // Later work counts too. The first request of a burst shares its messages and fsyncs with the whole burst.
+        let is_unloaded = self.backlog_at.is_none_or(|backlog_at| backlog_at < work.admitted_at);
+        let usual = baseline.observe(now, latency, is_unloaded);
+        let allowed = usual + target;
+        let delay = latency.saturating_sub(usual);
         let is_queue_short = delay < target * 2 / 3;
         self.boost.observe(now, work.admitted_at, is_queue_short);
 
@@ -240,9 +271,102 @@ impl Window {
     fn was_full_since(&self, time: Mono) -> bool {
         self.full_at.is_some_and(|full_at| full_at >= time)
     }
+}
 
-    /// Makes the window as large as the work in flight, so that a new limit starts from the current rate.
-    pub fn cover_in_flight(&mut self) {
-        self.size = self.size.max(self.in_flight);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::VecDeque;
+
+    const COST: u64 = 100;
+    const SERVICE: Duration = Duration::from_micros(100);
+
+    /// A window in front of a server that answers all requests of a burst together, as a journal does.
+    #[derive(Default)]
+    struct BatchingServer {
+        window: Window,
+        baseline: Baseline,
+        now: Mono,
+    }
+
+    impl BatchingServer {
+        /// Sends full bursts for a minute. Returns the time that the server has spent on the last one.
+        fn settle(&mut self, round_trip: Duration) -> Duration {
+            let until = self.now + Duration::from_secs(60);
+            loop {
+                let mut burst = Vec::new();
+                while self.window.has_room() {
+                    burst.push(self.window.admit(self.now, COST));
+                }
+                // The small steps of transactions bypass the window.
+                let bypass = self.window.admit(self.now, 0);
+
+                let service = SERVICE * burst.len() as u32;
+                self.now = self.now + round_trip + service;
+                self.window.release(self.now, bypass);
+                for work in burst {
+                    self.window.release(self.now, work);
+                    self.window.adapt(self.now, work, &mut self.baseline, TARGET_DELAY);
+                }
+                if self.now >= until {
+                    return service;
+                }
+            }
+        }
+    }
+
+    fn assert_near_target(queue: Duration) {
+        assert!((TARGET_DELAY / 2..TARGET_DELAY * 3 / 2).contains(&queue), "the queue takes {queue:?}");
+    }
+
+    #[test]
+    fn the_queue_of_a_window_does_not_become_its_usual_latency() {
+        assert_near_target(BatchingServer::default().settle(Duration::from_millis(1)));
+    }
+
+    /// Sends pages as fast as a window allows, for a minute. Returns the part of the last 30 s in which the link was busy.
+    /// The link keeps the order of the pages, and needs 2 ms for each.
+    fn link_share(mut round_trip: impl FnMut(Mono) -> Duration) -> f64 {
+        let mut window = Window::default();
+        let mut baseline = Baseline::default();
+        let mut in_flight = VecDeque::new();
+        let mut link_free = Mono(0);
+        let mut pages = 0;
+        for millis in 0..60_000 {
+            let now = Mono(0) + Duration::from_millis(millis);
+            while let Some((_, work)) = in_flight.pop_front_if(|(done, _)| *done <= now) {
+                window.release(now, work);
+                window.adapt(now, work, &mut baseline, TARGET_DELAY);
+                pages += u32::from(millis >= 30_000);
+            }
+            while window.opens_at() <= now {
+                link_free = link_free.max(now) + Duration::from_millis(2);
+                in_flight.push_back((link_free + round_trip(now), window.admit(now, WINDOW_MIN + 16)));
+            }
+        }
+        f64::from(pages) / 15_000.0
+    }
+
+    #[test]
+    fn a_window_fills_a_link_whose_round_trip_has_grown_beyond_a_stall() {
+        for millis in [120, 300] {
+            let share = link_share(|now| Duration::from_millis(if now < Mono(0) + PERIOD { 2 } else { millis }));
+            assert!(share > 0.9, "{millis} ms: {share}");
+        }
+    }
+
+    #[test]
+    fn a_window_fills_a_distant_link_with_jitter() {
+        let mut jitter = (0..).map(|page| page * 13 % 21);
+        let share = link_share(|_| Duration::from_millis(150 + jitter.next().unwrap()));
+        assert!(share > 0.9, "{share}");
+    }
+
+    #[test]
+    fn a_window_recovers_its_size_after_the_round_trip_has_grown() {
+        let mut server = BatchingServer::default();
+        for round_trip in [1, 60, 150].map(Duration::from_millis) {
+            assert_near_target(server.settle(round_trip));
+        }
     }
 }

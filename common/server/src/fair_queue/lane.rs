@@ -2,9 +2,10 @@
 //!
 //! - **Work** is an estimate of CPU time. One key of a get counts 1.
 //! - The **load** is the highest unanswered work in the current and the previous period.
+//! - A lane is **light** if its load fits into the smallest window.
 //! - A lane **floods** if its load is at least 4 times that of the lightest other lane in use.
-//! - A flooding or background lane is **limited** once its load exceeds the smallest window. Its requests then wait for
-//!   room in its [`Window`].
+//! - A flooding or background lane is **limited** unless it is light. Its requests then wait for room in its
+//!   [`Window`].
 //! - A [`Baseline`] is the latency of a request that does not queue. Latency above it counts as queueing delay, and too
 //!   much delay shrinks the window.
 //!
@@ -68,6 +69,8 @@ pub(super) struct Lane<T> {
     in_use_until: Mono,
     /// Moving average of the work that the response adds to a read.
     response_cost: u64,
+    /// The usual latency of the last response without a window.
+    usual: Duration,
     /// Whether the window applies.
     is_limited: bool,
     window: Window,
@@ -87,6 +90,7 @@ impl<T> Lane<T> {
             last_arrival: None,
             in_use_until: Mono(0),
             response_cost: 0,
+            usual: Duration::ZERO,
             is_limited: false,
             window: Window::default(),
             baselines: HashMap::default(),
@@ -109,6 +113,15 @@ impl<T> Lane<T> {
         self.peak.max(self.previous_peak).max(REQUEST)
     }
 
+    fn is_light(&self) -> bool {
+        self.load() <= WINDOW_MIN
+    }
+
+    /// The usual latency of a light lane of clients. `None` for other lanes.
+    pub(super) fn usual_if_light(&self) -> Option<Duration> {
+        (self.is_light() && self.class != Class::Background).then_some(self.usual)
+    }
+
     /// The load of the lane, if clients use it.
     pub(super) fn client_load(&self, now: Mono) -> Option<u64> {
         let is_of_clients = matches!(self.class, Class::Requests | Class::Scans);
@@ -116,13 +129,12 @@ impl<T> Lane<T> {
     }
 
     /// Decides whether the window applies. `lightest` is the lowest load of the other lanes in use.
+    ///
+    /// A window that begins to apply keeps its last size, even if more work is in flight. The backlog then drains at
+    /// once, and the baselines see the latency without it.
     pub(super) fn classify(&mut self, lightest: Option<u64>) {
         let floods = lightest.is_some_and(|other| self.load() >= FLOOD_RATIO * other);
-        let is_limited = self.load() > WINDOW_MIN && (floods || self.class == Class::Background);
-        if is_limited && !self.is_limited {
-            self.window.cover_in_flight();
-        }
-        self.is_limited = is_limited;
+        self.is_limited = !self.is_light() && (floods || self.class == Class::Background);
     }
 
     /// Begins the next period of the load. Returns whether the queue still needs the lane.
@@ -151,16 +163,20 @@ impl<T> Lane<T> {
     }
 
     /// When the limits of the lane allow this request, unless another one ends earlier.
-    pub(super) fn allows_at(&self, ticket: &Ticket) -> Mono {
+    pub(super) fn allows_at(&self, ticket: &Ticket, precedence_ends_at: Mono) -> Mono {
         if ticket.work.bulk() > 0 && self.bulk >= BULK_MAX {
             return BLOCKED;
         }
-        if self.is_limited && ticket.work.needs_window { self.window.opens_at() } else { AT_ONCE }
+        if self.is_limited && ticket.work.needs_window {
+            self.window.opens_at().max(precedence_ends_at)
+        } else {
+            AT_ONCE
+        }
     }
 
     /// When the first queued request may start.
-    pub(super) fn starts_at(&self) -> Option<Mono> {
-        self.queue.front().map(|first| first.due.min(self.allows_at(&first.ticket)))
+    pub(super) fn starts_at(&self, precedence_ends_at: Mono) -> Option<Mono> {
+        self.queue.front().map(|first| first.due.min(self.allows_at(&first.ticket, precedence_ends_at)))
     }
 
     /// Counts a request as in flight, and stores its permit of the window in the ticket.
@@ -209,7 +225,7 @@ impl<T> Lane<T> {
             self.response_cost = (3 * self.response_cost + response.cost) / 4;
         }
 
-        let is_light = self.load() <= WINDOW_MIN;
+        let is_light = self.is_light();
         let size = (1 + ticket.cost() / WINDOW_MIN).ilog2();
         let key = BaselineKey { path: ticket.work.path, node: response.node, size };
         let baseline = self.baselines.entry(key).or_default();
@@ -219,7 +235,11 @@ impl<T> Lane<T> {
                 && let Some(permit) = ticket.permit
                 && let Some(target) = target
             {
-                let wanted = if self.class == Class::Background { TARGET_DELAY } else { target.delay() };
+                let wanted = match (self.class, ticket.work.path) {
+                    (Class::Background, _) => TARGET_DELAY,
+                    (_, Path::Write) => target.delay_of_writes(baseline.usual()),
+                    _ => target.delay(),
+                };
                 let delay = self.window.adapt(now, permit, baseline, wanted);
                 target.observe_flood(delay);
             }
@@ -229,12 +249,12 @@ impl<T> Lane<T> {
         // While another lane floods, the baseline may only fall. Otherwise the delay that the flood causes would come
         // to count as the usual latency.
         let latency = now.since(ticket.arrived);
-        let is_unloaded = (is_light && target.is_none()) || baseline.exceeds(latency);
-        let usual = baseline.observe(now, latency, is_unloaded);
+        let is_unloaded = is_light && target.is_none();
+        self.usual = baseline.observe(now, latency, is_unloaded);
         if let Some(target) = target
             && self.client_load(now).is_some()
         {
-            target.observe(now, latency.saturating_sub(usual));
+            target.observe(now, latency.saturating_sub(self.usual));
         }
     }
 }

@@ -14,6 +14,9 @@ const TARGET_MAX: Duration = Duration::from_secs(1);
 const HARMLESS: Duration = Duration::from_millis(3);
 /// The target falls when one of them queues for more than this.
 const HARMFUL: Duration = Duration::from_millis(12);
+/// A write that usually takes less may queue for the difference, on top of the lowest target. A flood would otherwise
+/// have so few writes in flight that its small batches cost a third of its rate.
+const BATCH_TIME: Duration = Duration::from_millis(9);
 /// Shortest time between two changes.
 const STEP: Duration = Duration::from_millis(80);
 
@@ -36,6 +39,11 @@ impl Target {
 
     pub(super) fn delay(&self) -> Duration {
         self.delay
+    }
+
+    /// The delay for writes with this usual latency.
+    pub(super) fn delay_of_writes(&self, usual: Duration) -> Duration {
+        self.delay.max(self.floor + BATCH_TIME.saturating_sub(usual))
     }
 
     /// Takes the queueing delay of a flood.

@@ -197,6 +197,22 @@ fn a_request_waits_for_a_window_until_half_of_its_deadline_or_until_the_window_s
 }
 
 #[test]
+fn the_backlog_of_a_flood_drains_when_another_keyspace_comes_into_use() {
+    let mut queue = FairQueue::default();
+    let start_all = |queue: &mut FairQueue<()>, now| Vec::from_iter(std::iter::from_fn(|| queue.pop(now)));
+    (0..100).for_each(|_| enqueue(&mut queue, Mono(0), FLOOD, &puts(18, 0)));
+    let backlog = start_all(&mut queue, Mono(0));
+    for time in [1, 2] {
+        queue.arrive(Mono(0) + ms(time), QUIET, &puts(1, 0));
+    }
+
+    let now = Mono(0) + ms(50);
+    (0..100).for_each(|_| enqueue(&mut queue, now, FLOOD, &puts(18, 0)));
+    backlog.iter().for_each(|(ticket, ())| queue.complete(now, ticket, None));
+    assert_eq!([backlog.len(), start_all(&mut queue, now).len()], [100, 10]);
+}
+
+#[test]
 fn a_full_window_reopens_in_a_burst_when_it_is_nearly_empty_or_after_8_ms() {
     let mut queue = shared_queue();
     let now = Mono(0) + ms(20);
@@ -213,6 +229,56 @@ fn a_full_window_reopens_in_a_burst_when_it_is_nearly_empty_or_after_8_ms() {
 
     queue.complete(now, &second[0].0, None);
     assert_eq!([7, 8].map(|time| start_all(&mut queue, now + ms(time)).len()), [0, 1]);
+}
+
+/// Returns for which part of 10 s a flood that never fills its window may start requests. The quiet keyspace sends a request
+/// in each `period`, and gets its response after `latency`. It begins 1 s before the flood.
+fn open_share(period: Duration, latency: Duration) -> f64 {
+    let mut queue = FairQueue::<()>::default();
+    let mut unanswered = VecDeque::new();
+    let mut open_ms = 0;
+    for millis in 0..11_000 {
+        let now = Mono(0) + ms(millis);
+        while let Some(ticket) = unanswered.pop_front_if(|ticket: &mut Ticket| now.since(ticket.arrived) >= latency) {
+            queue.complete(now, &ticket, Some(Response::default()));
+        }
+        if u128::from(millis) % period.as_millis() == 0 {
+            unanswered.push_back(queue.arrive(now, QUIET, &puts(1, 0)));
+        }
+
+        if millis >= 1_000 {
+            let mut ticket = queue.arrive(now, FLOOD, &puts(150, 0));
+            open_ms += u32::from(queue.start(&mut ticket));
+            queue.complete(now, &ticket, None);
+        }
+    }
+    f64::from(open_ms) / 10_000.0
+}
+
+#[test]
+fn a_flood_waits_while_a_light_request_is_in_flight() {
+    let share = open_share(ms(100), ms(5));
+    assert!((0.94..0.96).contains(&share), "{share}");
+}
+
+#[test]
+fn a_light_keyspace_that_is_never_idle_has_precedence_for_a_quarter_of_the_time() {
+    let share = open_share(ms(2), ms(5));
+    assert!((0.73..0.77).contains(&share), "{share}");
+}
+
+#[test]
+fn a_distant_keyspace_has_no_precedence() {
+    let share = open_share(ms(100), ms(60));
+    assert!(share > 0.99, "{share}");
+}
+
+#[test]
+fn a_request_without_a_response_has_precedence_for_20_ms() {
+    let mut queue = shared_queue();
+    enqueue(&mut queue, Mono(0) + ms(20), FLOOD, &puts(1000, 0));
+    queue.arrive(Mono(0) + ms(30), QUIET, &puts(1, 0));
+    assert_eq!([30, 49, 50].map(|time| queue.pop(Mono(0) + ms(time)).is_some()), [false, false, true]);
 }
 
 #[test]

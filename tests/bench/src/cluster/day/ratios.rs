@@ -11,11 +11,14 @@ use crate::scenario;
 use anyhow::Result;
 use fulcrum_client::Mode;
 use fulcrum_test_support::process::Signal;
+use futures::FutureExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const RATIO_MIN: f64 = 0.7;
 const ADDED_P99_MAX_MS: f64 = 20.0;
+/// The p99 of the light keyspace alone is the median of this many rounds.
+const ROUNDS_ALONE: usize = 3;
 /// The pause before a measurement. It is longer than the time for which a keyspace counts as in use.
 pub(super) const REST: Duration = Duration::from_millis(1_200);
 
@@ -38,13 +41,14 @@ impl<'a> LightKeyspace<'a> {
         scenario::fill(&keyspace, 100).await?;
         let mut light =
             Self { site, mode: plan.mode, p99_alone_ms: 0.0, samples: Vec::new(), onset_samples: Vec::new() };
-        light
-            .beside(async {
-                sleep(3 * plan.round).await;
-                Ok(())
-            })
-            .await?;
-        light.p99_alone_ms = summary(&std::mem::take(&mut light.samples)).p99_us / 1e3;
+
+        // One stall of the machine would otherwise raise the baseline, and thus lower every added p99.
+        let mut p99s_ms = Vec::new();
+        for _ in 0..ROUNDS_ALONE {
+            light.beside(sleep(plan.round).map(Ok)).await?;
+            p99s_ms.push(summary(&std::mem::take(&mut light.samples)).p99_us / 1e3);
+        }
+        light.p99_alone_ms = median(p99s_ms);
         Ok(light)
     }
 
