@@ -4,7 +4,7 @@
 //! queue for the target delay. A long queue makes large batches, which cost less, but it can delay other requests.
 //!
 //! At most every 80 ms, the target therefore follows the worst delay of those other requests. Above 12 ms, it halves.
-//! Below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
+//! After 1 s below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
 
 use fulcrum_types::Mono;
 use std::time::Duration;
@@ -12,6 +12,8 @@ use std::time::Duration;
 const TARGET_MAX: Duration = Duration::from_secs(1);
 /// The target rises while the other requests queue for less than this.
 const HARMLESS: Duration = Duration::from_millis(3);
+/// The target does not rise for this long after a longer delay. Single requests are often fast by chance.
+const RISE_AFTER: Duration = Duration::from_secs(1);
 /// The target falls when one of them queues for more than this.
 const HARMFUL: Duration = Duration::from_millis(12);
 /// A write that usually takes less may queue for the difference, on top of the lowest target. A flood would otherwise
@@ -28,13 +30,14 @@ pub(super) struct Target {
     /// The longest delay of another request since the last change.
     worst: Duration,
     next_step: Mono,
+    next_rise: Mono,
     /// Whether the target has held a flood back since the last change. Otherwise it must not rise.
     is_limiting: bool,
 }
 
 impl Target {
     pub(super) fn new(floor: Duration) -> Self {
-        Self { delay: floor, floor, worst: Duration::ZERO, next_step: Mono(0), is_limiting: false }
+        Self { delay: floor, floor, worst: Duration::ZERO, next_step: Mono(0), next_rise: Mono(0), is_limiting: false }
     }
 
     pub(super) fn delay(&self) -> Duration {
@@ -54,6 +57,9 @@ impl Target {
     /// Takes the queueing delay of a request that belongs to no flood.
     pub(super) fn observe(&mut self, now: Mono, delay: Duration) {
         self.worst = self.worst.max(delay);
+        if delay >= HARMLESS {
+            self.next_rise = now + RISE_AFTER;
+        }
         if now < self.next_step {
             return;
         }
@@ -63,8 +69,29 @@ impl Target {
         let is_limiting = std::mem::take(&mut self.is_limiting);
         if worst > HARMFUL {
             self.delay = self.floor.max(self.delay / 2);
-        } else if worst < HARMLESS && is_limiting {
+        } else if is_limiting && now >= self.next_rise {
             self.delay = TARGET_MAX.min(self.delay * 5 / 4);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the target after 2 s of requests at 10 per second, whose delays in ms repeat this pattern.
+    fn target_after(delays_ms: &[u64]) -> Duration {
+        let mut target = Target::new(Duration::from_millis(8));
+        for (request, delay_ms) in (0..20).zip(delays_ms.iter().cycle()) {
+            target.observe_flood(target.delay());
+            target.observe(Mono(0) + Duration::from_millis(100) * request, Duration::from_millis(*delay_ms));
+        }
+        target.delay()
+    }
+
+    #[test]
+    fn the_target_rises_only_if_no_request_is_delayed() {
+        assert!(target_after(&[1]) > Duration::from_millis(100));
+        assert_eq!(target_after(&[8, 1]), Duration::from_millis(8));
     }
 }
