@@ -112,7 +112,9 @@ impl AttemptController {
     /// Handles a failed attempt: pauses before the next one, or gives up.
     pub(super) async fn prepare_retry(&mut self, client: &Client, error: RequestError) -> Result<(), Error> {
         let pause = backoff::pause_after(self.attempts);
-        if self.attempts >= self.attempts_max || Instant::now() + pause >= self.until {
+        // An attempt that begins just before the deadline would turn a certain abort into an unknown outcome.
+        let needed = pause + pause / 2;
+        if self.attempts >= self.attempts_max || Instant::now() + needed >= self.until {
             return Err(self.gave_up(error));
         }
 
