@@ -254,7 +254,7 @@ impl<T> Lane<T> {
         if let Some(target) = target
             && self.client_load(now).is_some()
         {
-            target.observe(now, latency.saturating_sub(self.usual));
+            target.observe(now, latency, self.usual);
         }
     }
 }

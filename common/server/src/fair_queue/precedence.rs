@@ -19,6 +19,11 @@ const REFILL_FACTOR: u32 = 4;
 /// The bucket counts as empty while it needs longer than this to become full.
 const REFILL_MAX: Duration = Duration::from_millis(200);
 
+/// Whether a request with this usual latency can get precedence.
+pub(super) fn may_have_precedence(usual: Duration) -> bool {
+    usual <= USUAL_MAX
+}
+
 /// The request that has precedence, and the budget for further ones.
 #[derive(Default)]
 pub(super) struct Precedence {
@@ -37,7 +42,7 @@ impl Precedence {
     /// Gives precedence to a request that has just arrived, unless another one has it or the budget is spent.
     pub(super) fn offer(&mut self, ticket: &Ticket, usual: Duration) {
         let now = ticket.arrived;
-        if now < self.ends_at() || usual > USUAL_MAX {
+        if now < self.ends_at() || !may_have_precedence(usual) {
             return;
         }
 

@@ -4,15 +4,17 @@
 //! queue for the target delay. A long queue makes large batches, which cost less, but it can delay other requests.
 //!
 //! At most every 80 ms, the target therefore follows the worst delay of those other requests. Above 12 ms, it halves.
-//! After 1 s below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
+//! Below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
 
+use super::precedence::may_have_precedence;
 use fulcrum_types::Mono;
 use std::time::Duration;
 
 const TARGET_MAX: Duration = Duration::from_secs(1);
 /// The target rises while the other requests queue for less than this.
 const HARMLESS: Duration = Duration::from_millis(3);
-/// The target does not rise for this long after a longer delay. Single requests are often fast by chance.
+/// The target does not rise for this long after a longer delay of a request that may have precedence. Such a request is
+/// often fast although the queue is long.
 const RISE_AFTER: Duration = Duration::from_secs(1);
 /// The target falls when one of them queues for more than this.
 const HARMFUL: Duration = Duration::from_millis(12);
@@ -54,10 +56,11 @@ impl Target {
         self.is_limiting |= delay >= self.delay * 3 / 4;
     }
 
-    /// Takes the queueing delay of a request that belongs to no flood.
-    pub(super) fn observe(&mut self, now: Mono, delay: Duration) {
+    /// Takes the latency of a request that belongs to no flood, and its usual latency.
+    pub(super) fn observe(&mut self, now: Mono, latency: Duration, usual: Duration) {
+        let delay = latency.saturating_sub(usual);
         self.worst = self.worst.max(delay);
-        if delay >= HARMLESS {
+        if delay >= HARMLESS && may_have_precedence(usual) {
             self.next_rise = now + RISE_AFTER;
         }
         if now < self.next_step {
@@ -69,7 +72,7 @@ impl Target {
         let is_limiting = std::mem::take(&mut self.is_limiting);
         if worst > HARMFUL {
             self.delay = self.floor.max(self.delay / 2);
-        } else if is_limiting && now >= self.next_rise {
+        } else if worst < HARMLESS && is_limiting && now >= self.next_rise {
             self.delay = TARGET_MAX.min(self.delay * 5 / 4);
         }
     }
@@ -84,7 +87,8 @@ mod tests {
         let mut target = Target::new(Duration::from_millis(8));
         for (request, delay_ms) in (0..20).zip(delays_ms.iter().cycle()) {
             target.observe_flood(target.delay());
-            target.observe(Mono(0) + Duration::from_millis(100) * request, Duration::from_millis(*delay_ms));
+            let now = Mono(0) + Duration::from_millis(100) * request;
+            target.observe(now, Duration::from_millis(*delay_ms), Duration::ZERO);
         }
         target.delay()
     }
