@@ -130,7 +130,7 @@ fulcrum_server::declare_metrics! {
         storage_runs: IntGauge = "Sorted runs in the deepest tree. Above 16, checkpoints yield to merges.",
         storage_scrub_age_seconds: IntGauge =
             "Time since the last complete scrub of the table files began, or else since the node started.",
-        storage_stalls_total: IntCounter = "Batches that have waited for a checkpoint, because the journal was full.",
+        storage_stalls_total: IntCounter = "Batches that the journal has delayed, because a checkpoint fell behind.",
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
 
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",

@@ -86,9 +86,14 @@ impl CheckpointSchedule {
         self.last_began = os().now();
     }
 
+    /// Size of the changes that wait for the next checkpoint.
+    fn waiting_bytes(&self, deferred: &Batch) -> u64 {
+        self.submitted_bytes.max(deferred.footprint())
+    }
+
     fn is_due(&self, engine: &Engine, deferred: &Batch) -> bool {
         let reserve = &engine.reserve;
-        if self.submitted_bytes.max(deferred.footprint()) >= reserve.checkpoint_bytes() {
+        if self.waiting_bytes(deferred) >= reserve.checkpoint_bytes() {
             return true;
         }
 
@@ -185,7 +190,14 @@ impl Backend for DiskBackend {
         // The store asks regularly, so this is also where the backend picks up the results of maintenance.
         let is_finished = self.adopt_published_tables();
         self.deferred_bytes = deferred.footprint();
-        is_finished && self.schedule.is_due(&self.engine, deferred)
+        if is_finished {
+            return self.schedule.is_due(&self.engine, deferred);
+        }
+
+        // The running checkpoint reaches its full speed when the next one is due.
+        let percent_due = 100 * self.schedule.waiting_bytes(deferred) / self.engine.reserve.checkpoint_bytes().max(1);
+        self.engine.hurry_checkpoint(percent_due);
+        false
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {

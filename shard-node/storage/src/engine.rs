@@ -7,7 +7,7 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::fetch::Pool;
 use super::os::os;
-use super::pace::Urgency;
+use super::pace::{FULL_SPEED, Urgency};
 use super::pins::{Pin, PinId};
 use super::reserve::{Claim, Reserve};
 use super::tables::{TableFiles, Tables, Trees};
@@ -67,9 +67,9 @@ pub(super) struct Engine {
     pub(super) checkpoints_finished: AtomicU64,
     /// Size of the table files that were written since the start.
     pub(super) written_bytes: AtomicU64,
-    /// Whether checkpoints run at full speed.
+    /// How fast checkpoints run.
     pub(super) checkpoint_urgency: Urgency,
-    /// Whether merges run at full speed.
+    /// How fast merges run.
     pub(super) merge_urgency: Urgency,
     /// The node is stopping, so no write may wait for disk space.
     pub(super) is_stopping: AtomicBool,
@@ -155,10 +155,16 @@ impl Engine {
         }
     }
 
+    /// Raises the urgency of the running checkpoint, and of the merge steps that it waits for, to this percentage.
+    pub(super) fn hurry_checkpoint(&self, percent: u64) {
+        self.checkpoint_urgency.raise_to(percent);
+        self.merge_urgency.raise_to(percent);
+    }
+
     /// Waits while `must_wait` holds, unless the storage has failed. Checkpoints run at full speed meanwhile.
     pub(super) fn hurry_checkpoints_while(&self, must_wait: impl Fn() -> bool) {
         while must_wait() && self.health().is_ok() {
-            self.checkpoint_urgency.raise();
+            self.hurry_checkpoint(FULL_SPEED);
             os().sleep(POLL_EVERY);
 
             let has_progressed = self.checkpoint_urgency.take_progress() || self.merge_urgency.take_progress();

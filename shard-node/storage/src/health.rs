@@ -33,7 +33,7 @@ pub struct StorageCounts {
     pub most_runs: u64,
     /// Size of the runs that running and due merges must still read.
     pub merge_debt_bytes: u64,
-    /// Batches that have waited for a checkpoint, because the journal was at its limit.
+    /// Batches that the journal has delayed, because a checkpoint fell behind.
     pub write_stalls: u64,
     /// Blocks that the event loop has found in the block cache.
     pub cache_hits: u64,

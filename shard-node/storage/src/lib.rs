@@ -43,6 +43,7 @@ mod annotations;
 mod applied;
 mod backend;
 mod backlog;
+mod backpressure;
 mod batch;
 mod certificates;
 mod changes;

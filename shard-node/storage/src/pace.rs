@@ -1,34 +1,43 @@
 //! Spreads checkpoints and merges over time, so that they do not take the CPU from requests.
 //!
 //! The replicas of a group receive the same writes, so their nodes begin the same work at the same moment. At full
-//! speed, that work delays every request for seconds. It therefore runs in short slices until it becomes urgent.
+//! speed, that work delays every request for seconds. It therefore runs in short slices. The pauses between them
+//! shrink as the work becomes urgent.
 
 use super::os::os;
 use fulcrum_types::Mono;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Length of one slice of work.
 const SLICE: Duration = Duration::from_micros(400);
 /// Pause after a slice. Work that is not urgent thus uses about a tenth of a core.
 const PAUSE: Duration = Duration::from_micros(3_600);
+/// The urgency of work that takes no pauses, in percent.
+pub(super) const FULL_SPEED: u64 = 100;
 
-/// Whether one kind of background work must run at full speed. Clones share the flags.
+/// How fast one kind of background work must run. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Urgency {
-    is_raised: Arc<AtomicBool>,
+    /// The pauses are shorter by this percentage.
+    percent: Arc<AtomicU64>,
     /// Whether a pacer has passed a record since [`Urgency::take_progress`].
     has_progressed: Arc<AtomicBool>,
 }
 
 impl Urgency {
+    /// Makes the work run at full speed.
     pub(super) fn raise(&self) {
-        self.is_raised.store(true, Ordering::SeqCst);
+        self.raise_to(FULL_SPEED);
+    }
+
+    pub(super) fn raise_to(&self, percent: u64) {
+        self.percent.fetch_max(percent.min(FULL_SPEED), Ordering::SeqCst);
     }
 
     pub(super) fn clear(&self) {
-        self.is_raised.store(false, Ordering::SeqCst);
+        self.percent.store(0, Ordering::SeqCst);
     }
 
     /// Returns whether the work has advanced since the last call.
@@ -52,10 +61,11 @@ impl Pacer {
     /// Pauses if the current slice is over. Call it after each record, and hold no lock.
     pub(super) fn pace(&mut self) {
         self.urgency.has_progressed.store(true, Ordering::Relaxed);
-        if self.urgency.is_raised.load(Ordering::Relaxed) || os().now().since(self.slice_began) < SLICE {
+        let percent = self.urgency.percent.load(Ordering::Relaxed);
+        if percent == FULL_SPEED || os().now().since(self.slice_began) < SLICE {
             return;
         }
-        os().sleep(PAUSE);
+        os().sleep(PAUSE.mul_f64(1.0 - percent as f64 / FULL_SPEED as f64));
         self.slice_began = os().now();
     }
 }

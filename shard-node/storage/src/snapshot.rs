@@ -98,7 +98,7 @@ impl SnapshotSource {
         }
 
         // An attempt that misses a block has no result, but the records before the miss still form a part.
-        let mut part = Part { content: BytesMut::new(), next_key: Some(start) };
+        let mut part = Part { content: BytesMut::with_capacity(self.part_bytes), next_key: Some(start) };
         let end = generation_range(self.group, self.generation).end;
         let attempt = self.fetch.attempt(|| -> Result<Applied, StorageError> {
             let applied = Applied::read(&self.snapshot, self.group, self.generation)?;

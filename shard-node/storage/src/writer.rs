@@ -6,12 +6,13 @@
 //!
 //! The journal is the write-ahead log. A *checkpoint* moves its changes into the sorted tables, so that its files can
 //! be reused. Checkpoints pass through the journal writer, which orders them among the batches. Checkpoints and merges
-//! run slowly, to leave the CPU to requests, until a thread raises their *urgency*.
+//! run slowly, to leave the CPU to requests, unless a thread raises their *urgency*.
 //!
 //! After a failure of any storage thread, every later batch fails with the same error. Only a write that has found no
 //! space is retried.
 
 use super::backend::{BatchDone, BatchId, Notifier};
+use super::backpressure::Backpressure;
 use super::batch::Batch;
 use super::deleter::{self, UnusedFile};
 use super::disk_version::note_dropped_tail;
@@ -26,8 +27,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 
-/// A checkpoint runs at full speed once later batches fill the journal to its limit divided by this number.
-const URGENT_DIVISOR: u64 = 8;
 /// The thread measures the free space after this many bytes.
 const MEASURE_EVERY_BYTES: u64 = 256 * 1024;
 /// The thread syncs after this many bytes, even if no batch requires it. A small write would otherwise wait until the
@@ -90,7 +89,7 @@ impl StorageThreads {
         let writer = JournalWriter {
             engine: engine.clone(),
             journal,
-            bytes_since_checkpoint: resumed.recent.footprint(),
+            backpressure: Backpressure::new(os().now(), resumed.recent.footprint()),
             maintenance_jobs: maintenance_jobs.clone(),
             checkpoints_begun: u64::from(resumed.checkpointing.is_some()),
         };
@@ -223,8 +222,7 @@ fn recover(
 struct JournalWriter {
     engine: Arc<Engine>,
     journal: Journal,
-    /// [`Batch::footprint`] of the batches since the last checkpoint began.
-    bytes_since_checkpoint: u64,
+    backpressure: Backpressure,
     maintenance_jobs: Sender<maintenance::Job>,
     /// Number of checkpoints that this thread has begun.
     checkpoints_begun: u64,
@@ -251,7 +249,7 @@ impl JournalWriter {
     /// Appends a batch, and syncs the journal if `sync` is set or too many bytes are unsynced.
     fn write(&mut self, id: BatchId, batch: &Batch, sync: bool) -> BatchDone {
         let start = os().now();
-        let bytes_before = self.bytes_since_checkpoint;
+        let bytes_before = self.backpressure.bytes();
         self.apply_backpressure(batch);
 
         // The running checkpoint may need the space that the batch frees. Only a durable clear may be applied early.
@@ -274,7 +272,7 @@ impl JournalWriter {
 
         // Measure the free space whenever the written bytes pass a multiple of `MEASURE_EVERY_BYTES`.
         let is_measurement_due =
-            bytes_before / scaled(MEASURE_EVERY_BYTES) != self.bytes_since_checkpoint / scaled(MEASURE_EVERY_BYTES);
+            bytes_before / scaled(MEASURE_EVERY_BYTES) != self.backpressure.bytes() / scaled(MEASURE_EVERY_BYTES);
         if is_measurement_due {
             engine.reserve.set_largest_journal(journal.largest_file_bytes());
             engine.reserve.measure();
@@ -289,21 +287,17 @@ impl JournalWriter {
         self.engine.checkpoints_finished.load(Ordering::Acquire) < self.checkpoints_begun
     }
 
-    /// Counts a batch towards the size limit of the journal. At the limit, it first waits for the running checkpoint.
-    /// Well before the limit, it makes that checkpoint run at full speed.
+    /// Counts a batch towards the size limit of the journal, and delays it if the running checkpoint falls behind.
     ///
     /// No batch waits for a blocked checkpoint, because votes and drops must pass. The node rejects writes meanwhile.
     fn apply_backpressure(&mut self, batch: &Batch) {
-        let bytes_max = 2 * self.engine.reserve.checkpoint_bytes();
-        let must_wait = || self.is_checkpoint_running() && !self.engine.reserve.is_checkpoint_blocked();
-        if self.bytes_since_checkpoint >= bytes_max && must_wait() {
+        let checkpoint_bytes = self.engine.reserve.checkpoint_bytes();
+        let due_at = self.backpressure.admit(os().now(), batch.footprint(), checkpoint_bytes);
+        let must_wait =
+            || self.is_checkpoint_running() && os().now() < due_at && !self.engine.reserve.is_checkpoint_blocked();
+        if must_wait() {
             self.engine.files.counters.write_stalls.fetch_add(1, Ordering::Relaxed);
             self.engine.hurry_checkpoints_while(must_wait);
-        }
-
-        self.bytes_since_checkpoint += batch.footprint();
-        if self.bytes_since_checkpoint >= bytes_max / URGENT_DIVISOR {
-            self.engine.checkpoint_urgency.raise();
         }
     }
 
@@ -319,12 +313,10 @@ impl JournalWriter {
             return;
         }
 
-        self.bytes_since_checkpoint = 0;
+        self.backpressure = Backpressure::new(os().now(), 0);
         self.checkpoints_begun += 1;
         engine.reserve.set_largest_journal(journal.largest_file_bytes());
         engine.checkpoint_urgency.clear();
-        // The checkpoint cannot start before the running merge step ends, so hurry that step.
-        engine.merge_urgency.raise();
         let checkpoint = Checkpoint::new(deferred, journaled, self.journal.last());
         self.send_to_maintenance(maintenance::Job::Checkpoint(checkpoint));
     }
