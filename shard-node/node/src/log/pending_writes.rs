@@ -20,10 +20,15 @@ pub(super) struct PendingWrites {
     persisted: WriteId,
     /// Messages and their recipients, by the write that they wait for.
     held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
-    /// The batch with the newest part of an incoming snapshot, while confirmations must wait for it.
-    snapshot_batch: Option<BatchId>,
-    /// The newest confirmation of a part, and its recipient.
-    snapshot_progress: Option<(NodeId, Message)>,
+    /// The batch in flight and the open batch, if confirmations of a snapshot's parts wait for them.
+    awaited_parts: VecDeque<AwaitedParts>,
+}
+
+/// The parts of an incoming snapshot in one batch.
+struct AwaitedParts {
+    batch: BatchId,
+    /// Their newest confirmation, and its recipient. It includes the earlier ones.
+    progress: Option<(NodeId, Message)>,
 }
 
 impl PendingWrites {
@@ -44,28 +49,29 @@ impl PendingWrites {
         self.held.entry(write).or_default().push((to, message));
     }
 
-    /// Delays the confirmations of a snapshot's parts until this batch is written.
+    /// Delays the next confirmations of a snapshot's parts until this batch is written.
     pub(super) fn await_part(&mut self, batch: BatchId) {
-        self.snapshot_batch = Some(batch);
+        if self.awaited_parts.back().is_none_or(|parts| parts.batch != batch) {
+            self.awaited_parts.push_back(AwaitedParts { batch, progress: None });
+        }
     }
 
     /// Whether the confirmation of a part must wait.
     pub(super) fn delays_snapshot_progress(&self) -> bool {
-        self.snapshot_batch.is_some()
+        !self.awaited_parts.is_empty()
     }
 
-    /// Keeps the confirmation of a part. It includes the earlier ones.
+    /// Keeps the confirmation of a part. Call it only if [`Self::delays_snapshot_progress`] is true.
     pub(super) fn hold_progress(&mut self, to: NodeId, message: Message) {
-        self.snapshot_progress = Some((to, message));
+        if let Some(parts) = self.awaited_parts.back_mut() {
+            parts.progress = Some((to, message));
+        }
     }
 
-    /// Returns that confirmation, if its part is in the batches through `done`.
+    /// Returns the newest confirmation of the parts in the batches through `done`.
     pub(super) fn release_progress(&mut self, done: BatchId) -> Option<(NodeId, Message)> {
-        if self.snapshot_batch? > done {
-            return None;
-        }
-        self.snapshot_batch = None;
-        self.snapshot_progress.take()
+        let count = self.awaited_parts.partition_point(|parts| parts.batch <= done);
+        self.awaited_parts.drain(..count).rev().find_map(|parts| parts.progress)
     }
 
     /// Records that all batches through `done` are durable. Returns the last write in them, if they contain any.
@@ -79,5 +85,29 @@ impl PendingWrites {
     /// Removes and returns the messages whose writes are durable.
     pub(super) fn release(&mut self) -> impl Iterator<Item = (NodeId, Message)> {
         self.held.extract_if(..=self.persisted, |_, _| true).flat_map(|(_, messages)| messages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_replication::ordered::Body;
+    use fulcrum_replication::{Header, TransferId};
+
+    fn progress(next: u64) -> Message {
+        let body = Body::SnapshotProgress { transfer: TransferId(1), next, has_gap: false };
+        Message { header: Header::default(), body }
+    }
+
+    #[test]
+    fn a_later_part_does_not_delay_the_confirmation_of_a_written_one() {
+        let mut pending = PendingWrites::default();
+        for (batch, next) in [(1, 1), (1, 2), (2, 3)] {
+            pending.await_part(BatchId(batch));
+            pending.hold_progress(NodeId(1), progress(next));
+        }
+        assert_eq!(pending.release_progress(BatchId(1)), Some((NodeId(1), progress(2))));
+        assert_eq!(pending.release_progress(BatchId(2)), Some((NodeId(1), progress(3))));
+        assert!(pending.is_empty());
     }
 }

@@ -13,8 +13,8 @@ use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
 use std::collections::VecDeque;
 
 /// While more bytes wait for the journal, a replica confirms a part of a snapshot only after the journal has taken it.
-/// A slow disk thus slows the senders down.
-const STAGED_BYTES: usize = 1024 * 1024;
+/// The windows of the senders thus see the queue of the journal, in which the writes of clients wait too.
+const STAGED_BYTES: usize = 256 * 1024;
 
 impl ReplicatedLog {
     /// Runs one effect. Returns an event if the service has to act on it.

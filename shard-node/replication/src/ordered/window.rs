@@ -11,6 +11,10 @@ use std::time::Duration;
 /// The queueing delay that an urgent transfer aims at. It takes capacity from clients, but lets heartbeats arrive in
 /// time.
 const URGENT_DELAY: Duration = Duration::from_millis(64);
+/// Other transfers aim at the usual latency divided by this number, but at most at [`TARGET_DELAY`].
+const DELAY_DIVISOR: u32 = 2;
+/// The shortest such delay. Pages are large already, so they need no queue to form batches.
+const DELAY_MIN: Duration = Duration::from_millis(2);
 /// The largest window. The stream between two nodes carries no more per round trip.
 const WINDOW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A smaller message counts with this size, so that the window also limits the number of messages.
@@ -65,7 +69,8 @@ impl TransferWindow {
 
     /// Records that the peer has all messages before `next`.
     pub(super) fn confirm(&mut self, now: Mono, next: u64) {
-        let target = if self.is_urgent { URGENT_DELAY } else { TARGET_DELAY };
+        let ordinary = (self.baseline.usual() / DELAY_DIVISOR).clamp(DELAY_MIN, TARGET_DELAY);
+        let target = if self.is_urgent { URGENT_DELAY } else { ordinary };
         while let Some(message) = self.messages.pop_front_if(|message| message.number < next) {
             self.window.release(now, message.admitted);
             self.window.adapt(now, message.admitted, &mut self.baseline, target);
