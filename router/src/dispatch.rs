@@ -77,10 +77,10 @@ impl Dispatch {
     ) -> Self {
         Self {
             groups: StreamedGroupClient::new(table.clone(), backends.clone()),
+            admission: Admission::new(in_flight_max as usize, metrics.requests_in_flight.clone(), backends.contact()),
             table,
             backends,
             key_issuer,
-            admission: Admission::new(in_flight_max as usize, metrics.requests_in_flight.clone()),
             metrics: Arc::new(metrics),
             rotation: AtomicU64::new(0),
             read_history: Mutex::default(),

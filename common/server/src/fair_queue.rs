@@ -9,6 +9,9 @@
 //! A [window](fulcrum_types::window) keeps the backlog out of those places. It applies to background work, and to a
 //! lane that **floods**: its unanswered requests are much more work than those of another lane in use.
 //!
+//! **Other routers.** A light keyspace may send its requests through another router. The nodes therefore report their
+//! light keyspaces, and a router treats those as its own.
+//!
 //! **Precedence.** The windows stay closed while a request of a light lane is in flight, within a budget of time.
 //!
 //! **Bulk writes.** A replica applies everything that one acknowledgement commits in one step. The queue therefore
@@ -37,7 +40,7 @@ use fulcrum_types::window::{TARGET_DELAY, WindowPermit};
 use fulcrum_types::{KeyspaceId, Mono, NodeId, Operation};
 use lane::Lane;
 use precedence::Precedence;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 use target::Target;
 
@@ -56,6 +59,9 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 const NODE_TARGET_DELAY: Duration = Duration::from_millis(14);
 
 type LaneId = (KeyspaceId, Class);
+
+/// The loads of keyspaces. Each is the sum over the nodes that have reported the keyspace.
+pub type KeyspaceLoads = BTreeMap<KeyspaceId, u64>;
 
 /// An unanswered request. Pass it to [`FairQueue::complete`] exactly once.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,6 +104,8 @@ pub struct FairQueue<T> {
     unanswered_work: u64,
     /// The load of the lightest lane in use, and that lane.
     lightest: Option<(u64, LaneId)>,
+    /// See [`FairQueue::set_light_at_nodes`].
+    light_at_nodes: KeyspaceLoads,
     /// The queueing delay that the windows of floods aim at. `None` while no window applies.
     target: Option<Target>,
     /// The lowest delay that `target` may choose.
@@ -115,6 +123,7 @@ impl<T> Default for FairQueue<T> {
             queued: 0,
             unanswered_work: 0,
             lightest: None,
+            light_at_nodes: KeyspaceLoads::new(),
             target: None,
             target_floor: TARGET_DELAY,
             precedence: Precedence::default(),
@@ -255,6 +264,30 @@ impl<T> FairQueue<T> {
         self.queued
     }
 
+    /// The keyspace in use with the lightest requests, and their load. `None` unless they are light.
+    #[must_use]
+    pub fn light_keyspace(&self, now: Mono) -> Option<(KeyspaceId, u64)> {
+        let light = self.lanes.iter().filter(|((_, class), lane)| *class == Class::Requests && lane.is_light());
+        let loads = light.filter_map(|((keyspace, _), lane)| Some((*keyspace, lane.client_load(now)?)));
+        loads.min_by_key(|(keyspace, load)| (*load, *keyspace))
+    }
+
+    /// Replaces the [light keyspaces](FairQueue::light_keyspace) that the nodes have reported.
+    pub fn set_light_at_nodes(&mut self, loads: KeyspaceLoads) {
+        self.light_at_nodes = loads;
+    }
+
+    /// The load of the lightest lane in use, and that lane.
+    fn find_lightest(&self, now: Mono) -> Option<(u64, LaneId)> {
+        let load_here = |id: &LaneId| self.lanes.get(id)?.client_load(now);
+        let here = self.lanes.iter().filter_map(|(id, lane)| Some((lane.client_load(now)?, *id)));
+
+        // The load here is the better measure, because the nodes see only what has passed the window.
+        let reported = self.light_at_nodes.iter().map(|(keyspace, load)| (*load, (*keyspace, Class::Requests)));
+        let elsewhere = reported.filter(|(_, id)| load_here(id).is_none());
+        here.chain(elsewhere).min()
+    }
+
     fn lane_or_create(&mut self, ticket: &Ticket) -> &mut Lane<T> {
         self.lanes.entry(ticket.lane_id()).or_insert_with(|| Lane::new(ticket.work.class))
     }
@@ -272,7 +305,7 @@ impl<T> FairQueue<T> {
             self.lanes.retain(|_, lane| lane.begin_period(now, has_skipped_period));
         }
 
-        self.lightest = self.lanes.iter().filter_map(|(id, lane)| Some((lane.client_load(now)?, *id))).min();
+        self.lightest = self.find_lightest(now);
         for (id, lane) in &mut self.lanes {
             lane.classify(other_load(self.lightest, *id));
         }

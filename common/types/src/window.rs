@@ -5,7 +5,7 @@
 //! always waits at the slowest core, disk or link, whatever their speed and distance are.
 //!
 //! A full window reopens in bursts, as TCP avoids the silly window syndrome (RFC 813). Requests that start one by one
-//! would share no messages and no fsyncs.
+//! would share no messages and no fsyncs. If the round trip is long, [`Window::pace`] spreads the bursts over it.
 //!
 //! The **cost** of work has no unit. One key of a get costs 1, one write 5, and each KiB of written data 2.
 //!
@@ -22,6 +22,10 @@ pub const TARGET_DELAY: Duration = Duration::from_millis(8);
 const BURST_WAIT: Duration = Duration::from_millis(8);
 /// The wait for a burst ends early when the work in flight is at most the window's size divided by this.
 const DRAINED_DIVISOR: u64 = 5;
+/// Pacing spreads a window over this part of the round trip, so that it does not limit the rate.
+const PACED_PART: f64 = 0.8;
+/// Pacing averages the usual latencies of about this many responses.
+const PACED_RESPONSES: u32 = 8;
 /// Written data costs 1 for this many bytes.
 const BYTES_PER_COST: usize = 512;
 /// The smallest window. It equals 24 single puts, 100 puts in a batch, or 256 KiB.
@@ -139,6 +143,36 @@ impl GrowthBoost {
     }
 }
 
+/// Spreads the work of a window over a long round trip. All of it could otherwise reach the bottleneck at once.
+#[derive(Clone, Debug, Default)]
+struct Pacing {
+    /// Moving average of the usual latencies.
+    round_trip: Duration,
+    /// When the admitted work would all have started, at an even rate.
+    spread_until: Mono,
+    /// When the next burst may start.
+    resumes_at: Mono,
+}
+
+impl Pacing {
+    fn observe(&mut self, usual: Duration) {
+        self.round_trip = ((PACED_RESPONSES - 1) * self.round_trip + usual) / PACED_RESPONSES;
+    }
+
+    /// Counts work that is this part of the window. Returns whether the work ends a burst.
+    fn admit(&mut self, now: Mono, share: f64) -> bool {
+        // Work can start although the window is closed. It must not delay later work by more than one round trip.
+        let spread = self.round_trip.mul_f64(PACED_PART * share);
+        self.spread_until = (self.spread_until.max(now) + spread).min(now + self.round_trip);
+
+        let ends_burst = self.spread_until > now + BURST_WAIT;
+        if ends_burst {
+            self.resumes_at = self.spread_until;
+        }
+        ends_burst
+    }
+}
+
 /// Limits the cost of the work in flight.
 ///
 /// An open window admits work until it is full, and then closes. The first work that ends starts the wait for the next
@@ -152,13 +186,14 @@ pub struct Window {
     advanced_at: Mono,
     /// When work last started behind a backlog. A backlog fills at least the smallest window.
     backlog_at: Option<Mono>,
-    /// When the window was last full. An unused window must not grow.
+    /// When the window was last full, or pacing last held work back. An unused window must not grow.
     full_at: Option<Mono>,
-    /// Whether no work has ended since then.
+    /// Whether no work has ended since the window was last full.
     is_closed: bool,
     /// When the next burst may start. `None` if it need not wait.
     burst_at: Option<Mono>,
     boost: GrowthBoost,
+    pacing: Pacing,
 }
 
 impl Default for Window {
@@ -173,6 +208,7 @@ impl Default for Window {
             is_closed: false,
             burst_at: None,
             boost: GrowthBoost::default(),
+            pacing: Pacing::default(),
         }
     }
 }
@@ -188,7 +224,7 @@ impl Window {
     #[must_use]
     pub fn opens_at(&self) -> Mono {
         if self.has_room() {
-            self.burst_at.unwrap_or_default()
+            self.burst_at.unwrap_or_default().max(self.pacing.resumes_at)
         } else {
             self.advanced_at + STALL + 2 * self.last_latency
         }
@@ -214,6 +250,14 @@ impl Window {
         WindowPermit { admitted_at: now, cost, ahead }
     }
 
+    /// Counts admitted work towards the current burst. If the burst is complete, [`Self::opens_at`] names the next one.
+    pub fn pace(&mut self, work: WindowPermit) {
+        let ends_burst = self.pacing.admit(work.admitted_at, work.cost as f64 / self.size as f64);
+        if ends_burst {
+            self.full_at = Some(work.admitted_at);
+        }
+    }
+
     /// Ends work, whatever its outcome was.
     pub fn release(&mut self, now: Mono, work: WindowPermit) {
         self.in_flight -= work.cost;
@@ -237,6 +281,8 @@ impl Window {
         // Later work counts too. The first request of a burst shares its messages and fsyncs with the whole burst.
         let is_unloaded = self.backlog_at.is_none_or(|backlog_at| backlog_at < work.admitted_at);
         let usual = baseline.observe(now, latency, is_unloaded);
+        self.pacing.observe(usual);
+
         let allowed = usual + target;
         let delay = latency.saturating_sub(usual);
         let is_queue_short = delay < target * 2 / 3;
@@ -360,6 +406,26 @@ mod tests {
         let mut jitter = (0..).map(|page| page * 13 % 21);
         let share = link_share(|_| Duration::from_millis(150 + jitter.next().unwrap()));
         assert!(share > 0.9, "{share}");
+    }
+
+    #[test]
+    fn an_empty_window_refills_in_small_bursts_within_a_long_round_trip() {
+        let mut server = BatchingServer::default();
+        server.settle(Duration::from_millis(150));
+        let BatchingServer { mut window, now, .. } = server;
+
+        let mut bursts = Vec::new();
+        for millis in 150..300 {
+            let now = now + Duration::from_millis(millis);
+            let before = window.in_flight;
+            while window.opens_at() <= now {
+                let work = window.admit(now, COST);
+                window.pace(work);
+            }
+            bursts.push(window.in_flight - before);
+        }
+        assert!(!window.has_room());
+        assert!(bursts.iter().all(|burst| *burst < window.size / 10), "{bursts:?}");
     }
 
     #[test]

@@ -13,15 +13,16 @@
 use super::released::ReleasedRequests;
 use super::requester::Requester;
 use super::{Dispatch, RequestCallback, RoutedRequest};
-use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
+use fulcrum_server::fair_queue::{FairQueue, KeyspaceLoads, Response, Ticket};
 use fulcrum_server::metrics::gauge;
+use fulcrum_server::routing::NodeContact;
 use fulcrum_server::threads::PerThread;
 use fulcrum_types::RequestError;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// The number of requests in flight, and those of them that wait.
@@ -42,20 +43,30 @@ pub(super) struct Admission {
 type ReleaseCallback = Box<dyn FnOnce(Instant, Ticket) + Send>;
 
 /// The requests that wait before their first attempt.
-#[derive(Default)]
 struct WaitingRequests {
     queue: FairQueue<ReleaseCallback>,
+    light_at_nodes: watch::Receiver<KeyspaceLoads>,
     /// Whether [`release_waiting`] runs.
     has_task: bool,
 }
 
+impl WaitingRequests {
+    /// Passes a new report of the nodes to the queue.
+    fn follow_nodes(&mut self) {
+        if self.light_at_nodes.has_changed().unwrap_or(false) {
+            self.queue.set_light_at_nodes(self.light_at_nodes.borrow_and_update().clone());
+        }
+    }
+}
+
 impl Admission {
-    pub(super) fn new(in_flight_max: usize, in_flight_gauge: IntGauge) -> Self {
+    pub(super) fn new(in_flight_max: usize, in_flight_gauge: IntGauge, nodes: &NodeContact) -> Self {
+        let light_at_nodes = nodes.light_keyspaces();
         Self {
             in_flight: AtomicUsize::new(0),
             in_flight_max,
             in_flight_gauge,
-            waiting: Mutex::default(),
+            waiting: Mutex::new(WaitingRequests { queue: FairQueue::default(), light_at_nodes, has_task: false }),
             completed: Notify::new(),
             released: PerThread::default(),
         }
@@ -157,6 +168,7 @@ impl Permit {
         }
 
         admission.set_in_flight(in_flight);
+        waiting.follow_nodes();
         let ticket = waiting.queue.arrive(dispatch.mono(now), keyspace, &request.operation);
         Ok(Self { dispatch: dispatch.clone(), requests, ticket, response: None })
     }

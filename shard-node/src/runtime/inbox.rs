@@ -14,7 +14,7 @@ use crate::telemetry::traces::EntryContext;
 use fulcrum_node::event::{Event, RequestId};
 use fulcrum_replication::Message;
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
-use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
+use fulcrum_types::{Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, RequestError, TraceContext};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -341,6 +341,11 @@ impl Inbox {
     /// Number of requests accepted and not yet answered.
     pub(crate) fn outstanding(&self) -> usize {
         self.queues().outstanding
+    }
+
+    /// See [`FairQueue::light_keyspace`].
+    pub(crate) fn light_keyspace(&self, now: Mono) -> Option<(KeyspaceId, u64)> {
+        self.queues().requests.light_keyspace(now)
     }
 
     /// Number of requests rejected and messages dropped since the start.

@@ -101,7 +101,9 @@ impl internal::shard_server::Shard for ShardService {
         _: Request<internal::GroupTimesRequest>,
     ) -> Result<Response<internal::GroupTimesResponse>, Status> {
         let (oldest_ms, newest_ms) = self.context.inquire(Inquiry::GroupTimes).await?.unwrap_or_default();
-        Ok(Response::new(internal::GroupTimesResponse { oldest_ms, newest_ms }))
+        let now = self.context.clock.now().mono;
+        let (keyspace, light_load) = self.context.inbox.light_keyspace(now).unwrap_or_default();
+        Ok(Response::new(internal::GroupTimesResponse { oldest_ms, newest_ms, light_keyspace: keyspace.0, light_load }))
     }
 
     async fn certificates(

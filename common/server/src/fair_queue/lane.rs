@@ -113,7 +113,7 @@ impl<T> Lane<T> {
         self.peak.max(self.previous_peak).max(REQUEST)
     }
 
-    fn is_light(&self) -> bool {
+    pub(super) fn is_light(&self) -> bool {
         self.load() <= WINDOW_MIN
     }
 
@@ -183,7 +183,11 @@ impl<T> Lane<T> {
     pub(super) fn start(&mut self, now: Mono, ticket: &mut Ticket) {
         let cost = if ticket.work.needs_window { ticket.cost() } else { 0 };
         self.bulk += ticket.work.bulk();
-        ticket.permit = Some(self.window.admit(now, cost));
+        let permit = self.window.admit(now, cost);
+        if self.is_limited {
+            self.window.pace(permit);
+        }
+        ticket.permit = Some(permit);
     }
 
     pub(super) fn push(&mut self, ticket: Ticket, due: Mono, item: T) {

@@ -212,6 +212,36 @@ fn the_backlog_of_a_flood_drains_when_another_keyspace_comes_into_use() {
     assert_eq!([backlog.len(), start_all(&mut queue, now).len()], [100, 10]);
 }
 
+/// Returns how many of 100 batches a router starts at once, if the nodes report these light keyspaces.
+fn started_beside(light_at_nodes: &[(KeyspaceId, u64)]) -> usize {
+    let mut queue = FairQueue::default();
+    queue.set_light_at_nodes(light_at_nodes.iter().copied().collect());
+    (0..100).for_each(|_| enqueue(&mut queue, Mono(0), FLOOD, &puts(18, 0)));
+    std::iter::from_fn(|| queue.pop(Mono(0) + CLASSIFY_EVERY)).count()
+}
+
+#[test]
+fn a_router_limits_a_flood_for_a_light_keyspace_of_another_router_but_not_for_itself() {
+    assert_eq!(started_beside(&[]), 100);
+    assert_eq!(started_beside(&[(FLOOD, 21)]), 100);
+    assert_eq!(started_beside(&[(QUIET, 21)]), 10);
+    assert_eq!(started_beside(&[(FLOOD, 16), (QUIET, 21)]), 10);
+}
+
+#[test]
+fn a_router_does_not_limit_a_flood_for_an_equal_one_that_is_spread_over_many_nodes() {
+    assert_eq!(started_beside(&[(QUIET, 10_000)]), 100);
+}
+
+#[test]
+fn a_node_reports_a_keyspace_while_its_requests_are_light_and_in_use() {
+    let mut queue = shared_queue();
+    (0..100).for_each(|_| enqueue(&mut queue, Mono(0), FLOOD, &puts(18, 0)));
+    (0..2).for_each(|_| enqueue(&mut queue, Mono(0) + ms(900), FLOOD, &floods()[5].0));
+    enqueue(&mut queue, Mono(0) + ms(900), FLOOD, &puts(18, 0));
+    assert_eq!([1_000, 1_100].map(|time| queue.light_keyspace(Mono(0) + ms(time))), [Some((QUIET, 42)), None]);
+}
+
 #[test]
 fn a_full_window_reopens_in_a_burst_when_it_is_nearly_empty_or_after_8_ms() {
     let mut queue = shared_queue();

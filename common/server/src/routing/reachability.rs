@@ -4,13 +4,17 @@
 //! it cannot send, so that its clients have time to use another router.
 //!
 //! A single node that does not answer is also probed through other nodes, and [`RelayChoice`] decides its route.
+//!
+//! The responses also name the light keyspaces of the nodes, for the [scheduler](crate::fair_queue) of a router.
 
 use super::backends::RelayAddresses;
 use super::relay_choice::{ProbeResults, RelayChoice};
 use super::{Backends, NodeClient, RoutingTable};
-use fulcrum_api::wire::internal::GroupTimesRequest;
+use crate::fair_queue::KeyspaceLoads;
+use fulcrum_api::wire::internal::{GroupTimesRequest, GroupTimesResponse};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_types::NodeId;
+use fulcrum_types::window::WINDOW_MIN;
+use fulcrum_types::{KeyspaceId, NodeId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -18,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// The length of a round, which is also the time limit of its probes.
@@ -25,12 +30,13 @@ const ROUND: Duration = Duration::from_secs(1);
 /// A process is cut off after this many rounds without a response. Rounds do not pass while the process is paused.
 const CUT_OFF_ROUNDS: u64 = 3;
 
-/// Whether this process reaches any shard-node.
+/// What the probes have shown: whether this process reaches any shard-node, and which keyspaces are light there.
 #[derive(Debug, Default)]
 pub struct NodeContact {
     is_established: AtomicBool,
     /// Number of rounds that have begun since the last response.
     rounds_begun: AtomicU64,
+    light_keyspaces: watch::Sender<KeyspaceLoads>,
 }
 
 impl NodeContact {
@@ -38,6 +44,12 @@ impl NodeContact {
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         self.rounds_begun.load(Ordering::Relaxed) > CUT_OFF_ROUNDS
+    }
+
+    /// Returns a receiver of the light keyspaces that the nodes have reported in the last round.
+    #[must_use]
+    pub fn light_keyspaces(&self) -> watch::Receiver<KeyspaceLoads> {
+        self.light_keyspaces.subscribe()
     }
 
     /// Whether a node has answered since the start, and the process is not cut off.
@@ -95,31 +107,43 @@ pub(crate) async fn probe_nodes(table: Arc<RoutingTable>, backends: Backends) {
         for (node, choice) in &mut choices {
             updates.push(update_choice(&backends, &map, *node, choice, &reachable));
         }
-        join_all(updates).await;
+        let responses = join_all(updates).await;
+        backends.contact().light_keyspaces.send_replace(sum_of_light_loads(responses.iter().flatten()));
         backends.set_relays(relay_addresses(&map, &choices));
         round_end.await;
     }
 }
 
-/// Probes the paths to a node at the same time, so that a stall of the node fails all of them.
+/// Probes the paths to a node at the same time, so that a stall of the node fails all of them. Returns the direct
+/// response.
 async fn update_choice(
     backends: &Backends,
     map: &ClusterMap,
     node: NodeId,
     choice: &mut RelayChoice,
     reachable: &[NodeId],
-) {
+) -> Option<GroupTimesResponse> {
     let candidates = choice.candidates(reachable);
     let (direct, relays) =
         tokio::join!(probe_directly(backends, map, node), probe_through(backends, map, node, candidates));
 
     let before = choice.relay();
-    choice.record(&ProbeResults { direct, relays });
+    choice.record(&ProbeResults { direct: direct.is_some(), relays });
     match choice.relay() {
         relay if relay == before => {}
         Some(relay) => tracing::warn!(%node, %relay, "cannot reach a node directly; using a relay; check the network"),
         None => tracing::info!(%node, "a node is directly reachable again"),
     }
+    direct
+}
+
+fn sum_of_light_loads<'a>(responses: impl Iterator<Item = &'a GroupTimesResponse>) -> KeyspaceLoads {
+    let mut loads = KeyspaceLoads::new();
+    for response in responses.filter(|response| response.light_load > 0) {
+        // The limit keeps the arithmetic of the scheduler safe from a wrong response.
+        *loads.entry(KeyspaceId(response.light_keyspace)).or_default() += response.light_load.min(WINDOW_MIN);
+    }
+    loads
 }
 
 fn relay_addresses(map: &ClusterMap, choices: &BTreeMap<NodeId, RelayChoice>) -> RelayAddresses {
@@ -139,7 +163,7 @@ async fn probe_through(backends: &Backends, map: &ClusterMap, node: NodeId, rela
     let mut probes = FuturesUnordered::new();
     for relay in relays {
         if let Some(route) = backends.route(map, relay) {
-            probes.push(async move { (relay, probe(route.relaying_client(node)).await) });
+            probes.push(async move { (relay, probe(route.relaying_client(node)).await.is_some()) });
         }
     }
 
@@ -152,17 +176,14 @@ async fn probe_through(backends: &Backends, map: &ClusterMap, node: NodeId, rela
     working
 }
 
-/// Returns whether a node answers on its own connection.
-async fn probe_directly(backends: &Backends, map: &ClusterMap, node: NodeId) -> bool {
-    let Some(route) = backends.route(map, node) else { return false };
-
-    let has_answered = probe(route.direct_client()).await;
-    if has_answered {
-        backends.contact().confirm();
-    }
-    has_answered
+/// Returns the response of a node on its own connection.
+async fn probe_directly(backends: &Backends, map: &ClusterMap, node: NodeId) -> Option<GroupTimesResponse> {
+    let response = probe(backends.route(map, node)?.direct_client()).await?;
+    backends.contact().confirm();
+    Some(response)
 }
 
-async fn probe(mut client: NodeClient) -> bool {
-    matches!(timeout(ROUND, client.group_times(GroupTimesRequest {})).await, Ok(Ok(_)))
+async fn probe(mut client: NodeClient) -> Option<GroupTimesResponse> {
+    let response = timeout(ROUND, client.group_times(GroupTimesRequest {})).await.ok()?;
+    response.ok().map(tonic::Response::into_inner)
 }
