@@ -46,7 +46,7 @@ pub(crate) struct DayOptions {
     phases: Vec<Phase>,
     /// Loads of the part `floods`.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
-    #[arg(default_value = "gets,puts,pipelined-gets,pipelined-puts,batches,scans,large-values")]
+    #[arg(default_value = "gets,puts,pipelined-gets,pipelined-puts,batches,scans,large-values,other-router")]
     #[arg(default_value_if("short", "true", "gets,puts,pipelined-puts"))]
     floods: Vec<Flood>,
     /// Least amount of data on each node at the start of `timeline`, in MB. With --short: 100.

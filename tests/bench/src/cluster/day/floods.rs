@@ -40,6 +40,8 @@ pub(super) enum Flood {
     Batches,
     Scans,
     LargeValues,
+    /// Batches through another router than that of the light keyspace
+    OtherRouter,
 }
 
 /// What the flood's thread shares with the measuring one.
@@ -70,7 +72,8 @@ pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, repor
     scenario::fill(&busy, KEYS).await?;
     for &flood in &options.floods {
         let name = name_of(&flood);
-        let config = site.application(0)?.deadline(DEADLINE);
+        let router = usize::from(matches!(flood, Flood::OtherRouter));
+        let config = site.application(router)?.deadline(DEADLINE);
         let progress = Arc::new(Progress::default());
         let shared = progress.clone();
         let worker = Worker::start(async move || send(flood, config, &shared).await);
@@ -142,7 +145,7 @@ impl Caller<'_> {
                 let put = async |key| progress.count(put(key).submit(pipeline).await?.await);
                 try_join_all(keys.map(put)).await.map(drop)
             }
-            Flood::Batches => {
+            Flood::Batches | Flood::OtherRouter => {
                 let puts = keys.map(|key| WriteOp::new(key, Mutation::put(self.value.clone())));
                 keyspace
                     .batch_write(puts)

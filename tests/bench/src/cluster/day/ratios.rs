@@ -19,8 +19,9 @@ const RATIO_MIN: f64 = 0.7;
 const ADDED_P99_MAX_MS: f64 = 20.0;
 /// The p99 of the light keyspace alone is the median of this many rounds.
 const ROUNDS_ALONE: usize = 3;
-/// The pause before a measurement. It is longer than the time for which a keyspace counts as in use.
-pub(super) const REST: Duration = Duration::from_millis(1_200);
+/// The pause before a measurement. It is longer than the time for which a keyspace counts as in use at a node,
+/// plus the interval of the routers' probes.
+pub(super) const REST: Duration = Duration::from_millis(2_200);
 
 /// A keyspace that receives 10 requests/s during some measurements.
 pub(super) struct LightKeyspace<'a> {
