@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 const RATIO_MIN: f64 = 0.7;
 const ADDED_P99_MAX_MS: f64 = 20.0;
-/// The p99 of the light keyspace alone is the median of this many rounds.
+/// The p99 of the light keyspace alone is the lowest of this many rounds.
 const ROUNDS_ALONE: usize = 3;
 /// The pause before a measurement. It is longer than the time for which a keyspace counts as in use at a node,
 /// plus the interval of the routers' probes.
@@ -43,13 +43,13 @@ impl<'a> LightKeyspace<'a> {
         let mut light =
             Self { site, mode: plan.mode, p99_alone_ms: 0.0, samples: Vec::new(), onset_samples: Vec::new() };
 
-        // One stall of the machine would otherwise raise the baseline, and thus lower every added p99.
+        // Stalls of the machine would otherwise raise the baseline, and thus lower every added p99.
         let mut p99s_ms = Vec::new();
         for _ in 0..ROUNDS_ALONE {
             light.beside(sleep(plan.round).map(Ok)).await?;
             p99s_ms.push(summary(&std::mem::take(&mut light.samples)).p99_us / 1e3);
         }
-        light.p99_alone_ms = median(p99s_ms);
+        light.p99_alone_ms = p99s_ms.into_iter().fold(f64::INFINITY, f64::min);
         Ok(light)
     }
 
