@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A status costs a router as much as 50 puts, so faster polls would be a load of their own.
+/// Each status involves all nodes, so faster polls would be a load of their own.
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Groups of a keyspace before its scale.
 pub(super) const GROUPS: u32 = 4;
