@@ -4,13 +4,14 @@
 //! third field: `expires_at_ms=` and the time in milliseconds since the Unix epoch.
 
 use super::KeyValueRecord;
+use memchr::{memchr, memchr_iter};
 
 /// The start of the third field.
 const EXPIRY: &str = "expires_at_ms=";
 
 /// Parses a line without its line break.
 pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
-    let mut fields = line.split(|byte| *byte == b'\t');
+    let mut fields = fields(line);
     let key = fields.next().unwrap_or_default();
     let value = fields.next().ok_or("no tab: expected key<TAB>value")?;
 
@@ -25,6 +26,17 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     KeyValueRecord::checked(unescape(key)?, unescape(value)?, expires_at_ms)
 }
 
+/// Splits a line at its tabs.
+fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut start = 0;
+    let ends = memchr_iter(b'\t', line).chain([line.len()]);
+    ends.map(move |end| {
+        let field = &line[start..end];
+        start = end + 1;
+        field
+    })
+}
+
 fn too_many_tabs() -> String {
     format!("more than one tab: a tab inside a key or value must be escaped as \\t; a third field must be {EXPIRY}N")
 }
@@ -35,15 +47,12 @@ fn parse_expiry(field: &[u8]) -> Option<u64> {
 }
 
 /// Reverses [`escape`].
-fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
+fn unescape(mut field: &[u8]) -> Result<Vec<u8>, String> {
     let mut plain = Vec::with_capacity(field.len());
-    let mut bytes = field.iter().copied();
-    while let Some(byte) = bytes.next() {
-        if byte != b'\\' {
-            plain.push(byte);
-            continue;
-        }
+    while let Some(backslash) = memchr(b'\\', field) {
+        plain.extend_from_slice(&field[..backslash]);
 
+        let mut bytes = field[backslash + 1..].iter();
         plain.push(match bytes.next() {
             Some(b'\\') => b'\\',
             Some(b't') => b'\t',
@@ -56,13 +65,15 @@ fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
             }
             None => return Err("a backslash at the end of a field: write it as \\\\".to_owned()),
         });
+        field = bytes.as_slice();
     }
+    plain.extend_from_slice(field);
     Ok(plain)
 }
 
 /// Decodes the two hexadecimal digits after `\x`.
-fn hexadecimal(digits: [Option<u8>; 2]) -> Result<u8, String> {
-    let digit = |digit: Option<u8>| char::from(digit?).to_digit(16);
+fn hexadecimal(digits: [Option<&u8>; 2]) -> Result<u8, String> {
+    let digit = |digit: Option<&u8>| char::from(*digit?).to_digit(16);
     match digits.map(digit) {
         [Some(high), Some(low)] => Ok((high * 16 + low) as u8),
         _ => Err("\\x needs two hexadecimal digits, as in \\x7f".to_owned()),
