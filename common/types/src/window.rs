@@ -48,6 +48,11 @@ pub fn page_cost(bytes: usize) -> u64 {
     (bytes / BYTES_PER_COST) as u64
 }
 
+/// Adds a sample to an average that covers about this many samples.
+fn moving_average(average: Duration, sample: Duration, samples: u32) -> Duration {
+    ((samples - 1) * average + sample) / samples
+}
+
 /// The latency of one kind of work when it does not queue.
 #[derive(Clone, Debug, Default)]
 pub struct Baseline {
@@ -85,7 +90,7 @@ impl Baseline {
         let is_first_estimate = !self.has_seen_unloaded && self.responses <= FIRST_RESPONSES;
         if is_unloaded || is_first_estimate {
             let weight = self.responses.min(AVERAGED_RESPONSES);
-            usual = ((weight - 1) * usual + latency.min(self.ceiling())) / weight;
+            usual = moving_average(usual, latency.min(self.ceiling()), weight);
         }
         *self.usual.insert(usual.min(self.ceiling()))
     }
@@ -156,7 +161,7 @@ struct Pacing {
 
 impl Pacing {
     fn observe(&mut self, usual: Duration) {
-        self.round_trip = ((PACED_RESPONSES - 1) * self.round_trip + usual) / PACED_RESPONSES;
+        self.round_trip = moving_average(self.round_trip, usual, PACED_RESPONSES);
     }
 
     /// Counts work that is this part of the window. Returns whether the work ends a burst.
