@@ -1,6 +1,7 @@
 //! Tests of requests that end, or change their group, without a shard-node.
 
 use super::*;
+use fulcrum_api::wire::internal::ProbeResponse;
 use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
@@ -116,6 +117,23 @@ async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
             let ended = tokio::time::timeout(Duration::from_millis(1), ended).await;
             assert_eq!(ended, Ok(Ok(Some(RequestError::DeadlineExceeded))));
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_waits_in_the_router_only_while_a_node_reports_another_light_keyspace() {
+    let (dispatch, flooding) = dispatch(9);
+    let other = flooding.id.0 + 1;
+    for (light_keyspace, light_load, must_wait) in [(other, 21, true), (0, 0, false), (flooding.id.0, 21, false)] {
+        let response = ProbeResponse { light_keyspace, light_load, ..ProbeResponse::default() };
+        dispatch.backends.contact().report_loads([&response].into_iter());
+        tokio::time::advance(Duration::from_millis(100)).await;
+
+        let operation = write(vec![put(1, 1); 1_000]);
+        let large = RoutedRequest::write(flooding.clone(), flooding.group_of(b"k"), operation, Instant::now());
+        let mut permits = [(); 2].map(|()| Permit::acquire(&dispatch, Instant::now(), &large).unwrap());
+        let started = permits.each_mut().map(|permit| dispatch.admission.start(permit));
+        assert_eq!(started, [true, !must_wait], "{response:?}");
     }
 }
 

@@ -96,14 +96,11 @@ impl internal::shard_server::Shard for ShardService {
         Ok(Response::new(status_to_wire(&node, &groups, &health, scales, metadata_problem)))
     }
 
-    async fn group_times(
-        &self,
-        _: Request<internal::GroupTimesRequest>,
-    ) -> Result<Response<internal::GroupTimesResponse>, Status> {
+    async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
         let (oldest_ms, newest_ms) = self.context.inquire(Inquiry::GroupTimes).await?.unwrap_or_default();
         let now = self.context.clock.now().mono;
         let (keyspace, light_load) = self.context.inbox.light_keyspace(now).unwrap_or_default();
-        Ok(Response::new(internal::GroupTimesResponse { oldest_ms, newest_ms, light_keyspace: keyspace.0, light_load }))
+        Ok(Response::new(internal::ProbeResponse { oldest_ms, newest_ms, light_keyspace: keyspace.0, light_load }))
     }
 
     async fn certificates(

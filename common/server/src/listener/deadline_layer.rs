@@ -47,7 +47,7 @@ const READS: &[&str] = &[
     "/fulcrum.v1.Admin/ListTokens",
     "/fulcrum.v1.Backup/Read",
     "/fulcrum.internal.v1.Shard/NodeStatus",
-    "/fulcrum.internal.v1.Shard/GroupTimes",
+    "/fulcrum.internal.v1.Shard/Probe",
     "/fulcrum.internal.v1.Shard/Certificates",
 ];
 

@@ -8,7 +8,7 @@
 //! The same polls measure the round-trip time to each node.
 
 use super::{Backends, RoutingTable};
-use fulcrum_api::wire::internal::GroupTimesRequest;
+use fulcrum_api::wire::internal::ProbeRequest;
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 use fulcrum_os::Clock;
 use fulcrum_types::{Mono, NodeId, Now};
@@ -151,7 +151,7 @@ impl ClusterClock {
     async fn poll_node(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends, node: NodeId) -> Option<()> {
         let mut client = backends.client(node, table.view().map.address(node)?).ok()?;
         let sent_at = Instant::now();
-        let answer = timeout(ANSWER_TIMEOUT, client.group_times(GroupTimesRequest {})).await;
+        let answer = timeout(ANSWER_TIMEOUT, client.probe(ProbeRequest {})).await;
         let times = answer.ok()?.ok()?.into_inner();
 
         backends.set_round_trip(node, table.learn_round_trip(node, sent_at.elapsed()));

@@ -11,7 +11,7 @@ use super::backends::RelayAddresses;
 use super::relay_choice::{ProbeResults, RelayChoice};
 use super::{Backends, NodeClient, RoutingTable};
 use crate::fair_queue::KeyspaceLoads;
-use fulcrum_api::wire::internal::{GroupTimesRequest, GroupTimesResponse};
+use fulcrum_api::wire::internal::{ProbeRequest, ProbeResponse};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::window::WINDOW_MIN;
 use fulcrum_types::{KeyspaceId, NodeId};
@@ -50,6 +50,16 @@ impl NodeContact {
     #[must_use]
     pub fn light_keyspaces(&self) -> watch::Receiver<KeyspaceLoads> {
         self.light_keyspaces.subscribe()
+    }
+
+    /// Passes the light keyspaces in the responses of one round to the receivers.
+    pub fn report_loads<'a>(&self, responses: impl Iterator<Item = &'a ProbeResponse>) {
+        let mut loads = KeyspaceLoads::new();
+        for response in responses.filter(|response| response.light_load > 0) {
+            // The limit keeps the arithmetic of the scheduler safe from a wrong response.
+            *loads.entry(KeyspaceId(response.light_keyspace)).or_default() += response.light_load.min(WINDOW_MIN);
+        }
+        self.light_keyspaces.send_replace(loads);
     }
 
     /// Whether a node has answered since the start, and the process is not cut off.
@@ -108,7 +118,7 @@ pub(crate) async fn probe_nodes(table: Arc<RoutingTable>, backends: Backends) {
             updates.push(update_choice(&backends, &map, *node, choice, &reachable));
         }
         let responses = join_all(updates).await;
-        backends.contact().light_keyspaces.send_replace(sum_of_light_loads(responses.iter().flatten()));
+        backends.contact().report_loads(responses.iter().flatten());
         backends.set_relays(relay_addresses(&map, &choices));
         round_end.await;
     }
@@ -122,7 +132,7 @@ async fn update_choice(
     node: NodeId,
     choice: &mut RelayChoice,
     reachable: &[NodeId],
-) -> Option<GroupTimesResponse> {
+) -> Option<ProbeResponse> {
     let candidates = choice.candidates(reachable);
     let (direct, relays) =
         tokio::join!(probe_directly(backends, map, node), probe_through(backends, map, node, candidates));
@@ -135,15 +145,6 @@ async fn update_choice(
         None => tracing::info!(%node, "a node is directly reachable again"),
     }
     direct
-}
-
-fn sum_of_light_loads<'a>(responses: impl Iterator<Item = &'a GroupTimesResponse>) -> KeyspaceLoads {
-    let mut loads = KeyspaceLoads::new();
-    for response in responses.filter(|response| response.light_load > 0) {
-        // The limit keeps the arithmetic of the scheduler safe from a wrong response.
-        *loads.entry(KeyspaceId(response.light_keyspace)).or_default() += response.light_load.min(WINDOW_MIN);
-    }
-    loads
 }
 
 fn relay_addresses(map: &ClusterMap, choices: &BTreeMap<NodeId, RelayChoice>) -> RelayAddresses {
@@ -177,13 +178,13 @@ async fn probe_through(backends: &Backends, map: &ClusterMap, node: NodeId, rela
 }
 
 /// Returns the response of a node on its own connection.
-async fn probe_directly(backends: &Backends, map: &ClusterMap, node: NodeId) -> Option<GroupTimesResponse> {
+async fn probe_directly(backends: &Backends, map: &ClusterMap, node: NodeId) -> Option<ProbeResponse> {
     let response = probe(backends.route(map, node)?.direct_client()).await?;
     backends.contact().confirm();
     Some(response)
 }
 
-async fn probe(mut client: NodeClient) -> Option<GroupTimesResponse> {
-    let response = timeout(ROUND, client.group_times(GroupTimesRequest {})).await.ok()?;
+async fn probe(mut client: NodeClient) -> Option<ProbeResponse> {
+    let response = timeout(ROUND, client.probe(ProbeRequest {})).await.ok()?;
     response.ok().map(tonic::Response::into_inner)
 }

@@ -426,10 +426,7 @@ impl Shard for FixedReceiptShard {
         Err(Status::unimplemented("not used in this test"))
     }
 
-    async fn group_times(
-        &self,
-        _: Request<internal::GroupTimesRequest>,
-    ) -> Result<Response<internal::GroupTimesResponse>, Status> {
+    async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
         Err(Status::unimplemented("not used in this test"))
     }
 

@@ -5,7 +5,7 @@
 //! cause no probes.
 
 use super::{Outbox, Route};
-use fulcrum_api::wire::internal::GroupTimesRequest;
+use fulcrum_api::wire::internal::ProbeRequest;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -87,7 +87,7 @@ pub(super) async fn monitor(route: Arc<Route>, outbox: Arc<Outbox>) {
         // The node's event loop answers this call, so a paused node fails it, too.
         let time_limit = PROBE_TIMEOUT + *liveness.round_trip.lock();
         let mut client = route.current().client;
-        if let Ok(Ok(_)) = timeout(time_limit, client.group_times(GroupTimesRequest {})).await {
+        if let Ok(Ok(_)) = timeout(time_limit, client.probe(ProbeRequest {})).await {
             liveness.responded();
         }
         if liveness.responses() != responses_before {
