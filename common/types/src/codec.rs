@@ -159,6 +159,23 @@ pub fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     }))
 }
 
+/// Copies byte strings into one allocation, which lives as long as any of the copies.
+pub fn pack<'a, I: Iterator<Item = &'a [u8]> + Clone>(parts: I) -> impl Iterator<Item = Bytes> + use<'a, I> {
+    let mut buffer = Vec::with_capacity(parts.clone().map(<[u8]>::len).sum());
+    for part in parts.clone() {
+        buffer.extend_from_slice(part);
+    }
+
+    let mut rest = Bytes::from(buffer);
+    parts.map(move |part| rest.split_to(part.len()))
+}
+
+/// For `#[serde(deserialize_with)]`: decodes a list of byte strings that are dropped together. See [`pack`].
+pub(crate) fn packed<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Bytes>, D::Error> {
+    let parts = Vec::<&[u8]>::deserialize(from)?;
+    Ok(pack(parts.iter().copied()).collect())
+}
+
 /// Removes a value from the start of `rest`.
 pub fn take<T: DeserializeOwned>(rest: &mut Bytes) -> Result<T, Malformed> {
     let (value, left) = sharing(rest, decode_prefix)?;
@@ -247,6 +264,16 @@ mod tests {
             assert_eq!(encoded.as_ptr_range().contains(&decoded[0].mutation.value().unwrap().as_ptr()), is_shared);
             assert_eq!(decoded, [op]);
         }
+    }
+
+    #[test]
+    fn the_keys_of_a_get_share_one_allocation() {
+        let query = crate::Query::get(vec!["ab".into(), "".into(), "c".into()]);
+        let decoded: crate::Query = decode(&encode(&query)).unwrap();
+        assert_eq!(decoded, query);
+
+        let crate::Query::Get { keys, .. } = decoded else { panic!("{decoded:?}") };
+        assert_eq!(keys[0].as_ptr_range().end, keys[2].as_ptr());
     }
 
     #[test]

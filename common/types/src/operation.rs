@@ -70,6 +70,7 @@ pub enum Query {
     /// coalesced query fails instead.
     Get {
         /// The keys.
+        #[serde(deserialize_with = "crate::codec::packed")]
         keys: Vec<Bytes>,
         /// Whether each key comes from a separate client request. Such requests must not delay each other. If one key
         /// would have to wait for a transaction's decision, the whole query therefore fails at once with

@@ -120,12 +120,11 @@ impl LocalReplica {
         keys: &[Bytes],
         coalesced: bool,
     ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
-        self.machine.prefetch(keys);
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
 
-        for key in keys {
-            let value = match self.machine.get(&node.io.store, key) {
+        for found in self.machine.get_many(&node.io.store, keys) {
+            let value = match found {
                 // This evaluation will be repeated. Continue, so that the blocks of the other keys are loaded in
                 // parallel.
                 Err(StorageError::NotInMemory) => None,

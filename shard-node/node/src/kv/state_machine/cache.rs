@@ -6,7 +6,9 @@
 //!
 //! A key and its encoded record share one allocation, so a hit costs few misses in the processor's cache.
 
+use bytes::Bytes;
 use foldhash::fast::RandomState;
+use fulcrum_types::codec;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
@@ -16,6 +18,9 @@ const ENTRY_BYTES: usize = 80;
 
 /// A generation has room for at least this many entries. Larger records are not cached.
 const ENTRIES_MIN: usize = 8;
+
+/// A record up to this size is *small*. It is cheap to copy, even if no client needs the copy.
+const SMALL_RECORD_BYTES: usize = 512;
 
 struct Entry {
     hash: u64,
@@ -91,17 +96,34 @@ impl Cache {
         Some(found)
     }
 
+    /// Returns the small young records of these keys, in one allocation. [`Cache::get`] may still find the others.
+    pub(super) fn get_many(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        let mut entries = self.load_by_hash(keys.iter().map(|key| &key[..]));
+        for (entry, key) in entries.iter_mut().zip(keys) {
+            entry.take_if(|entry| !entry.has_key(key) || entry.record().len() > SMALL_RECORD_BYTES);
+        }
+
+        let mut copies = codec::pack(entries.iter().flatten().map(|entry| entry.record()));
+        entries.iter().map(|entry| entry.and_then(|_| copies.next())).collect()
+    }
+
     /// Loads the entries of these keys into the processor's cache. The processor overlaps these loads, whereas the
     /// lookups that follow would wait for one load after the other.
     pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.load_by_hash(keys);
+    }
+
+    /// Loads and returns the young entry with the hash of each key. It can belong to another key.
+    fn load_by_hash<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Option<&Entry>> {
         let hashes = keys.map(|key| self.hasher.hash_one(key));
-        let entries = hashes.filter_map(|hash| self.young.find(hash, |entry| entry.hash == hash));
+        let entries = Vec::from_iter(hashes.map(|hash| self.young.find(hash, |entry| entry.hash == hash)));
 
         // Touch the first, the middle and the last byte. That covers all cache lines of a small entry.
-        for entry in entries.collect::<Vec<_>>() {
+        for entry in entries.iter().flatten() {
             let middle = entry.bytes.get(entry.bytes.len() / 2);
             std::hint::black_box([entry.bytes.first(), middle, entry.bytes.last()].map(Option::<&u8>::copied));
         }
+        entries
     }
 
     /// Adds the record of a key that is not cached.
@@ -123,7 +145,7 @@ impl Cache {
         self.young.insert_unique(entry.hash, entry, |entry| entry.hash);
     }
 
-    /// Updates the record of a key after a write, but only if the key is cached.
+    /// Updates the record of a key after a write, but only if the key is cached. A new key needs a small record.
     pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
         let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.has_key(key));
         if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
@@ -131,25 +153,28 @@ impl Cache {
             return;
         }
 
-        let was_cached = self.forget(key);
-        if was_cached {
+        // The large values of an import would displace the records that clients read.
+        let Some(replaced) = self.remove(key) else { return };
+        let is_new_key = replaced.record().is_empty();
+        if !is_new_key || record.len() <= SMALL_RECORD_BYTES {
             self.insert(key, record);
         }
     }
 
-    /// Removes a key. Returns whether it was cached.
-    pub(super) fn forget(&mut self, key: &[u8]) -> bool {
+    /// Removes a key.
+    pub(super) fn forget(&mut self, key: &[u8]) {
+        self.remove(key);
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<Entry> {
         let hash = self.hasher.hash_one(key);
         if let Ok(found) = self.young.find_entry(hash, |entry| entry.has_key(key)) {
             let (entry, _) = found.remove();
             self.young_bytes -= entry.size();
-            return true;
+            return Some(entry);
         }
-        if let Ok(found) = self.old.find_entry(hash, |entry| entry.has_key(key)) {
-            found.remove();
-            return true;
-        }
-        false
+        let (entry, _) = self.old.find_entry(hash, |entry| entry.has_key(key)).ok()?.remove();
+        Some(entry)
     }
 }
 
@@ -173,11 +198,35 @@ mod tests {
     }
 
     #[test]
+    fn a_get_of_many_keys_returns_each_small_record_at_the_position_of_its_key() {
+        let mut cache = Cache::new(100_000);
+        for (key, record) in [("a", &b"1"[..]), ("absent", b""), ("large", &[0; 1_000]), ("b", b"22")] {
+            cache.insert(key.as_bytes(), record);
+        }
+        let keys = ["b", "unknown", "absent", "large", "a", "b"].map(Bytes::from);
+        let expected = [Some("22"), None, Some(""), None, Some("1"), Some("22")];
+        assert_eq!(cache.get_many(&keys), expected.map(|record| record.map(Bytes::from)));
+    }
+
+    #[test]
+    fn an_import_does_not_displace_the_records_that_clients_read() {
+        let mut cache = Cache::new(100_000);
+        cache.insert(b"read", b"v");
+        for key in (0..1_000u32).map(u32::to_be_bytes) {
+            // A write first looks its key up.
+            cache.insert(&key, b"");
+            cache.update(&key, &[0; 1_000]);
+            assert_eq!(get(&mut cache, &key), None);
+        }
+        assert_eq!(get(&mut cache, b"read"), Some(b"v".into()));
+    }
+
+    #[test]
     fn a_write_updates_a_cached_record_in_either_generation() {
         let mut cache = Cache::new(10_000);
         cache.insert(b"k", b"1");
         cache.rotate_generations();
-        for record in ["2", "3", "longer", ""] {
+        for record in ["2", "3", "", "longer"] {
             cache.update(b"k", record.as_bytes());
             assert_eq!(get(&mut cache, b"k"), Some(record.into()));
         }

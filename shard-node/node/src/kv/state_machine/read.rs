@@ -77,17 +77,20 @@ impl StateMachine {
         self.retries.outcome(store, &self.moves, key, slot, self.time)
     }
 
-    /// Makes the following reads of these keys faster.
-    pub fn prefetch(&self, keys: &[Bytes]) {
-        if keys.len() > 1 {
-            self.values.prefetch_cached(keys.iter().map(|key| &key[..]));
-        }
-    }
-
     /// Returns the value of a key.
     pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<VersionedValue>, StorageError> {
         let now = self.expiry_clock.now();
         Ok(self.values.read_record(store, key)?.and_then(|record| record.visible(now)))
+    }
+
+    /// Returns the value of each key, in their order. An error concerns only its own key.
+    pub(crate) fn get_many(
+        &mut self,
+        store: &Store,
+        keys: &[Bytes],
+    ) -> impl Iterator<Item = Result<Option<VersionedValue>, StorageError>> {
+        let now = self.expiry_clock.now();
+        self.values.read_records(store, keys).map(move |found| Ok(found?.and_then(|record| record.visible(now))))
     }
 
     /// Returns one page of a scan. Its first row may exceed the byte limit.

@@ -89,6 +89,21 @@ impl Values {
         stored.map(|stored| self.place.record(store, key, stored)).transpose()
     }
 
+    /// Like [`Values::read_record`] for each key, but faster. Records that are not cached are read on demand.
+    pub(super) fn read_records(
+        &mut self,
+        store: &Store,
+        keys: &[Bytes],
+    ) -> impl Iterator<Item = Result<Option<ValueRecord>, StorageError>> {
+        let cached = if keys.len() > 1 { self.cache.get_many(keys) } else { Vec::new() };
+        let mut cached = cached.into_iter();
+        keys.iter().map(move |key| match cached.next().flatten() {
+            Some(stored) if stored.is_empty() => Ok(None),
+            Some(stored) => self.place.record(store, key, stored).map(Some),
+            None => self.read_record(store, key),
+        })
+    }
+
     /// Whether a condition holds for a key with the record `found`.
     pub(super) fn holds(
         &mut self,
