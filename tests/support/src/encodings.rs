@@ -183,7 +183,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         visitor.visit_bytes(b"bytes")
     }
 
-    /// Sets of slots and large values borrow their bytes. A set of slots needs this length.
+    /// Sets of slots, large values and the keys of a get borrow their bytes. A set of slots needs this length.
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_borrowed_bytes(&[1; 128])
     }

@@ -96,7 +96,8 @@ impl Cache {
         Some(found)
     }
 
-    /// Returns the small young records of these keys, in one allocation. [`Cache::get`] may still find the others.
+    /// Returns the record of each key, if it is small and in the young generation. The copies share one allocation.
+    /// [`Cache::get`] may still find the other keys.
     pub(super) fn get_many(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
         let mut entries = self.load_by_hash(keys.iter().map(|key| &key[..]));
         for (entry, key) in entries.iter_mut().zip(keys) {
@@ -145,7 +146,8 @@ impl Cache {
         self.young.insert_unique(entry.hash, entry, |entry| entry.hash);
     }
 
-    /// Updates the record of a key after a write, but only if the key is cached. A new key needs a small record.
+    /// Updates the record of a key after a write, but only if the key is cached. A key that was absent leaves the cache,
+    /// unless its new record is small.
     pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
         let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.has_key(key));
         if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
