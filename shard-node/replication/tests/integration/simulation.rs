@@ -9,6 +9,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
+mod lost_node;
 mod mode_changes;
 mod undetected_faults;
 mod voting_faults;

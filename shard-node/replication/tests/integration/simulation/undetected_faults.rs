@@ -12,6 +12,19 @@ enum Fault {
     OldDiskWithWait,
     /// An older copy of the disk. A loss certificate must list each lost write, or count it if it was compacted.
     OldDisk,
+    /// An older copy or an empty disk in `sync`, with default options. No acknowledged entry may be lost.
+    BadDiskInSync,
+}
+
+impl Fault {
+    /// The modes to try, each with its `min_in_sync`.
+    fn settings(self) -> &'static [(Mode, usize)] {
+        match self {
+            Self::DroppedTail => &[(Mode::Sync, 2), (Mode::Raft, 2), (Mode::Paxos, 2)],
+            Self::OldDiskWithWait | Self::OldDisk => &[(Mode::Sync, 1), (Mode::Sync, 2), (Mode::Raft, 2), (Mode::Paxos, 2)],
+            Self::BadDiskInSync => &[(Mode::Sync, 2)],
+        }
+    }
 }
 
 impl Simulation {
@@ -31,7 +44,11 @@ impl Simulation {
 
     /// Removes the last writes from the disk of `victim`, and stops some of the other nodes.
     fn revert_undetected(&mut self, victim: NodeId, fault: Fault) {
-        self.world.revert_disk(victim, false);
+        if fault == Fault::BadDiskInSync && self.rng.chance(25) {
+            self.world.wipe(victim);
+        } else {
+            self.world.revert_disk(victim, false);
+        }
         self.world.checks.undetected = Some(victim);
         // As after a forced start, the group may lose entries that a certificate then lists.
         self.world.checks.forced |= fault == Fault::OldDisk;
@@ -68,7 +85,7 @@ impl Simulation {
         } else {
             self.disturb_in(mode, 600)
         }
-        if !self.survives_loss_of(victim) {
+        if fault != Fault::BadDiskInSync && !self.survives_loss_of(victim) {
             return Ok(0);
         }
         self.revert_undetected(victim, fault);
@@ -102,10 +119,10 @@ fn run(fault: Fault) -> usize {
     let only = variable("SIM_SEED");
     let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(60), |seed| seed..=seed);
     let (mut broken, mut lossy) = (Vec::new(), 0);
-    for (seed, mode) in seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (seed, mode))) {
+    for (seed, &(mode, min_in_sync)) in seeds.flat_map(|seed| fault.settings().iter().map(move |each| (seed, each))) {
         let mut sim = Simulation::build(seed, mode, |world| {
             world.options.wait_after_restart = fault == Fault::OldDiskWithWait;
-            world.options.min_in_sync = 2;
+            world.options.min_in_sync = min_in_sync;
             world.tracing = only.is_some();
         });
         (sim.loses_disks, sim.replace) = (false, false);
@@ -131,4 +148,9 @@ fn one_old_disk_loses_no_acknowledged_entry_with_wait_after_restart() {
 #[test]
 fn a_certificate_lists_every_write_that_an_old_disk_loses() {
     assert!(run(Fault::OldDisk) > 0, "no run has lost a write");
+}
+
+#[test]
+fn one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
+    assert_eq!(run(Fault::BadDiskInSync), 0);
 }
