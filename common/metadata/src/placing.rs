@@ -280,6 +280,7 @@ fn fill_cluster_state(
 
         let entry = GroupEntry {
             wanted: keyspace.target().replication_factor as usize,
+            min_in_sync: keyspace.options.min_in_sync as usize,
             placed: group.replicas.clone(),
             configuration,
             moving: keyspace.scaling.current.is_some(),

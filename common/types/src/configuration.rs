@@ -34,6 +34,18 @@ impl Member {
     pub fn new(node: impl Into<NodeId>, data: impl Into<DataId>) -> Self {
         Self { node: node.into(), data: data.into() }
     }
+
+    /// A voter of a new group whose data id is unknown, because its node did not answer when the group was founded.
+    #[must_use]
+    pub fn placeholder(node: NodeId) -> Self {
+        Self { node, data: DataId::ZERO }
+    }
+
+    /// Whether this voter is a [placeholder](Self::placeholder). No replica has its data id, so it never votes.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.data == DataId::ZERO
+    }
 }
 
 /// A change of the replication mode. The cluster map requests it, and each group of the keyspace carries it out.

@@ -40,7 +40,7 @@ impl RemainingDuty {
 }
 
 fn has_peer_in_sync(group: &GroupStatus) -> bool {
-    group.core.configuration.in_sync.len() > 1
+    group.core.present_members() > 1
 }
 
 /// In `raft`, `paxos` and `leaderless`, a replica stays in the configuration while it is down. No write waits for it.

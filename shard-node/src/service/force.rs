@@ -25,7 +25,7 @@ pub(super) fn may_force(
     dead: &BTreeSet<NodeId>,
 ) -> Result<(), String> {
     if replica.role == Role::Primary {
-        return Err(format!("this node leads {group} already"));
+        return may_force_primary(group, replica, dead);
     }
     if !mode.is_ordered() {
         return may_force_leaderless(group, replica);
@@ -34,6 +34,21 @@ pub(super) fn may_force(
     check_no_election_possible(group, mode, node, replica, dead)?;
     check_all_have_reported(group, node, replica, dead)?;
     check_log_is_longest(group, replica, dead)
+}
+
+/// A primary has every acknowledged write. It needs a forced start only to give up members that `min_in_sync` needs.
+fn may_force_primary(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<(), String> {
+    if replica.missing_members.is_empty() {
+        return Err(format!("this node leads {group} already"));
+    }
+    match replica.missing_members.iter().find(|member| !dead.contains(member)) {
+        Some(alive) => Err(format!(
+            "{group} was not started: the in-sync member {alive} does not answer its primary, but is considered alive. \
+             Repair its network or disk. If it is lost, retry after its node lease expires (`times.node_lease`, \
+             default 10 s)"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// A `leaderless` group merges the data of all its members, so each of them must answer.

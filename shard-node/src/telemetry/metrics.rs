@@ -299,6 +299,7 @@ mod tests {
             needs_forced_start: false,
             peers: Vec::new(),
             waits_for: Vec::new(),
+            missing_members: Vec::new(),
             probed: Vec::new(),
         };
         GroupStatus {

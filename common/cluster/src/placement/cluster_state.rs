@@ -78,6 +78,8 @@ pub struct NodeEntry {
 pub struct GroupEntry {
     /// Number of replicas that the keyspace requires.
     pub wanted: usize,
+    /// The keyspace's `min_in_sync`. A primary keeps dead members rather than fall below it.
+    pub min_in_sync: usize,
     /// Nodes that host the group according to the cluster map. These nodes keep its data.
     pub placed: Vec<NodeId>,
     /// The current configuration of the group.

@@ -211,9 +211,10 @@ impl<'a> Turn<'a> {
 
     /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
     /// the primary can still reach the replica, so the replica needs no rebuild. Always false for draining nodes. Also
-    /// false in `raft`, `paxos` and `leaderless`, where dead replicas stay in the in-sync set.
+    /// false where dead replicas stay in the in-sync set: in `raft`, `paxos` and `leaderless`, and below `min_in_sync`.
     fn is_reached_by_primary(&self, group: &GroupEntry, node: NodeId) -> bool {
-        let primary_evicts_dead = !group.is_voting() && !group.is_leaderless();
+        let has_minimum = living_members(self.cluster_state, group).count() >= group.min_in_sync;
+        let primary_evicts_dead = !group.is_voting() && !group.is_leaderless() && has_minimum;
         primary_evicts_dead && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }
 

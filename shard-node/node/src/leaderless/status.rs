@@ -79,6 +79,7 @@ impl LeaderlessService {
             needs_forced_start: status.needs_forced_start,
             peers: status.peers.iter().map(peer).collect(),
             waits_for: Vec::new(),
+            missing_members: Vec::new(),
             probed: Vec::new(),
         }
     }

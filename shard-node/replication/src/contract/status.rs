@@ -102,11 +102,22 @@ pub struct Status {
     pub needs_forced_start: bool,
     /// The members for which this restarted replica waits before it takes part in an election.
     pub waits_for: Vec<NodeId>,
+    /// At a `sync` primary: the members that do not answer, if fewer than `min_in_sync` do. They stay in the in-sync
+    /// set, so the group commits nothing.
+    pub missing_members: Vec<NodeId>,
     /// The primary's view of its peers. Empty at other replicas.
     pub peers: Vec<PeerStatus>,
     /// Log positions that other replicas have reported within the last two `grace` periods. Replicas report them only
     /// while there is no primary.
     pub probed: Vec<ProbedReplica>,
+}
+
+impl Status {
+    /// Size of the in-sync set without the [missing members](Self::missing_members).
+    #[must_use]
+    pub fn present_members(&self) -> usize {
+        self.configuration.in_sync.len() - self.missing_members.len()
+    }
 }
 
 /// The end of another replica's log, as reported by that replica.

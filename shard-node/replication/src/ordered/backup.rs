@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | follow the primary's log | `append`, `snapshots` |
 //! | support the primary's lease, and serve reads | `promises`, `staleness` |
-//! | elect a new primary | `campaign`, `reports`; `in_sync` by compare-and-swap; `votes` and `fetch` by votes |
+//! | elect a new primary | `campaign`, `reports`; `in_sync` and `founding` by compare-and-swap; `votes` and `fetch` by votes |
 //! | detect and record lost entries | `reverted`, `divergence`, `certificate` |
 
 mod append;
@@ -15,6 +15,7 @@ mod campaign;
 mod certificate;
 mod divergence;
 mod fetch;
+mod founding;
 mod in_sync;
 mod promises;
 mod reports;

@@ -57,6 +57,8 @@ pub struct LogExtent {
     pub reverted_from: DataId,
     /// Whether the replica has dropped an unreadable tail, so that it may lack entries that it has acknowledged.
     pub has_dropped_tail: bool,
+    /// Whether a primary or an election has confirmed the log since the replica's start.
+    pub is_confirmed: bool,
     /// Whether the replica takes no part in elections, because it waits for other members after a restart.
     pub waits: bool,
     /// In a [`Body::ProbeReply`]: the incarnation that sent the probe. An answer to an earlier incarnation can be older
@@ -128,6 +130,8 @@ pub enum Body {
         /// The backup's node is about to stop. The primary should remove the backup from the in-sync set, so that
         /// commits do not wait for a stopped node.
         leaving: bool,
+        /// See [`LogExtent::is_confirmed`].
+        is_log_confirmed: bool,
         /// Set while a former primary sends a snapshot that covers this index. The primary should keep the later
         /// entries, and start no snapshot of its own.
         awaited_snapshot: Option<Index>,

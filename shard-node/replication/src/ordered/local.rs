@@ -15,6 +15,7 @@ mod epochs;
 mod invariants;
 mod metadata;
 mod mode_change;
+mod placeholders;
 mod restart;
 
 pub(super) use mode_change::ModeFencing;
@@ -31,7 +32,7 @@ use crate::contract::{
 use durability::Durability;
 use epochs::EpochClaims;
 use fulcrum_types::{
-    BootId, DataId, Entry, Epoch, GroupConfiguration, Index, Member, Mono, NodeId, Now, ReplicatedTime, WriteId,
+    BootId, DataId, Entry, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, ReplicatedTime, WriteId,
 };
 use metadata::MetadataView;
 use restart::Restart;
@@ -166,6 +167,12 @@ impl LocalState {
     /// Whether the in-sync set lists this replica with its current data id.
     pub(super) fn is_member(&self) -> bool {
         self.hard.configuration.has_member(self.me)
+    }
+
+    /// The in-sync set loses a member with intact data only if this many members remain (rule "minimum in sync").
+    /// `async` has no such floor, because a former primary must leave the set before it can drop its lost entries.
+    pub(super) fn in_sync_floor(&self) -> usize {
+        if self.mode() == Mode::Sync { self.options.min_in_sync } else { 1 }
     }
 
     /// The other nodes of the group, including members that should no longer hold a replica.

@@ -49,6 +49,8 @@ pub(crate) struct Primary {
     /// When this replica began to lead.
     since: Mono,
     next_heartbeat: Mono,
+    /// Earliest time at which this primary asks the metadata store again whether it was deposed.
+    next_read: Mono,
 
     /// Index of this epoch's no-op. Once it is committed, all inherited entries are committed as well (rule
     /// "new epoch").
@@ -72,8 +74,13 @@ pub(crate) struct Primary {
 
 impl Primary {
     /// Starts to lead the current epoch. The configuration must name this replica, and this incarnation must have
-    /// recorded the epoch as led.
-    pub(super) fn lead(local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) -> Self {
+    /// recorded the epoch as led. `silent_predecessor` is the primary whose silence has caused the election.
+    pub(super) fn lead(
+        local: &mut LocalState,
+        now: Now,
+        silent_predecessor: Option<NodeId>,
+        effects: &mut Vec<Effect>,
+    ) -> Self {
         assert!(local.is_member(), "a replica outside the in-sync set must not lead");
         local.confirm_log(effects);
 
@@ -83,6 +90,7 @@ impl Primary {
             peers: local.peers().map(|node| (node, PeerProgress::new(node, noop, now.mono))).collect(),
             since: now.mono,
             next_heartbeat: now.mono + local.options().heartbeat,
+            next_read: now.mono,
             noop,
             is_ready: false,
             barrier: noop,
@@ -94,6 +102,12 @@ impl Primary {
             hand_over: None,
             to_sync: ChangeToSync::default(),
         };
+
+        // The predecessor can still be a member. Waiting for its silence again would prolong the failover, so it counts
+        // as disconnected until it acknowledges any heartbeat.
+        if let Some(peer) = silent_predecessor.and_then(|node| primary.peers.get_mut(&node)) {
+            peer.note_disconnected(Mono::default());
+        }
 
         // Append the no-op, and announce the new epoch.
         primary.tend_time(local, now);
@@ -146,14 +160,23 @@ impl Primary {
         if now.mono >= self.next_heartbeat {
             self.next_heartbeat = now.mono + local.options().heartbeat;
             self.send_heartbeats(local, now, effects);
-            // Without contact, only the metadata store can tell that another replica has taken over.
-            if !self.has_contact(local, now.mono) {
-                local.read_configuration(now, effects);
-            }
+            self.check_if_deposed(local, now, effects);
         }
 
         self.tend_pace(local, now, effects);
         self.advance(local, now, effects);
+    }
+
+    /// Without contact, only the metadata store can tell that another replica has taken over. A primary can lack
+    /// members for hours, so it then asks less often.
+    fn check_if_deposed(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        if self.has_contact(local, now.mono) || now.mono < self.next_read {
+            return;
+        }
+        if !self.missing_members(local, now.mono).is_empty() {
+            self.next_read = now.mono + local.options().grace;
+        }
+        local.read_configuration(now, effects);
     }
 
     fn reset_peer_timers(&mut self, now: Mono) {

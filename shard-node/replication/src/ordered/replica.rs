@@ -80,8 +80,8 @@ impl OrderedReplica {
             }
             (Input::Leave, _) => self.on_leave(now, effects),
             (Input::HandOver { to }, Some(primary)) => primary.begin_hand_over(local, now, to, effects),
-            (Input::ForcePromotion { checked }, None) if checked == local.configuration().version => {
-                self.backup.force_start(local, now.mono, effects);
+            (Input::ForcePromotion { checked }, _) if checked == local.configuration().version => {
+                self.on_force_promotion(now.mono, effects);
             }
 
             // The role or the configuration has changed since the runner decided on these inputs.
@@ -108,6 +108,7 @@ impl OrderedReplica {
     /// Takes the next step towards leading, or reports that the group has no primary.
     fn tick_backup(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.backup.end_abandoned_incoming(now.mono);
+        self.local.claim_placeholder(now, effects);
         self.try_to_lead(now, effects);
         self.campaign(now, effects);
 
@@ -221,6 +222,7 @@ impl OrderedReplica {
             staleness: None,
             needs_forced_start: false,
             waits_for: if trusts_primary { Vec::new() } else { local.waits_for(now) },
+            missing_members: Vec::new(),
             peers: Vec::new(),
             probed: Vec::new(),
         }
@@ -247,6 +249,7 @@ impl Replica for OrderedReplica {
             status.role = Role::Primary;
             status.ready = primary.is_ready();
             status.lease_left = primary.lease_until(local, now.mono).map(|until| until.since(now.mono));
+            status.missing_members = primary.missing_members(local, now.mono);
             status.peers = primary.peer_status(local, now.mono);
             if primary.serving_lease(local, now.mono).is_some() {
                 status.staleness = Some(Duration::ZERO);

@@ -529,6 +529,12 @@ const TOO_RARE: [&str; 22] = [
 const IN_CHANGE_TO_SYNC: [&str; 4] =
     ["VoteWhileFrozen", "LeaveVotesWithMajority", "LeaveVotesAfterCancel", "WithdrawProposedChange"];
 
+/// Planted bugs that need a node that never returns, or an undetected old disk. Their own searches find them.
+#[cfg(planted)]
+fn has_own_search(bug: &str) -> bool {
+    lost_node::BUGS.iter().any(|(name, _)| *name == bug) || undetected_faults::BUGS.contains(&bug)
+}
+
 /// Seeds that have found rare bugs. The search tries them first.
 #[cfg(planted)]
 const FIRST_SEEDS: [u64; 10] = [39, 56, 98, 140, 155, 166, 266, 430, 559, 2113];
@@ -539,7 +545,8 @@ fn planted_bugs_are_found() {
     let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
     let mut survivors = Vec::new();
     let wanted = std::env::var("SIM_BUG").ok();
-    let is_wanted = |bug: &&str| wanted.as_ref().map_or(!TOO_RARE.contains(bug), |name| name == bug);
+    let is_wanted =
+        |bug: &&str| wanted.as_ref().map_or(!TOO_RARE.contains(bug) && !has_own_search(bug), |name| name == bug);
     for bug in fulcrum_types::planted::of("ordered").filter(is_wanted) {
         let _active = fulcrum_types::planted::activate(bug);
         let hunt = |seed: u64| {

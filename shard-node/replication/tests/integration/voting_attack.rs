@@ -150,12 +150,12 @@ fn groups_elect_a_primary_although_messages_and_syncs_are_slow() {
 #[test]
 fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     let mut world = group_with(Mode::Paxos, 3, |options| options.retain_bytes = 400);
-    // Only n1 has the entries from index 4 on. Entry 4 is so large that compaction stops exactly at that entry.
+    // Only n1 has the entries from index 2 on. Entry 2 is so large that compaction stops exactly at that entry.
     world.partitioned.extend([(N1, N2), (N1, N3)]);
     world.propose(N1, &["x".repeat(700).as_str(), "b", "c"]);
     world.settle();
     world.crash(N1);
-    // n2 wins the next epoch, but no other replica receives its entry at index 4.
+    // n2 wins the next epoch, but no other replica receives its entry at index 2.
     let mut slow = SlowWorld::new(world, 1, 1);
     let has_voted = |slow: &SlowWorld| slow.world.nodes[&N3].durable.hard.as_ref().is_some_and(|h| h.voted.is_some());
     while !has_voted(&slow) {
@@ -163,7 +163,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     }
     slow.world.partitioned.insert((N2, N3));
     slow.pass(200);
-    let last = slow.world.nodes[&N2].volatile.position_at(Index(4));
+    let last = slow.world.nodes[&N2].volatile.position_at(Index(2));
     assert_eq!(last.epoch, Epoch(2));
     slow.world.partitioned = [link(N1, N2), link(N2, N3)].concat().into_iter().collect();
     slow.world.restart(N1);
@@ -174,7 +174,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
         slow.pass(20);
     }
     let compacted = slow.world.nodes[&N3].status(slow.world.time).map(|s| s.compacted.index.0);
-    assert_eq!(compacted, Some(4));
+    assert_eq!(compacted, Some(2));
     slow.crash(N1);
     slow.pass(3_000);
     // Which replica campaigns first depends on when the link is repaired, so try several delays.

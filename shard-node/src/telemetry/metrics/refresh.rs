@@ -88,7 +88,7 @@ impl NodeMetrics {
 
     /// Sets the gauges that only a group's primary exports, so that each group has one series.
     fn add_primary(&self, status: &GroupStatus, labels: &[&str]) {
-        self.in_sync_replicas.with_label_values(labels).set(gauge(status.core.configuration.in_sync.len()));
+        self.in_sync_replicas.with_label_values(labels).set(gauge(status.core.present_members()));
         self.min_in_sync.with_label_values(labels).set(i64::from(status.min_in_sync));
         self.group_ready.with_label_values(labels).set(i64::from(status.core.ready));
         self.add_transactions(&status.name, &status.transactions);

@@ -51,6 +51,7 @@ fn acknowledge(persisted: u64) -> Message {
         round: 0,
         own_clock: Mono(0),
         leaving: false,
+        is_log_confirmed: true,
     };
     message(1, body)
 }

@@ -6,6 +6,7 @@
 //! - Each configuration version identifies one configuration. Within an epoch, successive configurations differ by one
 //!   voter. The next change waits until the no-op that followed the previous change is committed (rules
 //!   "one voter change" and "voter replacement").
+//! - Only one data id ever fills a placeholder (rule "founding").
 
 use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
 use fulcrum_replication::Status;
@@ -152,12 +153,16 @@ impl Voting {
     ) -> Result<Option<&'static str>, String> {
         let GroupConfiguration { version, epoch, .. } = *configuration;
         let content = (configuration.primary, configuration.in_sync.clone());
-        if let Some(known) = self.configurations.get(&(group, version)) {
-            return if *known == content {
-                Ok(None)
-            } else {
-                Err(format!("{group} has two configurations {version}: {known:?} and {content:?}"))
-            };
+        if let Some(known) = self.configurations.get_mut(&(group, version)) {
+            if known.0 != content.0 || differences(&known.1, &content.1) > 0 {
+                return Err(format!("{group} has two configurations {version}: {known:?} and {content:?}"));
+            }
+
+            // Remember the first data id that fills a placeholder, so that a second one is a difference.
+            for (voter, seen) in known.1.iter_mut().zip(&content.1).filter(|(voter, _)| voter.is_placeholder()) {
+                *voter = *seen;
+            }
+            return Ok(None);
         }
         let before = self.configurations.get(&(group, version.prev()));
         let changes = before.map_or(0, |(_, voters)| differences(voters, &content.1));
@@ -174,9 +179,10 @@ impl Voting {
     }
 }
 
-/// Returns the number of members that only one of the two sets has.
+/// Returns the number of members that only one of the two sets has. A placeholder matches any data id of its node.
 fn differences(one: &[Member], other: &[Member]) -> usize {
-    let only_in = |a: &[Member], b: &[Member]| a.iter().filter(|member| !b.contains(member)).count();
+    let is_same = |a: &Member, b: &Member| a == b || (a.node == b.node && (a.is_placeholder() || b.is_placeholder()));
+    let only_in = |a: &[Member], b: &[Member]| a.iter().filter(|x| !b.iter().any(|y| is_same(x, y))).count();
     only_in(one, other) + only_in(other, one)
 }
 
@@ -207,6 +213,18 @@ mod tests {
         assert_eq!(votes(2, 1, (3, 2)), Ok(()), "a late message of an earlier epoch");
         assert!(votes(2, 2, (2, 2)).is_err(), "a second candidate");
         assert!(votes(4, 1, (3, 2)).is_err(), "the vote is not on disk");
+    }
+
+    #[test]
+    fn a_placeholder_is_filled_once() {
+        let mut seen = Voting::default();
+        let mut knows = |data: u64| {
+            let mut founded = configuration(1, 0, &[1, 2]);
+            founded.in_sync.push(Member::new(3, data));
+            seen.check_configuration(GROUP, &founded)
+        };
+        assert_eq!([knows(0), knows(3), knows(0)], [Ok(None), Ok(None), Ok(None)]);
+        assert!(knows(4).is_err(), "a second data id");
     }
 
     #[test]

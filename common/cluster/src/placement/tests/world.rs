@@ -55,6 +55,7 @@ impl World {
             };
             let entry = GroupEntry {
                 wanted,
+                min_in_sync: wanted / 2 + 1,
                 placed: replicas,
                 configuration,
                 moving: false,
@@ -192,13 +193,15 @@ impl World {
                 let Some(next) = c.in_sync.iter().map(|m| m.node).find(|n| alive.contains(n)) else {
                     continue;
                 };
-                c.in_sync.retain(|m| Some(m.node) != c.primary);
                 c.primary = Some(next);
                 c.epoch = c.epoch.next();
             } else {
                 let primary = c.primary;
                 let listed = c.replicas.clone();
-                c.in_sync.retain(|m| Some(m.node) == primary || (alive.contains(&m.node) && listed.contains(&m.node)));
+                c.in_sync.retain(|m| Some(m.node) == primary || listed.contains(&m.node));
+                if c.in_sync.iter().filter(|m| alive.contains(&m.node)).count() >= group.min_in_sync {
+                    c.in_sync.retain(|m| alive.contains(&m.node));
+                }
                 for node in c.replicas.iter().filter(|n| alive.contains(n)) {
                     let joined = c.in_sync.iter().any(|m| m.node == *node);
                     let learnt = self.learning.entry((*id, *node)).or_insert(0);

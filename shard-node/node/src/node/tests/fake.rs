@@ -83,6 +83,7 @@ pub(super) fn status(role: Role) -> Status {
         needs_forced_start: false,
         peers: Vec::new(),
         waits_for: Vec::new(),
+        missing_members: Vec::new(),
         probed: Vec::new(),
     }
 }

@@ -210,6 +210,7 @@ impl Backup {
             round: self.promises.round(),
             own_clock: now.mono,
             leaving: local.is_leaving(),
+            is_log_confirmed: local.is_log_confirmed(),
             awaited_snapshot: self.await_former_snapshot(local, now.mono),
         };
         local.envelope_after_appends(now).send(leader, body, effects);

@@ -16,7 +16,7 @@ use crate::contract::{Effect, Header};
 use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{BootId, Epoch, LogPosition, Mono, NodeId, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// State of an election campaign.
 #[derive(Clone, Debug, Default)]
@@ -70,6 +70,13 @@ pub(super) struct ProbeRound {
     /// The newest epoch of the peers that have answered.
     pub(super) newest_epoch: Epoch,
     pub(super) answers: BTreeMap<NodeId, ProbeAnswer>,
+}
+
+impl ProbeRound {
+    /// The peers that have answered, and reported a working disk.
+    pub(super) fn followers(&self) -> BTreeSet<NodeId> {
+        self.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node).collect()
+    }
 }
 
 /// The content of a [`Body::ProbeReply`].
@@ -210,13 +217,19 @@ impl Backup {
 
     /// Reports this replica's log extent and data id to its peers while there is no primary. From these reports, the
     /// peers detect that the group has lost all its data, or that the configured primary has lost its data and cannot
-    /// lead again. A configured primary that lost its data reports without waiting for a timeout.
+    /// lead again. A configured primary that lost its data reports without waiting for a timeout, and so does a replica
+    /// of a new group.
     pub(crate) fn report_without_primary(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let is_primary_silent = now.mono >= self.promises.election_timeout() + local.options().grace;
         let is_lost_primary = local.configuration().primary == Some(local.me().node) && !local.is_member();
+        if !self.is_report_due(now.mono) {
+            return;
+        }
 
-        if (is_primary_silent || is_lost_primary) && self.is_report_due(now.mono) {
+        if is_primary_silent || is_lost_primary {
             local.read_configuration(now, effects);
+            self.exchange_extents(local, now, effects);
+        } else if local.epoch() == Epoch::ZERO && local.peers().next().is_some() {
             self.exchange_extents(local, now, effects);
         }
     }
@@ -246,6 +259,7 @@ impl Backup {
             leader_commit: self.leader_commit,
             reverted_from: local.hard_state().reverted_from,
             has_dropped_tail: local.has_dropped_tail(),
+            is_confirmed: local.is_log_confirmed(),
             waits: local.must_wait(local.log().last()),
             asked_by: BootId::ZERO,
         }
@@ -276,6 +290,15 @@ impl Backup {
         probe.next_send = now.mono + local.options().retry_after;
         for peer in local.peers().filter(|peer| !probe.answers.contains_key(peer)) {
             local.envelope(now).send(peer, Body::Probe { extent }, effects);
+        }
+    }
+
+    /// Repeats the probe of a new group to a peer that has just sent one itself. The peer probably did not have its
+    /// replica yet when the first probe arrived.
+    pub(crate) fn probe_founder(&self, local: &LocalState, now: Now, peer: NodeId, effects: &mut Vec<Effect>) {
+        let is_awaited = self.campaign.probe.as_ref().is_some_and(|probe| !probe.answers.contains_key(&peer));
+        if is_awaited && local.epoch() == Epoch::ZERO {
+            local.envelope(now).send(peer, Body::Probe { extent: self.extent(local) }, effects);
         }
     }
 

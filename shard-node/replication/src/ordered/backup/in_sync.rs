@@ -5,7 +5,7 @@
 //! higher rank wait longer. Before it campaigns, a candidate asks the other members for the extent of their logs. In
 //! `async`, the candidate defers to any reachable, eligible member with a more advanced log.
 //!
-//! `raft` and `paxos` use this election only for the first start of a group and for a forced start.
+//! `raft` and `paxos` use this election only to [found](super::founding) a group and for a forced start.
 
 use super::Backup;
 use super::campaign::{CampaignReason, ProbeRound, rank};
@@ -23,9 +23,7 @@ use std::time::Duration;
 /// the other members seem unable to take over.
 const MAX_DEFERRALS: u32 = 3;
 /// A candidate leaves another one this many `retry_after` periods to take over.
-const TURN_RETRIES: u32 = 2;
-/// In a new group, a candidate with a suspect wall clock waits for this many more `grace` periods.
-const SUSPECT_CLOCK_GRACES: u32 = 4;
+pub(super) const TURN_RETRIES: u32 = 2;
 /// A restarted candidate waits for this many `grace` periods for the answers to its probe.
 const RESTART_ANSWER_GRACES: u32 = 2;
 
@@ -34,11 +32,13 @@ const RESTART_ANSWER_GRACES: u32 = 2;
 pub(super) struct Failover {
     /// How often the candidate has let other members campaign first.
     deferrals: u32,
-    /// Set only if too few peers answered the probe. Contains the peers that did answer and reported a working disk.
+    /// Set in a new group, and if too few peers answered the probe. Contains the peers that did answer and reported a working disk.
     reached: Option<BTreeSet<NodeId>>,
     /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
     /// lease at the metadata store.
     gone_primary: Option<(Epoch, NodeId)>,
+    /// The epoch that this replica last proposed because a primary was silent, and that primary.
+    silent_primary: Option<(Epoch, NodeId)>,
     /// Earliest time at which the candidate asks for the lease of the primary's node again.
     next_lease_read: Mono,
 }
@@ -50,16 +50,20 @@ impl Failover {
         self.reached = None;
     }
 
+    pub(super) fn deferrals(&self) -> u32 {
+        self.deferrals
+    }
+
     /// Whether the node stays in the in-sync set after the election. If too few members answered the probe, the silent
     /// members are removed, because commits would wait for them. If enough members answered, the silent members stay,
     /// because they may return soon.
-    fn was_reached(&self, node: NodeId) -> bool {
+    pub(super) fn was_reached(&self, node: NodeId) -> bool {
         self.reached.as_ref().is_none_or(|reached| reached.contains(&node))
     }
 }
 
 /// What a candidate does next. `reached` lists the healthy peers that answered the probe, if they were too few.
-enum CampaignStep {
+pub(super) enum CampaignStep {
     /// It is not this replica's turn yet.
     Wait,
     /// Ask the peers for the extent of their logs.
@@ -91,12 +95,18 @@ impl Backup {
         if reason == CampaignReason::PrimarySilent && self.must_pause(local, now.mono) {
             return self.read_lease_of_primary(local, now.mono, effects);
         }
+
+        // A proposal that removes members needs a recent response of the store. A candidate that has found too few
+        // peers can wait for hours, so it reads only when it would propose.
+        let step = self.next_step(local, now, reason);
+        let proposes = matches!(step, CampaignStep::Propose | CampaignStep::ProposeAfterProbe { .. });
+        let is_stuck = self.campaign.failover.deferrals > MAX_DEFERRALS || local.must_wait(local.log().last());
         let keeps_members = matches!(reason, CampaignReason::Restarted | CampaignReason::Planned);
-        if !keeps_members && !local.hears_store(now.mono) {
+        if !keeps_members && (proposes || !is_stuck) && !local.hears_store(now.mono) {
             return local.read_configuration(now, effects);
         }
 
-        match self.next_step(local, now, reason) {
+        match step {
             CampaignStep::Wait => {}
             CampaignStep::Probe => self.probe_peers(local, now, effects),
             CampaignStep::RepeatProbe => self.send_probes(local, now, effects),
@@ -109,6 +119,9 @@ impl Backup {
                 self.end_probe(reached);
                 self.campaign.failover.deferrals = deferrals;
                 self.campaign.is_triggered_by_peer = false;
+                if deferrals > MAX_DEFERRALS {
+                    self.read_lease_of_primary(local, now.mono, effects);
+                }
                 self.promises.set_election_timeout(now.mono + local.options().retry_after * TURN_RETRIES);
             }
         }
@@ -116,18 +129,10 @@ impl Backup {
 
     fn next_step(&self, local: &LocalState, now: Now, reason: CampaignReason) -> CampaignStep {
         match reason {
-            CampaignReason::NewGroup if now.mono < self.turn_in_new_group(local, now) => CampaignStep::Wait,
-            CampaignReason::NewGroup | CampaignReason::Forced | CampaignReason::Planned => CampaignStep::Propose,
+            CampaignReason::NewGroup => self.next_step_of_founding(local, now),
+            CampaignReason::Forced | CampaignReason::Planned => CampaignStep::Propose,
             CampaignReason::PrimarySilent | CampaignReason::Restarted => self.next_step_of_failover(local, now, reason),
         }
-    }
-
-    /// Returns the earliest time at which this replica may campaign to be the first primary of a new group. A replica
-    /// whose wall clock seems wrong waits longer than all others.
-    fn turn_in_new_group(&self, local: &LocalState, now: Now) -> Mono {
-        let options = local.options();
-        let turn = self.promises.election_timeout() + options.retry_after * (TURN_RETRIES * rank(local));
-        if local.wall_clocks.is_own_suspect(now) { turn + options.grace * SUSPECT_CLOCK_GRACES } else { turn }
     }
 
     /// A candidate waits for its turn, probes the other members for the extent of their logs, and then proposes itself
@@ -141,7 +146,7 @@ impl Backup {
         }
 
         let rivals = rivals(local);
-        if rivals.is_empty() {
+        if rivals.is_empty() && (has_restarted || self.may_replace_primary_alone(local)) {
             return CampaignStep::Propose;
         }
         match &self.campaign.probe {
@@ -161,14 +166,14 @@ impl Backup {
     ) -> CampaignStep {
         // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
         // reachable, and its proposal keeps all members in the in-sync set.
-        let followers = probe.answers.iter().filter(|(_, answer)| answer.healthy).map(|(node, _)| *node);
+        let followers = probe.followers();
         let is_restarted_primary = reason == CampaignReason::Restarted;
-        let reaches_enough = is_restarted_primary || 1 + followers.clone().count() >= local.options().enough_members();
+        let reaches_enough = is_restarted_primary || 1 + followers.len() >= local.options().enough_members();
         let has_enough_answers = reaches_enough && rivals.iter().all(|rival| probe.answers.contains_key(rival));
         if !has_enough_answers && now.mono.since(probe.since) < self.answer_timeout(local) {
             return CampaignStep::RepeatProbe;
         }
-        let reached = if reaches_enough { None } else { Some(followers.collect()) };
+        let reached = if reaches_enough { None } else { Some(followers) };
 
         if self.may_lack_acknowledged(local, probe) || local.must_wait(local.log().last()) {
             // Reset `deferrals`, so that the next probe waits the longest time for answers. The member with the longer
@@ -183,7 +188,23 @@ impl Backup {
         if should_defer && deferrals < MAX_DEFERRALS {
             return CampaignStep::Defer { reached, deferrals: deferrals + 1 };
         }
+
+        // A primary that answers lacks the same members as this replica.
+        let has_primary_answered = local.configuration().primary.is_some_and(|node| probe.followers().contains(&node));
+        let is_futile = (has_primary_answered && local.in_sync_floor() > 1) || !self.may_replace_primary_alone(local);
+        if !reaches_enough && is_futile {
+            return CampaignStep::Defer { reached, deferrals: deferrals.saturating_add(1) };
+        }
         CampaignStep::ProposeAfterProbe { reached }
+    }
+
+    /// Whether this replica may take over although it reaches too few peers. It could then serve nothing, but it would
+    /// tell clients why, and bring new replicas up to date.
+    ///
+    /// The old primary stays a member. Two members that cannot reach each other must not depose each other forever, so
+    /// a replica replaces only a primary that it has followed, or that is gone.
+    fn may_replace_primary_alone(&self, local: &LocalState) -> bool {
+        local.in_sync_floor() == 1 || self.promises.heartbeat_ack().is_some() || self.is_primary_gone(local)
     }
 
     fn end_probe(&mut self, reached: Option<BTreeSet<NodeId>>) {
@@ -214,9 +235,12 @@ impl Backup {
     }
 
     /// Proposes a new epoch with this replica as its primary.
-    fn propose_self(&self, local: &mut LocalState, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) {
+    fn propose_self(&mut self, local: &mut LocalState, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) {
         let current = local.configuration();
         let epoch = if reason == CampaignReason::Forced { local.hard_state().forced } else { current.epoch.next() };
+        if reason == CampaignReason::PrimarySilent {
+            self.campaign.failover.silent_primary = current.primary.map(|primary| (epoch, primary));
+        }
 
         // An epoch is unverified if its primary may lack committed entries.
         let is_verified = match reason {
@@ -240,16 +264,13 @@ impl Backup {
     /// The in-sync set with which the new epoch begins.
     fn first_members(&self, local: &LocalState, reason: CampaignReason) -> Vec<Member> {
         let me = local.me();
-        let mut members = local.configuration().in_sync.clone();
-        match reason {
-            CampaignReason::NewGroup | CampaignReason::Forced => members.clear(),
+        let mut members = match reason {
+            CampaignReason::NewGroup => self.founders(local),
+            CampaignReason::Forced => Vec::new(),
             // The old primary holds all entries as well, so it stays in the set.
-            CampaignReason::Restarted | CampaignReason::Planned => {}
-            CampaignReason::PrimarySilent => {
-                members.retain(|member| Some(member.node) != local.configuration().primary);
-                members.retain(|member| member.node == me.node || self.campaign.failover.was_reached(member.node));
-            }
-        }
+            CampaignReason::Restarted | CampaignReason::Planned => local.configuration().in_sync.clone(),
+            CampaignReason::PrimarySilent => self.members_after_failover(local),
+        };
 
         // The candidate joins with its current data id, which replaces any older one.
         if !members.contains(&me) {
@@ -258,6 +279,30 @@ impl Backup {
             members.sort_unstable();
         }
         members
+    }
+
+    /// The members without the old primary and the unreachable ones. If too few would remain, all members stay that
+    /// still have their data (rule "minimum in sync"). The new primary then replaces them by learners.
+    fn members_after_failover(&self, local: &LocalState) -> Vec<Member> {
+        let current = local.configuration();
+        let is_me = |member: &Member| member.node == local.me().node;
+        let mut members = current.in_sync.clone();
+        members.retain(|member| Some(member.node) != current.primary);
+        members.retain(|member| is_me(member) || self.campaign.failover.was_reached(member.node));
+
+        // A member with an unconfirmed log could not take over without this replica.
+        let confirmed = members.iter().filter(|member| is_me(member) || self.reports().is_log_confirmed(member.node));
+        if confirmed.count() < local.in_sync_floor() {
+            members = current.in_sync.clone();
+            members.retain(|member| !self.reports().lost_its_data(local, *member));
+        }
+        members
+    }
+
+    /// The primary whose silence has made this replica propose `epoch`.
+    pub(crate) fn silent_predecessor(&self, epoch: Epoch) -> Option<NodeId> {
+        let (proposed, primary) = self.campaign.failover.silent_primary?;
+        (proposed == epoch).then_some(primary)
     }
 
     /// Answers the probe of another candidate. If this log is longer, this replica campaigns without awaiting its turn.
@@ -293,14 +338,16 @@ impl Backup {
         }
     }
 
+    fn is_primary_gone(&self, local: &LocalState) -> bool {
+        let current = local.configuration();
+        let gone = self.campaign.failover.gone_primary;
+        gone.is_some_and(|(epoch, node)| epoch == current.epoch && Some(node) == current.primary)
+    }
+
     /// Whether the last failover is too recent for another one, and the primary may be merely slow.
     fn must_pause(&self, local: &LocalState, now: Mono) -> bool {
         let current = local.configuration();
-        let is_gone = self
-            .campaign
-            .failover
-            .gone_primary
-            .is_some_and(|(epoch, node)| epoch == current.epoch && Some(node) == current.primary);
+        let is_gone = self.is_primary_gone(local);
         let has_lost_data =
             current.listed_primary().is_some_and(|primary| self.reports().lost_its_data(local, primary));
         let is_disconnected = self.promises.disconnected_at().is_some();

@@ -58,11 +58,19 @@ impl PeerReports {
             .collect()
     }
 
+    /// A peer with the data id that it has reported.
+    pub(super) fn member(&self, node: NodeId) -> Option<Member> {
+        self.reports.get(&node).map(|report| Member { node, data: report.data })
+    }
+
     /// Whether a peer has reported the data id with which the in-sync set lists it.
     pub(super) fn is_intact_member(&self, local: &LocalState, node: NodeId) -> bool {
-        self.reports
-            .get(&node)
-            .is_some_and(|report| local.configuration().has_member(Member { node, data: report.data }))
+        self.member(node).is_some_and(|member| local.configuration().has_member(member))
+    }
+
+    /// Whether a peer has reported that its log is confirmed.
+    pub(super) fn is_log_confirmed(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|report| report.extent.is_confirmed)
     }
 
     /// Whether the member's node is known to have a different data id than the configuration lists.
@@ -131,5 +139,6 @@ impl PeerReports {
 fn can_elect_without(local: &LocalState, is_lost: impl Fn(Member) -> bool) -> bool {
     let members = &local.configuration().in_sync;
     let needed = if local.is_voting() { majority_of(members.len()) } else { 1 };
-    members.iter().filter(|member| !is_lost(**member)).count() >= needed
+    // A placeholder has no data to lose.
+    members.iter().filter(|member| member.is_placeholder() || !is_lost(**member)).count() >= needed
 }

@@ -9,7 +9,7 @@
 //! The `set_` methods change the hard state only in memory, so that a new epoch, its vote and its configuration can
 //! share one atomic write. Methods with an `effects` parameter emit their write themselves.
 
-use super::LocalState;
+use super::{LocalState, placeholders};
 use crate::contract::Effect;
 use fulcrum_types::{Epoch, GroupConfiguration, Index, Mono, NodeId};
 
@@ -58,7 +58,13 @@ impl LocalState {
     }
 
     /// Persists a newer configuration. No compare-and-swap on the older one can succeed any more.
-    pub(crate) fn install_configuration(&mut self, now: Mono, next: GroupConfiguration, effects: &mut Vec<Effect>) {
+    pub(crate) fn install_configuration(&mut self, now: Mono, mut next: GroupConfiguration, effects: &mut Vec<Effect>) {
+        // The author of `next` may not know yet that a placeholder was filled.
+        placeholders::fill(&mut next, &self.hard.configuration.in_sync);
+        if let Some(record) = self.record() {
+            placeholders::fill(&mut next, &record.in_sync);
+        }
+
         self.forget_attempts();
         self.failover_backoff.note_change(now, &self.hard.configuration, &next, &self.options);
         self.hard.configuration = next;

@@ -11,11 +11,15 @@
 //! - Too few members are silent or suspect to have committed an entry without the others. Every member with a dropped
 //!   tail is suspect. If there is none, any one member is assumed to run on an older copy.
 //!
+//! In `sync`, a member with a longer log counts as silent instead. It has no other committed entries than the members
+//! with intact disks, and it may have failed since it answered.
+//!
 //! For example, a commit needs 3 of 5 voters. One silent voter and one suspect cannot have committed anything alone, so
 //! the log is verified. With two silent voters, it is not.
 //!
 //! | situation | wait for a verified log |
 //! | --- | --- |
+//! | `sync` with a `min_in_sync` of 2 or more | unlimited |
 //! | the replica has dropped a tail | unlimited |
 //! | the keyspace has the option `wait_after_restart` | unlimited |
 //! | the runner has not checked yet whether the disk is an older copy | unlimited |
@@ -242,12 +246,13 @@ impl LocalState {
 
     /// Whether a log that ends at `candidate` holds every committed entry that this replica may have forgotten.
     pub(crate) fn is_verified(&self, candidate: LogPosition) -> bool {
-        // A longer log disproves the candidate's, and a complete set of answers proves it.
+        // A voter's longer log disproves the candidate's, and a complete set of answers proves it.
         let count = |wanted| self.comparisons(candidate).filter(|(_, comparison)| *comparison == wanted).count();
-        if count(Comparison::Longer) > 0 {
+        let longer = count(Comparison::Longer);
+        if longer > 0 && self.is_voting() {
             return false;
         }
-        let silent = count(Comparison::Silent);
+        let silent = count(Comparison::Silent) + longer;
         if silent == 0 {
             return true;
         }
@@ -264,7 +269,8 @@ impl LocalState {
 
     /// Whether this replica must not help to elect the candidate, however long the other members stay silent.
     pub(crate) fn must_wait(&self, candidate: LogPosition) -> bool {
-        let needs_proof = self.options.wait_after_restart || self.restart.awaits_disk_check || self.has_dropped_tail();
+        let always_waits = self.options.wait_after_restart || self.in_sync_floor() > 1;
+        let needs_proof = always_waits || self.restart.awaits_disk_check || self.has_dropped_tail();
         needs_proof && !self.is_async() && self.is_member() && !self.is_verified(candidate)
     }
 

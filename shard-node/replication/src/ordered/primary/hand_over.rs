@@ -131,9 +131,8 @@ impl Primary {
 
 /// Whether a member may be the successor.
 fn can_succeed(local: &LocalState, now: Mono, peer: &PeerProgress, requested: Option<NodeId>) -> bool {
-    // Do not choose a silent voter as successor. `raft` and `paxos` keep silent voters in the configuration,
-    // whereas `sync` and `async` remove silent members.
-    if local.is_voting() && !peer.is_responsive(now, local.options()) {
+    // Silent voters stay in the configuration, and so do the silent members that `min_in_sync` needs.
+    if !peer.is_responsive(now, local.options()) {
         return false;
     }
 

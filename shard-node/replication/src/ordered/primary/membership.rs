@@ -9,6 +9,9 @@
 //! - It is no longer a replica of the group.
 //! - Its node is about to stop.
 //!
+//! In `sync`, a member that is silent, slow or stopping stays unless `min_in_sync` other members remain (rule "minimum
+//! in sync"). It has every committed entry, so the group can continue with it if this primary is lost.
+//!
 //! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
 //! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
 //! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
@@ -37,6 +40,9 @@ impl Tolerance {
         Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false }
     }
 
+    /// Keeps every member that still has its data.
+    const UNLIMITED: Self = Self { silence: Duration::MAX, keeps_slow: true, keeps_disconnected: true };
+
     /// How long members may be silent before the primary removes them, if only `remaining` members would remain.
     ///
     /// Removed members cannot take over. If clients cannot reach this primary either, the group would then be
@@ -44,7 +50,7 @@ impl Tolerance {
     ///
     /// - If the primary can accept writes without the silent members, it removes them after `silent_after` plus one
     ///   `grace`.
-    /// - Otherwise, removing them would only restore reads, so the primary waits `silent_after` plus two `grace`
+    /// - Otherwise the mode is `async`, and removing them would only restore reads. So the primary waits `silent_after` plus two `grace`
     ///   periods. It does not remove them at all during the pause after a recent failover, because they cannot take
     ///   over during that pause.
     fn with_few_members(local: &LocalState, now: Mono, remaining: usize) -> Self {
@@ -149,10 +155,31 @@ impl Primary {
         if wanted.len() < local.options().min_in_sync {
             wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
         }
+        if self.count_confirmed(local, &wanted) < local.in_sync_floor() {
+            return self.members_within(local, now, Tolerance::UNLIMITED);
+        }
         if wanted.len() < local.options().enough_members() {
             wanted = self.members_within(local, now, Tolerance::with_few_members(local, now, wanted.len()));
         }
         wanted
+    }
+
+    /// Number of members that have confirmed their logs. Another member could not take over without this primary.
+    fn count_confirmed(&self, local: &LocalState, members: &[Member]) -> usize {
+        let is_confirmed = |member: &&Member| self.progress_of(**member).is_some_and(|peer| peer.is_log_confirmed);
+        members.iter().filter(|member| **member == local.me() || is_confirmed(member)).count()
+    }
+
+    /// The members that do not answer, if they stay in the in-sync set because too few others would remain.
+    pub(crate) fn missing_members(&self, local: &LocalState, now: Mono) -> Vec<NodeId> {
+        let configuration = local.configuration();
+        let is_missing =
+            |peer: &&PeerProgress| !peer.is_responsive(now, local.options()) && configuration.is_in_sync(peer.node);
+        let missing = self.peers.values().filter(is_missing);
+        if configuration.in_sync.len() - missing.clone().count() >= local.in_sync_floor() {
+            return Vec::new();
+        }
+        missing.map(|peer| peer.node).collect()
     }
 
     /// The in-sync set under one tolerance, sorted. It always contains this primary.

@@ -58,6 +58,8 @@ pub(super) struct PeerProgress {
     pub(super) awaited_snapshot: Option<Index>,
     /// Whether the peer's node is about to stop.
     pub(super) is_leaving: bool,
+    /// Whether the peer's incarnation has confirmed its log, so that it could take over without another member.
+    pub(super) is_log_confirmed: bool,
     /// How fast the peer's disk is.
     pub(super) pace: Pace,
 
@@ -91,6 +93,8 @@ struct Liveness {
     round_trip: RoundTrip,
     /// When the runner last reported that the connection to the peer cannot be opened.
     disconnected_at: Option<Mono>,
+    /// When the peer first answered in this epoch.
+    first_heard: Option<Mono>,
     /// When the primary noticed the last restart of the peer.
     restarted_at: Option<Mono>,
 }
@@ -129,6 +133,7 @@ impl PeerProgress {
             own_clock: None,
             awaited_snapshot: None,
             is_leaving: false,
+            is_log_confirmed: false,
             pace: Pace::default(),
 
             next,
@@ -189,6 +194,7 @@ impl PeerProgress {
         if self.boot.is_some() {
             self.liveness.restarted_at = Some(now);
         }
+        self.liveness.first_heard.get_or_insert(now);
         if self.data.is_some_and(|data| data != header.data) {
             self.persisted = Index::ZERO;
             self.applied = Index::ZERO;
@@ -203,6 +209,7 @@ impl PeerProgress {
         self.own_clock = None;
         self.pace = Pace::default();
         self.is_leaving = false;
+        self.is_log_confirmed = false;
         self.abort_transfer(effects);
     }
 
@@ -266,6 +273,11 @@ impl PeerProgress {
 
     pub(super) fn last_heard(&self) -> Mono {
         self.liveness.last_heard
+    }
+
+    /// Time since the peer's first answer in this epoch. Zero if it has not answered.
+    pub(super) fn known_for(&self, now: Mono) -> Duration {
+        now.since(self.liveness.first_heard.unwrap_or(now))
     }
 
     pub(super) fn silence(&self, now: Mono) -> Duration {

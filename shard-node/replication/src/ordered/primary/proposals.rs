@@ -8,8 +8,8 @@
 //! | `AcknowledgeAlone` | the same with fewer members, if the proposal is a *resolution* |
 //! | `Abandon` (UNKNOWN) | the primary steps down, or has withheld the answer for `acknowledge_within` |
 //!
-//! A resolution ([`Proposal::ends_doubt`]) ends prepared transactions. It releases their locks, so it must not wait for
-//! missing replicas.
+//! A resolution ([`Proposal::ends_doubt`]) ends prepared transactions. It releases their locks, so it does not wait until
+//! the in-sync set has grown, as after a forced start.
 
 use super::Primary;
 use super::time::next_entry;
@@ -171,6 +171,14 @@ impl Primary {
 
     /// The current limits for proposals (rule "minimum in sync"), or the reason to reject all of them.
     fn admission(&self, local: &LocalState, now: Mono) -> Result<Admission, ProposalError> {
+        // Commits wait for the missing members, so not even a resolution could succeed.
+        let need = local.options().min_in_sync;
+        let missing = self.missing_members(local, now).len();
+        let have = local.configuration().in_sync.len() - missing;
+        if missing > 0 {
+            return Err(ProposalError::NotEnoughReplicas { have, need });
+        }
+
         if !self.is_ready || !local.time.is_anchored() {
             return Err(ProposalError::NotReady);
         }
@@ -178,8 +186,6 @@ impl Primary {
             return Err(ProposalError::Fenced);
         }
 
-        let have = local.configuration().in_sync.len();
-        let need = local.options().min_in_sync;
         let shortage = if have < need { Some(ProposalError::NotEnoughReplicas { have, need }) } else { None };
 
         let answered = self.proposals.answered;

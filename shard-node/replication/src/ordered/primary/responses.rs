@@ -30,6 +30,7 @@ impl Primary {
             round,
             own_clock,
             leaving,
+            is_log_confirmed,
             awaited_snapshot,
         } = message.body
         else {
@@ -56,6 +57,7 @@ impl Primary {
         peer.round = peer.round.max(round);
         peer.own_clock = peer.own_clock.max(Some(own_clock));
         peer.is_leaving = leaving;
+        peer.is_log_confirmed |= is_log_confirmed;
         peer.awaited_snapshot = awaited_snapshot;
 
         // A promise extends the lease, unless the primary has released it since.

@@ -16,6 +16,9 @@ use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now, Payload};
 
+/// A replica that answers has this many `grace` periods to fill its placeholder.
+const PLACEHOLDER_GRACES: u32 = 3;
+
 impl Primary {
     /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas
     /// in the metadata store.
@@ -93,7 +96,9 @@ impl Primary {
         let removed = voters
             .iter()
             .copied()
-            .filter(|voter| *voter != local.me() && (!replicas.contains(&voter.node) || self.has_lost_data(*voter)))
+            .filter(|voter| {
+                *voter != local.me() && (!replicas.contains(&voter.node) || self.has_lost_data(local, now, *voter))
+            })
             .min_by_key(|voter| self.is_voter_alive(local, now, *voter))?;
         let remaining: Vec<Member> = voters.iter().copied().filter(|voter| *voter != removed).collect();
 
@@ -113,8 +118,12 @@ impl Primary {
         learner.member()
     }
 
-    fn has_lost_data(&self, voter: Member) -> bool {
-        self.peers.get(&voter.node).is_some_and(|peer| peer.has_other_data_than(voter))
+    /// Whether the voter's node answers with another data id. A replica that cannot fill its placeholder in time also
+    /// counts, so that it joins without the metadata store.
+    fn has_lost_data(&self, local: &LocalState, now: Mono, voter: Member) -> bool {
+        let Some(peer) = self.peers.get(&voter.node) else { return false };
+        let may_fill = voter.is_placeholder() && peer.known_for(now) < local.options().grace * PLACEHOLDER_GRACES;
+        peer.has_other_data_than(voter) && !may_fill
     }
 
     fn is_voter_alive(&self, local: &LocalState, now: Mono, voter: Member) -> bool {

@@ -46,8 +46,9 @@ impl OrderedReplica {
     }
 
     /// Accepts a newer configuration from the metadata store, from a peer or from this replica's own compare-and-swap.
-    /// Ignores older ones.
+    /// An older one can only fill placeholders.
     pub(super) fn adopt(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
+        self.local.fill_placeholders(&next, effects);
         if let Some(reviewed) = self.review(now.mono, next, effects) {
             self.install(now, reviewed, effects);
         }
@@ -221,7 +222,8 @@ impl OrderedReplica {
         // The claim must be durable before the first entry of the epoch exists.
         if local.has_claimed_epoch() && local.disk().is_hard_state_durable() {
             backup.stop_following();
-            self.primary = Some(Primary::lead(local, now, effects));
+            let silent_predecessor = backup.silent_predecessor(local.epoch());
+            self.primary = Some(Primary::lead(local, now, silent_predecessor, effects));
         }
     }
 
@@ -242,6 +244,18 @@ impl OrderedReplica {
         // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
         self.local.persist_hard_state(effects);
         self.backup.promises.set_election_timeout(now.mono + self.local.options().retry_after);
+    }
+
+    /// Begins a forced start. A primary does so only if missing members stop its group.
+    pub(super) fn on_force_promotion(&mut self, now: Mono, effects: &mut Vec<Effect>) {
+        let Some(primary) = &self.primary else { return self.backup.force_start(&mut self.local, now, effects) };
+        if primary.missing_members(&self.local, now).is_empty() {
+            return;
+        }
+
+        self.step_down("an operator forced a start", effects);
+        self.local.give_up_claim();
+        self.local.prepare_forced_start(effects);
     }
 
     /// Becomes a learner if the postponed check has found that the disk is an older copy.

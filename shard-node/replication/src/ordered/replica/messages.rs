@@ -13,7 +13,7 @@ use crate::contract::{Effect, Header, Message};
 use crate::ordered::backup::{CampaignProgress, ProbeAnswer, compare_extent};
 use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::ModeFencing;
-use fulcrum_types::{LogPosition, Mono, NodeId, Now};
+use fulcrum_types::{LogPosition, Member, Mono, NodeId, Now};
 
 /// What a replica does with a message after it has compared the epochs.
 enum EpochFencing {
@@ -51,7 +51,23 @@ impl OrderedReplica {
             EpochFencing::RejectAndInform => return self.local.send_configuration(now, from, effects),
             EpochFencing::Reject => return,
         }
+        self.exchange_placeholders(now, from, &message.body, effects);
         self.deliver(now, from, message, effects);
+    }
+
+    /// Lets a replica learn from a voter itself that it has filled its placeholder, in case the store is down by then.
+    /// The replica sends its configuration, and the voter answers with its own.
+    fn exchange_placeholders(&self, now: Now, from: NodeId, body: &Body, effects: &mut Vec<Effect>) {
+        let local = &self.local;
+        let must_send = match body {
+            Body::Stale { configuration } => {
+                configuration.has_member(Member::placeholder(local.me().node)) && local.is_member()
+            }
+            _ => local.has_placeholder_for(from),
+        };
+        if must_send {
+            local.send_configuration(now, from, effects);
+        }
     }
 
     fn fence_epoch(&self, header: Header, body: &Body) -> EpochFencing {
@@ -175,6 +191,7 @@ impl OrderedReplica {
         } else {
             self.backup.answer_rival(&mut self.local, now, from, header, extent, effects);
         }
+        self.backup.probe_founder(&self.local, now, from, effects);
     }
 
     /// Records the extent of a peer's log, and continues the campaign that has asked for it.

@@ -1,7 +1,7 @@
 //! Test rig for one core. The test simulates the core's peers, its disk and the metadata store.
 
 use bytes::Bytes;
-use fulcrum_replication::ordered::{Body, HeartbeatClocks, OrderedReplica};
+use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent, OrderedReplica};
 use fulcrum_replication::{
     CasOutcome, Effect, HardState, Header, Input, LogChange, Message, Options, Replica, RestoredState, Status,
 };
@@ -128,6 +128,16 @@ impl Rig {
         panic!("the core proposed no configuration change: {:?}", self.status());
     }
 
+    /// Lets these peers answer the first probe of a new group, and the core become its primary.
+    pub fn found_with(&mut self, peers: &[u64]) {
+        let mut effects = self.pass(25);
+        for peer in peers {
+            let reply = Body::ProbeReply { extent: LogExtent::default(), eligible: false, healthy: true };
+            effects.extend(self.hear(*peer, 0, 1, reply));
+        }
+        self.grant(&effects).expect("the core must propose itself");
+    }
+
     /// Lets the first configuration change in `effects` succeed. None if there is none.
     pub fn grant(&mut self, effects: &[Effect]) -> Option<Vec<Effect>> {
         let (attempt, mut proposal) = effects.iter().find_map(|effect| match effect {
@@ -157,6 +167,7 @@ impl Rig {
             round: 0,
             own_clock: self.mono(),
             leaving: false,
+            is_log_confirmed: true,
         };
         let epoch = self.status().epoch.0;
         self.hear(from, epoch, version, body)

@@ -27,7 +27,7 @@ impl Load {
     fn new() -> Self {
         let mut rig = Rig::new(Mode::Sync, |options, _| options.min_in_sync = 2);
         rig.configure(new_group(&[1, 2, 3]));
-        rig.win();
+        rig.found_with(&[2, 3]);
         let mut load = Self {
             ordered: vec![0; rig.status().last.index.0 as usize],
             rig,

@@ -10,16 +10,20 @@ use fulcrum_types::{GroupId, Mode, NodeId};
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The nodes start within this time, in ms. It is longer than a restarted replica waits for answers.
 const STARTS_WITHIN: u64 = 8_000;
+/// The node is lost within this time, in ms.
+const LOST_WITHIN: u64 = 10_000;
 /// The other nodes must acknowledge a write within this time after the loss and their starts, in ms.
 const SERVES_WITHIN: u64 = 12_000;
 
 /// What the group is doing when it loses the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Situation {
+pub(super) enum Situation {
     /// The group is new, and its nodes learn of it at different times.
     Creation,
     /// All nodes have lost power during a write, and start at different times.
     PowerCut,
+    /// The same, and the node is the only one that starts before its loss.
+    LoneStart,
     /// The node has lost its links to one or both peers.
     Partition,
 }
@@ -88,13 +92,21 @@ impl Run {
             self.step();
         }
 
+        if situation == Situation::Partition {
+            return self.cut_links();
+        }
+        NODES.into_iter().for_each(|id| self.world.crash(id));
+        self.world.wires.clear();
         if situation == Situation::PowerCut {
-            NODES.into_iter().for_each(|id| self.world.crash(id));
-            self.world.wires.clear();
             return self.schedule_starts();
         }
-        for peer in NODES.into_iter().filter(|peer| *peer != self.victim) {
-            if self.rng.chance(75) {
+        let delay = |id| if id == self.victim { 0 } else { LOST_WITHIN };
+        self.starts = NODES.map(|id| (self.world.time + delay(id), id)).into();
+    }
+
+    fn cut_links(&mut self) {
+        for peer in NODES {
+            if peer != self.victim && self.rng.chance(75) {
                 self.world.partitioned.extend([(self.victim, peer), (peer, self.victim)]);
             }
         }
@@ -102,7 +114,7 @@ impl Run {
 
     /// Continues until a random moment. In half of the runs, that moment closely follows a change of the record.
     fn run_until_loss(&mut self) {
-        let end = self.world.time + self.rng.below(STARTS_WITHIN + 2_000);
+        let end = self.world.time + self.rng.below(LOST_WITHIN);
         let changes = if self.rng.chance(50) { 1 + self.rng.below(3) } else { u64::from(u32::MAX) };
         let last_version = self.world.configuration.store_version().0 + changes;
         while self.world.time < end && self.world.configuration.store_version().0 < last_version {
@@ -150,26 +162,24 @@ impl Run {
     }
 }
 
-/// Describes the runs that fail.
-fn failures(situation: Situation) -> Vec<String> {
+/// Runs seeds in each mode, and describes the runs that fail.
+fn failures(situation: Situation, seeds: u64) -> impl Iterator<Item = String> {
     let only = variable("SIM_SEED");
-    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(150), |seed| seed..=seed);
+    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
+    let runs = seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (seed, mode)));
 
-    let mut failures = Vec::new();
-    for (seed, mode) in seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (seed, mode))) {
+    runs.filter_map(move |(seed, mode)| {
         let mut run = Run::new(seed, mode);
-        if let Err(reason) = run.play(situation) {
-            failures.push(format!("seed {seed} {mode}: {reason}"));
-        }
+        let result = run.play(situation);
         if only.is_some() {
             eprintln!("{mode}\n{}", run.world.trace.join("\n"));
         }
-    }
-    failures
+        result.err().map(|reason| format!("seed {seed} {mode}: {reason}"))
+    })
 }
 
 fn assert_serves(situation: Situation) {
-    let failures = failures(situation);
+    let failures: Vec<String> = failures(situation, 150).collect();
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }
 
@@ -186,4 +196,32 @@ fn two_nodes_serve_if_the_third_is_lost_after_a_power_cut() {
 #[test]
 fn two_nodes_serve_if_the_third_is_lost_after_a_partition() {
     assert_serves(Situation::Partition);
+}
+
+#[test]
+fn two_nodes_serve_if_the_third_starts_alone_and_is_lost() {
+    assert_serves(Situation::LoneStart);
+}
+
+/// The planted bugs of this search, each with a situation that shows it.
+#[cfg(planted)]
+pub(super) const BUGS: [(&str, Situation); 5] = [
+    ("ShrinkBelowMinimum", Situation::Partition),
+    ("CountUnconfirmed", Situation::PowerCut),
+    ("AwaitLongerLog", Situation::PowerCut),
+    ("FoundAlone", Situation::Creation),
+    ("OmitPlaceholders", Situation::Creation),
+];
+
+#[cfg(planted)]
+#[test]
+fn planted_bugs_are_found() {
+    let survives = |(bug, situation): &(&'static str, Situation)| {
+        let _active = fulcrum_types::planted::activate(bug);
+        let failure = failures(*situation, 1_000).next();
+        println!("{bug}: {failure:?}");
+        failure.is_none()
+    };
+    let survivors: Vec<_> = BUGS.into_iter().filter(survives).collect();
+    assert!(survivors.is_empty(), "the search does not find {survivors:?}");
 }

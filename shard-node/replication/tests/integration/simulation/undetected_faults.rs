@@ -21,7 +21,9 @@ impl Fault {
     fn settings(self) -> &'static [(Mode, usize)] {
         match self {
             Self::DroppedTail => &[(Mode::Sync, 2), (Mode::Raft, 2), (Mode::Paxos, 2)],
-            Self::OldDiskWithWait | Self::OldDisk => &[(Mode::Sync, 1), (Mode::Sync, 2), (Mode::Raft, 2), (Mode::Paxos, 2)],
+            Self::OldDiskWithWait | Self::OldDisk => {
+                &[(Mode::Sync, 1), (Mode::Sync, 2), (Mode::Raft, 2), (Mode::Paxos, 2)]
+            }
             Self::BadDiskInSync => &[(Mode::Sync, 2)],
         }
     }
@@ -116,6 +118,13 @@ impl Simulation {
 
 /// Returns the number of runs that lost acknowledged writes.
 fn run(fault: Fault) -> usize {
+    let (broken, lossy) = search(fault);
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    lossy
+}
+
+/// Describes the runs that break a guarantee, and counts the other runs that lose acknowledged writes.
+fn search(fault: Fault) -> (Vec<String>, usize) {
     let only = variable("SIM_SEED");
     let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(60), |seed| seed..=seed);
     let (mut broken, mut lossy) = (Vec::new(), 0);
@@ -131,8 +140,7 @@ fn run(fault: Fault) -> usize {
             Err(reason) => broken.push(format!("seed {seed} {mode}: {reason}")),
         }
     }
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
-    lossy
+    (broken, lossy)
 }
 
 #[test]
@@ -153,4 +161,19 @@ fn a_certificate_lists_every_write_that_an_old_disk_loses() {
 #[test]
 fn one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
     assert_eq!(run(Fault::BadDiskInSync), 0);
+}
+
+/// The planted bugs of this search.
+#[cfg(planted)]
+pub(super) const BUGS: [&str; 2] = ["TrustLoneLog", "ShrinkBelowMinimum"];
+
+#[cfg(planted)]
+#[test]
+fn planted_bugs_are_found() {
+    for bug in BUGS {
+        let _active = fulcrum_types::planted::activate(bug);
+        let (broken, _) = search(Fault::BadDiskInSync);
+        println!("{bug}: {:?}", broken.first());
+        assert!(!broken.is_empty(), "the search does not find {bug}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Effect, HardState, LogChange, Message, ReadAnswer, Status};
-use fulcrum_types::{ConfigVersion, Entry, Epoch, GroupConfiguration, Index, NodeId, Payload, Role};
+use fulcrum_types::{ConfigVersion, Entry, Epoch, GroupConfiguration, Index, Member, NodeId, Payload, Role};
 
 /// Formats a configuration version. In voting groups, `v2.1` means change 1 of epoch 2.
 pub fn version(version: ConfigVersion) -> String {
@@ -16,7 +16,8 @@ pub fn version(version: ConfigVersion) -> String {
 
 pub fn configuration(c: &GroupConfiguration) -> String {
     let primary = c.primary.map_or("none".to_string(), |p| p.to_string());
-    let in_sync: Vec<_> = c.in_sync.iter().map(|m| m.node.to_string()).collect();
+    let member = |m: &Member| format!("{}{}", m.node, if m.is_placeholder() { "?" } else { "" });
+    let in_sync: Vec<_> = c.in_sync.iter().map(member).collect();
     let mode = c.mode_change.map_or(String::new(), |change| format!(" mode={}", change.to));
     let leaving_votes = if c.leaving_votes { " leaving_votes" } else { "" };
     format!("{} {} primary={primary} in_sync=[{}]{mode}{leaving_votes}", version(c.version), c.epoch, in_sync.join(" "))
