@@ -2,6 +2,7 @@
 
 import base64
 import datetime
+import decimal
 import inspect
 import json
 import math
@@ -14,9 +15,11 @@ from support import done, transact
 
 import fulcrum
 from fulcrum import InvalidError, _pipeline, partition
+from fulcrum._codecs import codec_of
 from fulcrum.v1 import types_pb2
 
 VECTORS = json.loads((Path(__file__).parents[2] / "keys.json").read_text(encoding="utf-8"))
+VALUES = json.loads((Path(__file__).parents[2] / "values.json").read_text(encoding="utf-8"))
 
 
 class User(pydantic.BaseModel):
@@ -41,6 +44,68 @@ def test_tuple_keys_match_the_shared_vectors() -> None:
         pytest.raises(InvalidError, fulcrum.decode_key, bytes.fromhex(other))
 
 
+def rewrite(codec: Any, stored: str) -> str | None:
+    """Decodes and encodes again. Returns `None` if the codec rejects the value."""
+    try:
+        return codec_of(codec).encode(codec_of(codec).decode(stored.encode())).decode()
+    except (ValueError, ArithmeticError):
+        return None
+
+
+def test_json_matches_the_shared_vectors() -> None:
+    class Doubles(pydantic.BaseModel):
+        n: list[float]
+
+    def nest(text: str) -> str:
+        return f'{{"n":[{text}]}}'
+
+    for spellings in VALUES["kept"]:
+        for stored in spellings:
+            expected = [nest(spelling) for spelling in spellings]
+            assert rewrite(fulcrum.JSON, nest(stored)) in expected
+            # Pydantic reads -0 as the integer 0.
+            assert rewrite(Doubles, nest(stored)) in ([None] if stored == "-0" else expected)
+    for vector in VALUES["limited"]:
+        for stored in vector["json"], nest(vector["json"]):
+            assert rewrite(fulcrum.JSON, stored) == (stored if "python" in vector["kept_by"] else None)
+            assert rewrite(Doubles, stored) is None
+
+
+def test_a_model_may_rename_omit_and_add_fields_but_not_round_them() -> None:
+    class Item(pydantic.BaseModel):
+        price: decimal.Decimal = pydantic.Field(validation_alias=pydantic.AliasChoices("price", "cost"))
+        stock: Any = 0
+
+    assert rewrite(Item, '{"id": 0.10000000000000000001, "cost": 2.5}') == '{"price":"2.5","stock":0}'
+    assert rewrite(Item, '{"cost": 0.10000000000000000001}') is None
+    assert rewrite(Item, '{"cost": 1, "stock": [0.10000000000000000001]}') is None
+
+
+@pytest.mark.parametrize("value", [math.nan, -math.inf, {1: "a", "1": "b"}, pydantic.SecretStr("key"), "\ud800", len])
+def test_values_that_json_would_change_are_rejected(value: Any) -> None:
+    class Box(pydantic.BaseModel):
+        content: Any
+
+    pytest.raises((TypeError, ValueError), fulcrum.JSON.encode, {"n": [value]})
+    pytest.raises(ValueError, codec_of(Box).encode, Box(content={"n": [value]}))
+
+
+@pytest.mark.parametrize("value", [{1: "a"}, {None: "a"}, {"a"}, b"a", decimal.Decimal(1)])
+def test_the_codec_json_converts_no_other_type(value: Any) -> None:
+    pytest.raises(TypeError, fulcrum.JSON.encode, [(value,)])
+
+
+async def test_update_deletes_a_key_only_with_the_marker(connect: Any, shared: Any, prefix: str) -> None:
+    orders = (await connect()).keyspace(shared.name, codec=fulcrum.JSON)
+    await done(orders.put(prefix, {"item": "tea"}))
+    with pytest.raises(TypeError, match="DELETE_KEY"):
+        await done(orders.update(prefix, lambda values: values[0].update(paid=True)))
+    assert (await done(orders.get(prefix))).value == {"item": "tea"}
+
+    await done(orders.update(prefix, lambda _: fulcrum.DELETE_KEY))
+    assert await done(orders.get(prefix)) is None
+
+
 def test_the_type_of_a_codec_follows_through_all_calls(fulcrum_db: fulcrum.Client, shared: Any, prefix: str) -> None:
     """mypy checks the types, and that each ignored error exists."""
     users, owner = fulcrum_db.keyspace(shared.name, codec=User), (prefix, partition("a}/{b"))
@@ -49,6 +114,7 @@ def test_the_type_of_a_codec_follows_through_all_calls(fulcrum_db: fulcrum.Clien
         assert assert_type(next(watch), fulcrum.Change[User]).value == ALICE
     users.put_many({(*owner, 10): ALICE})
     users.update((*owner, 10), lambda old: User(Name=old[0].name.upper()))
+    users.update((*owner, 11), lambda old: old[0] if old else fulcrum.DELETE_KEY)
     users.put((*owner, 9), ALICE, if_value=ALICE)
 
     assert [(row.parts[2], assert_type(row.value, User).name) for row in users.scan(owner)] == [

@@ -6,6 +6,7 @@ Each call names the errors that are special to it. `fulcrum.errors` has those th
 from fulcrum import aio, errors
 from fulcrum._codecs import BYTES, JSON, TEXT, Codec
 from fulcrum._keys import Key, Partition, decode_key, encode_key, partition
+from fulcrum._keyspace import DELETE_KEY, DeleteKey
 from fulcrum._results import Batch, Change, Counter, Deleted, Entry, Receipt, Row, Written
 from fulcrum._settings import Tls
 from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Transaction, Watch, connect
@@ -29,7 +30,7 @@ from fulcrum.errors import (
 __all__ = [  # noqa: RUF022
     "aio", "errors", "connect", "Tls", "Client", "Keyspace", "Transaction", "Scan", "Watch", "Lease", "Lock",
     "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
-    "ReadOptions", "Range", "ScanOptions", "Condition", "WriteOptions",
+    "ReadOptions", "Range", "ScanOptions", "Condition", "WriteOptions", "DELETE_KEY", "DeleteKey",
     "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "Receipt",
     "FulcrumError", "InvalidError", "CompactedError", "UnavailableError", "UnknownOutcomeError",
     "TransactionAbortedError", "ConditionFailedError", "ConflictError", "DecodeError", "BatchError", "LeaseLostError",

@@ -1,11 +1,12 @@
 """Codecs, which convert between the values of an application and bytes."""
 
-import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, Self
 
 from typing_extensions import TypeVar
+
+from fulcrum import _json
 
 V = TypeVar("V", default=bytes)
 """The type of the values of a keyspace handle."""
@@ -45,18 +46,15 @@ def _encode_text(value: str) -> bytes:
     return value.encode()
 
 
-def _encode_json(value: Any) -> bytes:
-    return _JSON_ENCODER.encode(value).encode()
-
-
-_JSON_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-
 BYTES: Codec[bytes] = Codec(_encode_bytes, bytes)
 """The default. Reads return `bytes`. Writes also accept `str`, and encode it as UTF-8."""
 TEXT: Codec[str] = Codec(_encode_text, bytes.decode)
 """`str`, stored as UTF-8."""
-JSON: Codec[Any] = Codec(_encode_json, json.loads)
-"""Whatever the module `json` accepts, except NaN and infinity. A counter reads as an `int`."""
+JSON: Codec[Any] = Codec(_json.encode, _json.decode)
+"""Whatever the module `json` accepts, except NaN, infinities and keys that are no `str`. A counter reads as an `int`.
+
+Decoding rejects a number that a `float` would change, such as `1e400` or `0.10000000000000001`.
+"""
 
 
 def codec_of(codec: Any) -> Codec[Any]:
@@ -85,7 +83,6 @@ def _model_codec(model: Any) -> Codec[Any]:
     def encode(value: Any) -> bytes:
         if not isinstance(value, model):
             raise TypeError(f"a value of this handle must be a {model.__name__}, not {type(value).__name__}")
-        # Validation expects the aliases of fields, and no computed fields.
-        return _encode_text(value.model_dump_json(by_alias=True, round_trip=True))
+        return _json.encode_model(value)
 
-    return Codec(encode, model.model_validate_json)
+    return Codec(encode, lambda data: _json.decode_model(model, data))

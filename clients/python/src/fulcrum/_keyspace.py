@@ -1,9 +1,10 @@
 """The calls on one keyspace. `_sync` derives the synchronous calls from these."""
 
+import enum
 import inspect
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Generic, TypeVar, Unpack, overload
+from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
@@ -21,6 +22,16 @@ K = TypeVar("K", bound=Key)
 W = TypeVar("W")
 # The default of a parameter for which `None` is a mistake or a value.
 OMITTED: Any = ...
+
+
+class DeleteKey(enum.Enum):
+    """The type of `DELETE_KEY`."""
+
+    DELETE_KEY = enum.auto()
+
+
+DELETE_KEY: Final = DeleteKey.DELETE_KEY
+"""The function of `update` returns this to delete the key."""
 
 
 class Keyspace(Generic[V]):
@@ -136,26 +147,32 @@ class Keyspace(Generic[V]):
     async def update(
         self,
         key: Key,
-        merge: Callable[[list[V]], V | Awaitable[V | None] | None],
+        merge: Callable[[list[V]], V | DeleteKey | Awaitable[V | DeleteKey]],
         *,
         ttl: Seconds = None,
         timeout: Seconds = None,
     ) -> Written:
-        """Replaces the values of a key with `merge(values)`. `None` deletes the key. Without `ttl`, the expiry stays.
+        """Replaces the values of a key with `merge(values)`, or deletes them if that is `fulcrum.DELETE_KEY`.
 
         A concurrent update is not lost. A `leaderless` keyspace keeps it as a sibling, which the next update merges.
-        In other modes, the client calls `merge` again.
+        In other modes, the client calls `merge` again. Without `ttl`, the expiry stays.
 
-        Raises `TransactionAbortedError` if the key keeps changing until the timeout, `DecodeError`, the exceptions of
-        `merge`, and the errors of `put`.
+        Raises `TypeError` if `merge` returns `None`, and `TransactionAbortedError` if the key keeps changing until the
+        timeout. Also raises `DecodeError`, the exceptions of `merge`, and the errors of `put`.
         """
 
         async def change(entry: Entry[V]) -> bytes | None:
             merged = merge(entry.values)
-            value: Any = await merged if inspect.isawaitable(merged) else merged
-            return None if value is None else self.codec.encode(value)
+            return self._encode_merged(await merged if inspect.isawaitable(merged) else merged)
 
         return await self._update(key, change, ttl, timeout)
+
+    def _encode_merged(self, merged: Any) -> bytes | None:
+        """Returns `None` for a deletion."""
+        if merged is None:
+            advice = "return the new value, or `fulcrum.DELETE_KEY` to delete the key"
+            raise TypeError(f"the function of `update` returned None; nothing was written; {advice}")
+        return None if merged is DELETE_KEY else self.codec.encode(merged)
 
     async def _update(
         self, key: Key, change: Callable[[Entry[V]], Awaitable[bytes | None]], ttl: Seconds, timeout: Seconds

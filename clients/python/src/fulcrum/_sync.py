@@ -13,7 +13,7 @@ from fulcrum import aio
 from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
 from fulcrum._keys import Key, encode_keys
-from fulcrum._keyspace import OMITTED, K
+from fulcrum._keyspace import OMITTED, DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, Row, Written
 from fulcrum._runtime import Pending
 from fulcrum._threads import in_caller, run
@@ -167,11 +167,10 @@ class Keyspace(_Wrapper, Generic[V]):
         return run(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
 
     def update(
-        self, key: Key, merge: Callable[[list[V]], V | None], *, ttl: Seconds = None, timeout: Seconds = None
+        self, key: Key, merge: Callable[[list[V]], V | DeleteKey], *, ttl: Seconds = None, timeout: Seconds = None
     ) -> Written:
         def change(entry: Entry[V]) -> bytes | None:
-            value = merge(entry.values)
-            return None if value is None else self.codec.encode(value)
+            return self._inner._encode_merged(merge(entry.values))
 
         return run(self._inner._update(key, lambda entry: in_caller(change, entry), ttl, timeout))
 
