@@ -9,20 +9,36 @@ import { text } from './values.js';
 import { hasCode } from './wire.js';
 
 /**
- * Stores each item under the tuple key `['keyv', namespace, key]`. The keyspace must not be leaderless. Use one store
- * for each namespace. The methods throw the errors of the calls of {@link fulcrum-client!Keyspace | Keyspace}.
+ * Stores each item under the tuple key `['keyv', namespace, key]`. The keyspace must not be leaderless. Each namespace
+ * needs its own store. The methods throw the errors of the calls of {@link fulcrum-client!Keyspace | Keyspace}.
  * @example const cache = new Keyv({ store: new KeyvFulcrum(db.keyspace('cache')) });
  */
 export class KeyvFulcrum extends EventEmitter {
   /** Keyv offers `iterator()` only for the dialects of its own adapters. */
   readonly opts = { dialect: 'etcd' };
-  /** Keyv sets this field. */
-  namespace?: string;
   private readonly items: Keyspace<string>;
+  private assigned?: { namespace: string | undefined };
 
   constructor(keyspace: Keyspace<any>) {
     super();
     this.items = keyspace.withCodec(text);
+  }
+
+  /**
+   * Keyv sets the namespace, and does not name it in `clear()`. A store can therefore serve only one.
+   * @throws `TypeError` if a second Keyv sets another namespace.
+   */
+  get namespace(): string | undefined {
+    return this.assigned?.namespace;
+  }
+
+  set namespace(namespace: string | undefined) {
+    // Each Keyv listens for errors before it sets its namespace. A single Keyv may change its namespace.
+    if (this.assigned && namespace !== this.namespace && this.listenerCount('error') > 1) {
+      const advice = `create another KeyvFulcrum for '${namespace}'`;
+      throw new TypeError(`this store already serves the namespace '${this.namespace}' of another Keyv; ${advice}`);
+    }
+    this.assigned = { namespace };
   }
 
   async get<Value>(key: string): Promise<Value | undefined> {

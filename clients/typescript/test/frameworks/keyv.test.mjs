@@ -16,4 +16,28 @@ test.afterAll(() => db.close().then(() => cluster.stop()));
 const retrying = { ...test, it: (name, body) => test.it(name, { retry: 20 }, body) };
 const store = () => new KeyvFulcrum(keyspace);
 keyvTestSuite(retrying, Keyv, store);
-keyvIteratorTests(retrying, Keyv, store);
+
+// One test of iterators gives the same store to two namespaces, which the store rejects.
+class KeyvWithOwnStore extends Keyv {
+  constructor(options) {
+    super({ ...options, store: store() });
+  }
+}
+keyvIteratorTests(retrying, KeyvWithOwnStore, store);
+
+test.it('a store rejects a second namespace, and keeps serving the first', async () => {
+  const shared = store();
+  const pages = new Keyv({ store: shared, namespace: 'pages' });
+  await pages.set('home', 'html');
+  for (const namespace of ['sessions', undefined]) {
+    test.expect(() => new Keyv({ store: shared, namespace })).toThrow(/another KeyvFulcrum/);
+  }
+  test.expect(await new Keyv({ store: shared, namespace: 'pages' }).get('home')).toBe('html');
+});
+
+test.it('a single Keyv can change its namespace', async () => {
+  const cache = new Keyv({ store: store() });
+  cache.namespace = 'renamed';
+  await cache.set('home', 'html');
+  test.expect(await new Keyv({ store: store(), namespace: 'renamed' }).get('home')).toBe('html');
+});
