@@ -85,7 +85,10 @@ function unknownOption(call: string, name: string, checks: object): TypeError {
 /** The default of every argument `options`. It needs no check. */
 export const NO_OPTIONS = Object.freeze({});
 
-/** An option that is undefined counts as absent. */
+/** Without these options, a call selects all keys. A missing variable must not have that effect. */
+const SELECTORS = ['key', 'prefix'];
+
+/** An option that is undefined counts as absent, unless it selects keys. */
 export function checkOptions<Options>(call: string, options: Options, checks: NoInfer<Checks<Options>>): void {
   if (options === NO_OPTIONS) return;
   if (!isObject(options)) {
@@ -95,5 +98,6 @@ export function checkOptions<Options>(call: string, options: Options, checks: No
   for (const name in options) {
     if (!Object.hasOwn(checks, name)) throw unknownOption(call, name, checks);
     if (options[name] !== undefined) checks[name as keyof Options](options[name], name);
+    else if (SELECTORS.includes(name)) throw new TypeError(`the ${name} of ${call} is undefined; pass one, or omit it`);
   }
 }

@@ -35,7 +35,7 @@ export {
   partition,
   type Tuple,
 } from './keys.js';
-export type { Keyspace, Merge, Siblings } from './keyspace.js';
+export { DELETE_KEY, type Keyspace, type Merge, type Siblings } from './keyspace.js';
 export type { Lease, LeaseOptions, Lock, LockOptions } from './lease.js';
 export type {
   Condition,

@@ -49,9 +49,9 @@ const escape = (bytes: Buffer) => bytes.toString('latin1').replace(/[\0\x01{|}]/
 export const asBuffer = (bytes: Uint8Array): Buffer =>
   Buffer.isBuffer(bytes) ? bytes : Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
 
-/** UTF-8 has no encoding for half of a surrogate pair. Different strings would become the same key. */
-function encodeText(text: string): Buffer {
-  if (!text.isWellFormed()) throw new RangeError('a key has half of a surrogate pair; use valid text, or bytes');
+/** UTF-8 has no encoding for half of a surrogate pair. Different strings would become the same bytes. */
+export function encodeText(text: string, name = 'a key'): Buffer {
+  if (!text.isWellFormed()) throw new RangeError(`${name} has half of a surrogate pair; use valid text, or bytes`);
   return Buffer.from(text);
 }
 

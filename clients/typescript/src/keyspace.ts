@@ -24,8 +24,12 @@ export interface Siblings<V = Buffer> {
   receipt: Receipt;
 }
 
-/** Receives all values of a key. Returns its new value, or undefined to delete it. */
-export type Merge<V = Buffer> = (values: V[]) => Input<V> | undefined | Promise<Input<V> | undefined>;
+/** The function of `update` returns this to delete the key. */
+// A program can load the package twice, as an ES module and as CommonJS.
+export const DELETE_KEY: unique symbol = Symbol.for('fulcrum.DELETE_KEY');
+
+/** Receives all values of a key. Returns its new value, or {@link DELETE_KEY}. */
+export type Merge<V = Buffer> = (values: V[]) => Input<V> | typeof DELETE_KEY | Promise<Input<V> | typeof DELETE_KEY>;
 
 /** The codec of a scan that reads no values. */
 const NO_VALUES: Codec<undefined> = { encode: () => '', decode: () => undefined };
@@ -160,9 +164,10 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Replaces the values of a key with the result of `merge`, or deletes them if it is undefined. The key keeps its
-   * expiry, unless `ttlMs` is set. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and in
-   * other keyspaces `merge` runs again.
+   * Replaces the values of a key with the result of `merge`, or deletes them if it is {@link DELETE_KEY}. The key keeps
+   * its expiry, unless `ttlMs` is set. No concurrent update is lost: a leaderless keyspace keeps it as a sibling, and
+   * in other keyspaces `merge` runs again.
+   * @throws `TypeError` if `merge` returns undefined. Nothing was written.
    * @throws {@link DecodeError}, {@link UnknownOutcomeError} without a response, or the error of `merge`.
    * @example await carts.update('alice', (values) => [...values.flat(), 'tea']);
    */
@@ -175,10 +180,14 @@ export class Keyspace<V = Buffer> {
     for (let failures = 1; ; failures++) {
       const found = await this.requests.get(encoded, deadline, options);
       const merged = await merge(found.values.map(({ value }) => decodeValue(this.codec, encoded, value)));
+      if (merged === undefined) {
+        const advice = 'return the new value, or DELETE_KEY to delete the key';
+        throw new TypeError(`the function of update returned undefined; nothing was written; ${advice}`);
+      }
 
       const expiresAtMs = options.ttlMs ? 0 : lastExpiry(found.values);
       const mutation =
-        merged === undefined ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
+        merged === DELETE_KEY ? { delete: {} } : { put: { ...this.putToWire(merged, options), expiresAtMs } };
       const written = await this.replace(found, { key: encoded, ...mutation }, deadline, options);
       if (written) return written;
       await deadline.sleep(backoffMs(failures));
@@ -290,8 +299,8 @@ export class Keyspace<V = Buffer> {
    * @throws {@link UnknownOutcomeError} if some keys may remain. Repeat the call then.
    */
   async deleteRange(options: DeleteRangeOptions): Promise<Deleted> {
+    if (check.isObject(options)) option.checkBounds(options);
     checkOptions('deleteRange', options, option.DELETE_RANGE);
-    option.checkBounds(options);
     const session = this.requests.session.token();
     const request = { keyspace: this.name, ...option.rangeToWire(options), all: options.all, session };
     const total = { deleted: 0, skipped: 0 };

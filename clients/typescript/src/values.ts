@@ -4,6 +4,7 @@ import { isUtf8 } from 'node:buffer';
 import { isUint8Array } from 'node:util/types';
 import { callback, is, wrongType } from './arguments.js';
 import { DecodeError } from './errors.js';
+import { parse, stringify } from './json.js';
 import { asBuffer, type Bytes, decodeKey, type Tuple } from './keys.js';
 import { bigintOf, bufferOf, numberOf, type Receipt, toBytes, type v1 } from './wire.js';
 
@@ -33,19 +34,16 @@ export const text: Codec<string> = {
 
 /**
  * Returns a codec for JSON. `validate` receives each parsed value, and can be the `parse` of a schema.
+ *
+ * An integer beyond `Number.MAX_SAFE_INTEGER` reads as a `bigint`. Decoding rejects any other number that would change.
+ * Encoding accepts plain objects, arrays, strings, finite numbers, bigints, booleans, null, and objects with `toJSON`.
+ * It rejects all other values at any depth, such as `undefined`, `NaN` or a `Map`.
  * @throws `TypeError` if `validate` is not a function.
  * @example const orders = db.keyspace('shop', { codec: json<Order>() });
  */
 export function json<V = unknown>(validate: (parsed: unknown) => V = (parsed) => parsed as V): Codec<V> {
   callback(validate, 'the argument of json');
-  return {
-    encode(value) {
-      const encoded = value instanceof Promise ? undefined : JSON.stringify(value);
-      if (encoded === undefined) throw wrongType('a value of the codec json', 'JSON data', value);
-      return encoded;
-    },
-    decode: (stored) => validate(JSON.parse(text.decode(stored))),
-  };
+  return { encode: stringify, decode: (stored) => validate(parse(text.decode(stored))) };
 }
 
 export const checkCodec = is(
@@ -55,8 +53,7 @@ export const checkCodec = is(
 
 export function encodeValue<V>(codec: Codec<V>, value: Input<V>): Uint8Array {
   const encoded = codec.encode(value as V);
-  if (typeof encoded === 'string') return Buffer.from(encoded);
-  if (isUint8Array(encoded)) return encoded;
+  if (typeof encoded === 'string' || isUint8Array(encoded)) return toBytes(encoded);
   throw wrongType("the result of the codec's encode", 'a string or bytes', encoded);
 }
 

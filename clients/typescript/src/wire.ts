@@ -8,7 +8,7 @@ import protobuf from 'protobufjs/minimal.js';
 import { fulcrum } from '../generated/wire.js';
 import { wrongType } from './arguments.js';
 import * as errors from './errors.js';
-import { type Bytes, copyKey } from './keys.js';
+import { type Bytes, copyKey, encodeText } from './keys.js';
 
 export import v1 = fulcrum.v1;
 
@@ -64,7 +64,7 @@ export function receiptOf(receipt: v1.Receipt) {
 // The encoder accepts any input without an error, so the functions below check their arguments.
 
 export function toBytes(bytes: Bytes): Uint8Array {
-  if (typeof bytes === 'string') return Buffer.from(bytes);
+  if (typeof bytes === 'string') return encodeText(bytes, 'a value');
   if (isUint8Array(bytes)) return bytes;
   throw wrongType('a value', 'a string or bytes, unless the keyspace handle has a codec such as json()', bytes);
 }

@@ -1,4 +1,4 @@
-// Wrong arguments, and the encoding of keys. These tests need no cluster.
+// Wrong arguments, and the encoding of keys and values. These tests need no cluster.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
@@ -33,6 +33,44 @@ describe('tuple keys', () => {
   });
 });
 
+describe('the codec json', () => {
+  const vectors = JSON.parse(readFileSync(`${PACKAGE}/../values.json`, 'utf8'));
+  const { encode } = json();
+  const decode = (stored: string) => json().decode(Buffer.from(stored));
+  const nest = (stored: string) => `{"n":[${stored}]}`;
+
+  it('matches the shared vectors', () => {
+    for (const spellings of vectors.kept.map((kept: string[]) => kept.map(nest))) {
+      for (const stored of spellings) assert.ok(spellings.includes(encode(decode(stored))), stored);
+    }
+    for (const vector of vectors.limited) {
+      for (const stored of [vector.json, nest(vector.json)]) {
+        if (vector.kept_by.includes('typescript')) assert.equal(encode(decode(stored)), stored);
+        else assert.throws(() => decode(stored), stored);
+      }
+    }
+  });
+
+  it('reads back the types that it has written', () => {
+    const shared = { '': [true, false, null, {}, []], long: '\n"'.repeat(200_000) };
+    const value = [-0, 2 ** 53 - 1, 2 ** 53, -(2 ** 60), 2n ** 53n, -(10n ** 400n), 1 / 3, shared, shared];
+    assert.deepEqual(decode(`${encode(value)}`), value);
+    assert.equal(encode([new Date(0), Object.create(null)]), '["1970-01-01T00:00:00.000Z",{}]');
+  });
+
+  it('rejects values that JSON would drop or change, and names their place', () => {
+    const cycle: unknown[] = [];
+    cycle.push(cycle);
+    const primitives = [NaN, Infinity, -Infinity, undefined, Symbol(), () => {}, { toJSON: () => NaN }];
+    const instances = [new Map([[1, 2]]), new Set([1]), new Error(), /a/, new Uint8Array(1), new (class {})()];
+    const others = [new Date(NaN), Promise.resolve(), Object(NaN), Array(1), 'a'.match(/a/), { [Symbol()]: 1 }, cycle];
+    for (const value of [...primitives, ...instances, ...others]) {
+      assert.throws(() => encode(value), TypeError);
+      assert.throws(() => encode({ n: [{ a: value }] }), /value\["n"\]\[0\]\["a"\]/);
+    }
+  });
+});
+
 describe('a wrong argument', () => {
   // No router has this address. A call that tried to send would fail with another error.
   const offline: any = connect('127.0.0.1:1', { timeoutMs: 1 });
@@ -43,6 +81,11 @@ describe('a wrong argument', () => {
     [() => keys.scan('alice/'), /such as \{ prefix \}, not a string/],
     [() => keys.count(['alice']), /such as \{ prefix \}, not an array/],
     [() => keys.watch(Buffer.from('alice/')), /such as \{ prefix \}, not bytes/],
+    [() => keys.watch({ key: undefined }), /the key of watch is undefined/],
+    [() => keys.watch({ prefix: undefined }), /the prefix of watch is undefined/],
+    [() => keys.scan({ prefix: undefined }), /the prefix of scan is undefined/],
+    [() => keys.put('k', '\ud83d'), /half of a surrogate pair/],
+    [() => keys.withCodec(text).put('k', '\ud83d'), /half of a surrogate pair/],
     [() => keys.scan({ limit: -1 }), /limit must be a whole number/],
     [() => keys.scan({ reverse: 'false' }), /true or false/],
     [() => keys.get(undefined), /a key must be/],

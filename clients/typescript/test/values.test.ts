@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { connect, DecodeError, json, type Keyspace, partition, type Receipt, text } from 'fulcrum-client';
+import { connect, DecodeError, DELETE_KEY, json, type Keyspace, partition, type Receipt, text } from 'fulcrum-client';
 import { cluster, db, PATIENT, plain } from './support.js';
 
 const HOUR_MS = 3_600_000;
@@ -69,6 +69,19 @@ describe('codecs', { concurrency: true }, () => {
       ['put', 'CONDITION_FAILED', `${lock.token}`],
     );
     await orders.delete(key, { if: { version: parsed.written.version } });
+  });
+});
+
+describe('update', () => {
+  it('deletes a key only with the marker', async () => {
+    await orders.put('marker', { item: 'tea' });
+    // @ts-expect-error The function must return a value.
+    const forgetful = orders.update('marker', ([order]) => void (order!.item = 'jam'));
+    await assert.rejects(forgetful, /nothing was written.*DELETE_KEY/);
+    assert.deepEqual((await orders.get('marker'))?.value, { item: 'tea' });
+
+    await orders.update('marker', async ([order]) => (order?.item === 'tea' ? DELETE_KEY : { item: 'jam' }));
+    assert.equal(await orders.get('marker'), undefined);
   });
 });
 
