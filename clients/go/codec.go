@@ -1,7 +1,6 @@
 package fulcrum
 
 import (
-	"encoding/json"
 	"errors"
 	"time"
 	"unicode/utf8"
@@ -32,17 +31,6 @@ func checkText(bytes []byte) error {
 		return errors.New("the value is not UTF-8")
 	}
 	return nil
-}
-
-// JSON stores values with [encoding/json]. JSON[int64] also reads counters.
-func JSON[V any]() Codec[V] {
-	return Codec[V]{
-		Encode: func(value V) ([]byte, error) { return json.Marshal(value) },
-		Decode: func(bytes []byte) (value V, err error) {
-			err = json.Unmarshal(bytes, &value)
-			return value, err
-		},
-	}
 }
 
 // Typed returns a handle of the same keyspace and session, whose values have the type of the codec. Its calls fail with
