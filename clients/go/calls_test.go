@@ -19,31 +19,49 @@ func TestMisuseFailsBeforeAnythingIsSent(t *testing.T) {
 	// No router has this address, so a request would fail with another error.
 	keys := plain(connect(t, fulcrum.Config{Routers: []string{"127.0.0.1:1"}, Timeout: time.Second}))
 	for advice, err := range map[string]error{
-		"10*time.Second":    errOf(keys.Put(ctx, "k", "", fulcrum.TTL(60))),
-		"time to live is 0": errOf(keys.Touch(ctx, "k", 0)),
-		"is -1s":            errOf(keys.Increment(ctx, "k", 1, fulcrum.TTL(-time.Second))),
-		"each once":         errOf(keys.Put(ctx, "k", "", fulcrum.IfAbsent(), fulcrum.IfExists())),
-		"Increment takes":   errOf(keys.Increment(ctx, "k", 1, fulcrum.IfAbsent())),
-		"Delete takes":      errOf(keys.Delete(ctx, "k", fulcrum.WriteOption{})),
-		"PutMany takes":     keys.PutMany(ctx, map[string]string{"k": ""}, fulcrum.IfAbsent()),
-		"time.Millisecond":  errOf(keys.Get(ctx, "k", fulcrum.Bounded(500))),
-		"Accept":            errOf(keys.Get(ctx, "k", fulcrum.Session, fulcrum.Eventual)),
-		"DeleteAll":         errOf(keys.DeleteRange(ctx, fulcrum.Range{})),
-		"only Prefix":       errOf(keys.DeleteRange(ctx, fulcrum.Range{Prefix: "k", Limit: 1})),
-		"Range.Limit":       errOf(keys.Count(ctx, fulcrum.Range{Limit: -1})),
-		"either":            errOf(keys.Watch(ctx, fulcrum.WatchOptions{Key: "k", Prefix: "k"})),
-		"no resume token":   errOf(keys.Watch(ctx, fulcrum.WatchOptions{ResumeToken: "!"})),
-		"no session token":  errOf(keys.WithSession("eAE")),
-		"use 5s to":         errOf(keys.Lock(ctx, "k", fulcrum.TTL(time.Second))),
-		"HOST:PORT":         errOf(fulcrum.New(fulcrum.Config{Routers: []string{"localhost"}})),
-		"scheme":            errOf(fulcrum.New(fulcrum.Config{Routers: []string{"https://localhost:1"}})),
-		"TokenInClear":      errOf(fulcrum.New(fulcrum.Config{Routers: []string{"db.example:1"}, Token: "fulcrum_a_b"})),
-		"fulcrum_<id>":      errOf(fulcrum.New(fulcrum.Config{Token: "secret"})),
+		"10*time.Second":     errOf(keys.Put(ctx, "k", "", fulcrum.TTL(60))),
+		"time to live is 0":  errOf(keys.Touch(ctx, "k", 0)),
+		"is -1s":             errOf(keys.Increment(ctx, "k", 1, fulcrum.TTL(-time.Second))),
+		"each once":          errOf(keys.Put(ctx, "k", "", fulcrum.IfAbsent(), fulcrum.IfExists())),
+		"Increment takes":    errOf(keys.Increment(ctx, "k", 1, fulcrum.IfAbsent())),
+		"Delete takes":       errOf(keys.Delete(ctx, "k", fulcrum.WriteOption{})),
+		"PutMany takes":      keys.PutMany(ctx, map[string]string{"k": ""}, fulcrum.IfAbsent()),
+		"time.Millisecond":   errOf(keys.Get(ctx, "k", fulcrum.Bounded(500))),
+		"Accept":             errOf(keys.Get(ctx, "k", fulcrum.Session, fulcrum.Eventual)),
+		"DeleteAll":          errOf(keys.DeleteRange(ctx, fulcrum.Range{})),
+		"both Start and End": errOf(keys.DeleteRange(ctx, fulcrum.Range{Start: "k", End: ""})),
+		"DeleteBefore":       errOf(keys.DeleteRange(ctx, fulcrum.Range{Start: "", End: "k"})),
+		"empty prefix or":    errOf(keys.DeleteRange(ctx, fulcrum.Range{Prefix: "k", Start: "k1"})),
+		"start is empty":     errOf(keys.DeleteFrom(ctx, "")),
+		"end is empty":       errOf(keys.DeleteBefore(ctx, "")),
+		"not empty":          errOf(keys.Watch(ctx, fulcrum.WatchOptions{Key: ""})),
+		"or All":             errOf(keys.Watch(ctx, fulcrum.WatchOptions{Key: "k", All: true})),
+		"only Prefix":        errOf(keys.DeleteRange(ctx, fulcrum.Range{Prefix: "k", Limit: 1})),
+		"Range.Limit":        errOf(keys.Count(ctx, fulcrum.Range{Limit: -1})),
+		"either":             errOf(keys.Watch(ctx, fulcrum.WatchOptions{Key: "k", Prefix: "k"})),
+		"no resume token":    errOf(keys.Watch(ctx, fulcrum.WatchOptions{All: true, ResumeToken: "!"})),
+		"no session token":   errOf(keys.WithSession("eAE")),
+		"use 5s to":          errOf(keys.Lock(ctx, "k", fulcrum.TTL(time.Second))),
+		"HOST:PORT":          errOf(fulcrum.New(fulcrum.Config{Routers: []string{"localhost"}})),
+		"scheme":             errOf(fulcrum.New(fulcrum.Config{Routers: []string{"https://localhost:1"}})),
+		"TokenInClear":       errOf(fulcrum.New(fulcrum.Config{Routers: []string{"db.example:1"}, Token: "fulcrum_a_b"})),
+		"fulcrum_<id>":       errOf(fulcrum.New(fulcrum.Config{Token: "secret"})),
 	} {
 		if !errors.Is(err, fulcrum.ErrInvalid) || !strings.Contains(err.Error(), advice) {
 			t.Errorf("got %v, want an error with %q", err, advice)
 		}
 	}
+}
+
+func TestOpenRangesHaveExplicitCalls(t *testing.T) {
+	t.Parallel()
+	keys := fulcrum.Typed(must(db.EnsureKeyspace(ctx, "open", &fulcrum.KeyspaceSpec{Groups: new(uint32(1))})), fulcrum.Text)
+	check(keys.PutMany(ctx, map[string]string{"a": "", "b": "", "c": "", "d": ""}))
+	equal(t, must(keys.DeleteBefore(ctx, "b")).Deleted, 1)
+	equal(t, must(keys.DeleteFrom(ctx, "c")).Deleted, 2)
+
+	watch := must(keys.Watch(within(t, patience), fulcrum.WatchOptions{All: true, IncludeCurrent: true}))
+	equal(t, must(nextEvent(watch)).Key, "b")
 }
 
 func TestAValueThatFailsToDecodeNamesItsKey(t *testing.T) {

@@ -137,18 +137,37 @@ type Deleted struct {
 	Skipped int
 }
 
-// DeleteRange deletes the keys of a range page by page, not atomically. The client's timeout applies to each page. It
-// fails with [ErrInvalid] unless the range has a prefix or a bound, and nothing else. After [ErrUnknownOutcome], some
-// keys may remain: repeat the call.
+// DeleteRange deletes the keys of a range page by page, not atomically. The client's timeout applies to each page.
+// After [ErrUnknownOutcome], some keys may remain: repeat the call.
+//
+// The range needs a Prefix, or both Start and End, or all three. Any other range fails with [ErrInvalid], because a
+// variable that is empty by mistake would widen it.
 func (k *Keyspace[V]) DeleteRange(ctx context.Context, keys Range) (Deleted, error) {
 	if keys != (Range{Prefix: keys.Prefix, Start: keys.Start, End: keys.End}) {
 		return Deleted{}, invalid("DeleteRange takes only Prefix, Start and End")
 	}
-	if keys == (Range{}) {
-		return Deleted{}, invalid("the range is empty; set Prefix, Start or End, or call DeleteAll to delete every key")
+	if keys == (Range{}) || (keys.Start == "") != (keys.End == "") {
+		const advice = "set Prefix, or both Start and End; for an open range, call DeleteFrom, DeleteBefore or DeleteAll"
+		return Deleted{}, invalid("the range has an empty prefix or bound; nothing was deleted; " + advice)
 	}
 	request := &pb.DeleteRangeRequest{Prefix: []byte(keys.Prefix), Start: []byte(keys.Start), End: []byte(keys.End)}
 	return k.deleteRange(ctx, request)
+}
+
+// DeleteFrom deletes start and all keys after it. It works and fails like [Keyspace.DeleteRange].
+func (k *Keyspace[V]) DeleteFrom(ctx context.Context, start string) (Deleted, error) {
+	if start == "" {
+		return Deleted{}, invalid("the start is empty; nothing was deleted; call DeleteAll to delete every key")
+	}
+	return k.deleteRange(ctx, &pb.DeleteRangeRequest{Start: []byte(start)})
+}
+
+// DeleteBefore deletes all keys before end. It works and fails like [Keyspace.DeleteRange].
+func (k *Keyspace[V]) DeleteBefore(ctx context.Context, end string) (Deleted, error) {
+	if end == "" {
+		return Deleted{}, invalid("the end is empty; nothing was deleted; call DeleteAll to delete every key")
+	}
+	return k.deleteRange(ctx, &pb.DeleteRangeRequest{End: []byte(end)})
 }
 
 // DeleteAll deletes every key of the keyspace. It works and fails like [Keyspace.DeleteRange].

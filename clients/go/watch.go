@@ -15,10 +15,12 @@ import (
 // within 10 s.
 const watchTimeout = time.Minute
 
-// WatchOptions selects the keys and the start of a watch. The zero value follows new changes of the whole keyspace.
+// WatchOptions selects the keys and the start of a watch.
 type WatchOptions struct {
-	// Key watches one key, and Prefix the keys with that prefix. Set at most one of them.
+	// Key watches one key, and Prefix the keys with that prefix. Set exactly one of Key, Prefix and All.
 	Key, Prefix string
+	// All watches the whole keyspace. An empty Key or Prefix does not, because it can be a mistake.
+	All bool
 	// IncludeCurrent reports the current values first, and then one [EventCurrentComplete].
 	IncludeCurrent bool
 	// ResumeToken continues an earlier watch of the same keys.
@@ -68,8 +70,8 @@ var errWatchClosed = errors.New("the watch is closed")
 func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V], error) {
 	request := &pb.WatchRequest{Keyspace: k.name, IncludeCurrent: options.IncludeCurrent && options.ResumeToken == ""}
 	switch {
-	case options.Key != "" && options.Prefix != "":
-		return nil, invalid("set either WatchOptions.Key or WatchOptions.Prefix")
+	case options.All != (options.Key == "" && options.Prefix == ""), options.Key != "" && options.Prefix != "":
+		return nil, invalid("a watch needs either a Key or a Prefix that is not empty, or All for the whole keyspace")
 	case options.Key != "":
 		request.Keys = &pb.WatchRequest_Key{Key: []byte(options.Key)}
 	case options.Prefix != "":
