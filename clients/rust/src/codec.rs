@@ -1,5 +1,8 @@
 //! Codecs convert between the values of an application and stored bytes.
 
+mod finite;
+mod json;
+
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -47,6 +50,9 @@ impl Codec for Text {
 }
 
 /// Stores a serde type as JSON. `Json<i64>` also reads and writes counters.
+///
+/// Encoding rejects NaN and infinities. Decoding rejects a number that `T` would round, such as an integer beyond 64
+/// bits in a [`serde_json::Value`]. Both reject an object that has a name twice.
 #[derive(Debug)]
 pub struct Json<T>(PhantomData<fn() -> T>);
 
@@ -68,10 +74,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Codec for Json<T> {
     type Input = T;
 
     fn encode(&self, value: &T) -> Result<Bytes, CodecError> {
-        Ok(serde_json::to_vec(value)?.into())
+        Ok(json::encode(value)?.into())
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
-        Ok(serde_json::from_slice(bytes)?)
+        json::decode(bytes)
     }
 }
