@@ -55,7 +55,8 @@ func TestMisuseFailsBeforeAnythingIsSent(t *testing.T) {
 
 func TestOpenRangesHaveExplicitCalls(t *testing.T) {
 	t.Parallel()
-	keys := fulcrum.Typed(must(db.EnsureKeyspace(ctx, "open", &fulcrum.KeyspaceSpec{Groups: new(uint32(1))})), fulcrum.Text)
+	spec := &fulcrum.KeyspaceSpec{Groups: new(uint32(1))}
+	keys := fulcrum.Typed(must(db.EnsureKeyspace(ctx, "open", spec)), fulcrum.Text)
 	check(keys.PutMany(ctx, map[string]string{"a": "", "b": "", "c": "", "d": ""}))
 	equal(t, must(keys.DeleteBefore(ctx, "b")).Deleted, 1)
 	equal(t, must(keys.DeleteFrom(ctx, "c")).Deleted, 2)
