@@ -280,8 +280,9 @@ pub enum FailoverCommand {
         /// Node of the new primary, for example n2 [default: the most advanced backup]
         node: Option<String>,
     },
-    /// Start a group from one node's data after the group has lost its in-sync set (sync, async) or a majority of its
-    /// voters (raft, paxos). A leaderless group merges the data that its members have left. Can lose acknowledged writes
+    /// Start a group from one node's data after the group has lost in-sync members that it needs (sync, async) or a
+    /// majority of its voters (raft, paxos). A leaderless group merges the data that its members have left. Can lose
+    /// acknowledged writes
     #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss")]
     Force {
         /// The group, for example g3

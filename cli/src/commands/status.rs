@@ -19,6 +19,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// A primary with default timers removes a silent member within this time, if it can.
+const LONG_SILENCE_MS: u64 = 3_000;
+
 /// Minimum share of free disk space. Nodes below it are shown in red. The alert `FulcrumDiskAlmostFull` uses the same
 /// limit.
 const FREE_DISK_MIN: f64 = 0.15;
@@ -341,6 +344,10 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
             "a restarted replica waits for {awaited}; start them or see docs/runbooks/group-without-primary.md"
         ));
     }
+    if let Some(awaited) = awaited_members(group) {
+        return paint
+            .red(&format!("writes wait for {awaited}; start them or see docs/runbooks/in-sync-below-minimum.md"));
+    }
     if !group.ready && !group.is_leaderless() {
         return paint.yellow("no serving primary");
     }
@@ -362,6 +369,13 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
         return paint.yellow(&missing.join(", "));
     }
     if failover_risk(status, group).is_some() { paint.yellow("may not fail over") } else { paint.green("ok") }
+}
+
+/// Names the members of a `sync` group that its primary has not removed, although they have long been silent.
+fn awaited_members(group: &GroupStatus) -> Option<String> {
+    let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= LONG_SILENCE_MS);
+    let awaited: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
+    (mode(group.mode) == Some(Mode::Sync) && !awaited.is_empty()).then(|| names('n', &awaited))
 }
 
 /// Says why a replica does not take part in its group.
@@ -599,6 +613,15 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         status.groups[0].ready = false;
         let shown = row(&status);
         assert!(shown.ends_with("no quorum: n3 unreachable"), "{shown}");
+    }
+
+    #[test]
+    fn a_sync_group_names_the_silent_members_that_it_waits_for() {
+        let mut status = sample();
+        let backup = status.groups[0].replicas.iter_mut().find(|replica| replica.node == 2).unwrap();
+        backup.silent_ms = LONG_SILENCE_MS;
+        let shown = render(&status, Paint::plain());
+        assert!(shown.contains("writes wait for n2; start"), "{shown}");
     }
 
     #[test]

@@ -205,6 +205,15 @@ mod tests {
     }
 
     #[test]
+    fn a_primary_starts_by_force_only_without_members_that_are_dead() {
+        let mut primary = Status { role: Role::Primary, ..learner(vec![member(1, 1), member(3, 3)], 10) };
+        assert!(error_of(&primary, &[1]).unwrap().contains("leads g1 already"));
+        primary.missing_members = vec![NodeId(1)];
+        assert!(error_of(&primary, &[]).unwrap().contains("n1 does not answer its primary, but is considered alive"));
+        assert_eq!(error_of(&primary, &[1]), None);
+    }
+
+    #[test]
     fn a_group_starts_by_force_only_when_every_member_in_sync_is_lost() {
         let only_n1 = learner(vec![member(1, 1)], 10);
         assert!(error_of(&only_n1, &[]).unwrap().contains("can elect a primary: n1."));

@@ -93,7 +93,8 @@ fulcrum_server::declare_metrics! {
 
         replicas: IntGaugeVec[keyspace, role] = "Replicas on this node, by role.",
         epoch: IntGaugeVec[keyspace, group] = "Epoch of each ordered group with a replica on this node.",
-        in_sync_replicas: IntGaugeVec[keyspace, group] = "Size of the in-sync set of each group led by this node.",
+        in_sync_replicas: IntGaugeVec[keyspace, group] =
+            "Size of the in-sync set of each group led by this node, without silent members that min_in_sync keeps.",
         min_in_sync: IntGaugeVec[keyspace, group] =
             "Minimum in-sync replicas required to accept writes, for each group led by this node.",
         group_ready: IntGaugeVec[keyspace, group] =

@@ -29,6 +29,15 @@ fn nothing_moves_in_a_healthy_cluster() {
 }
 
 #[test]
+fn a_dead_member_that_min_in_sync_keeps_is_replaced() {
+    let mut world = World::new(5, 0, 4, 2);
+    world.set_alive(1, false);
+    world.run_for(200);
+    assert_eq!(world.replicas_of(1), 0);
+    assert!(world.is_whole());
+}
+
+#[test]
 fn replicas_of_a_dead_node_are_rebuilt_in_its_zone_a_few_at_a_time() {
     KINDS.into_iter().for_each(rebuild_a_dead_node);
 }

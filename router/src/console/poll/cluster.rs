@@ -97,15 +97,20 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     let silent: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
     let tolerated = if options.mode.is_voting() { group.in_sync.len().saturating_sub(1) / 2 } else { 0 };
 
+    // A `sync` primary keeps silent members rather than fall below `min_in_sync`.
+    let is_kept = |replica: &&wire::Replica| replica.silent_ms > lease && group.in_sync.contains(&replica.node);
+    let kept = if options.mode == Mode::Sync { group.replicas.iter().filter(is_kept).count() } else { 0 };
+    let is_below_minimum = group.in_sync.len().saturating_sub(kept) < options.min_in_sync as usize;
+
     // The first cause that applies is the state, beginning with the most severe one.
     let state = if group.needs_forced_start {
         GroupState::NeedsForcedStart
     } else if !group.ready && !group.missing_voters.is_empty() {
         GroupState::NoMajority
+    } else if is_below_minimum && (group.ready || kept > 0) {
+        GroupState::BelowMinimum
     } else if !group.ready {
         GroupState::NoPrimary
-    } else if group.in_sync.len() < options.min_in_sync as usize {
-        GroupState::BelowMinimum
     } else if silent.len() > tolerated {
         return (GroupState::Waiting, silent);
     } else {

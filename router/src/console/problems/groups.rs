@@ -91,7 +91,7 @@ fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
 
 fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
     let what = format!("{} fewer in-sync replicas than the setting min_in_sync requires.", groups_have(groups));
-    let effect = "Writes fail until another replica is in sync. Reads continue.";
+    let effect = "Writes fail until another replica is in sync. Eventual reads continue.";
     Problem::new("in-sync-below-minimum", Critical, what, effect)
 }
 
