@@ -15,8 +15,14 @@ struct Scene {
 
 impl Scene {
     /// Acknowledges the write on two nodes, and reverts the backup's disk. The primary's commit index is not durable.
+    /// `sync` gets a `min_in_sync` of 1, because its replicas would otherwise always wait.
     fn new(mode: Mode, wait_after_restart: bool) -> Self {
-        let mut scene = Self::before_last_write(mode, wait_after_restart);
+        let min_in_sync = if mode == Mode::Sync { 1 } else { 2 };
+        Self::with_options(KeyspaceOptions { wait_after_restart, min_in_sync, ..options(mode, Fsync::Always) })
+    }
+
+    fn with_options(options: KeyspaceOptions) -> Self {
+        let mut scene = Self::before_last_write(options);
         let Self { holder, reverted, .. } = scene;
         let world = &mut scene.world;
         let copy = world.disks[&reverted].survivor();
@@ -27,8 +33,8 @@ impl Scene {
         scene
     }
 
-    fn before_last_write(mode: Mode, wait_after_restart: bool) -> Self {
-        let mut world = World::new(KeyspaceOptions { wait_after_restart, ..options(mode, Fsync::Always) });
+    fn before_last_write(options: KeyspaceOptions) -> Self {
+        let mut world = World::new(options);
         let holder = world.primary();
         world.until_in_sync(3);
         let (reverted, lagging) = (NodeId(holder.0 % 3 + 1), NodeId((holder.0 + 1) % 3 + 1));
@@ -126,6 +132,13 @@ fn an_old_disk_loses_nothing_with_wait_after_restart() {
 }
 
 #[test]
+fn an_old_disk_loses_nothing_in_sync_by_default() {
+    let mut scene = Scene::with_options(options(Mode::Sync, Fsync::Always));
+    scene.start_without_holder();
+    scene.assert_waits_for_holder();
+}
+
+#[test]
 fn clearing_wait_after_restart_ends_the_wait() {
     let mut scene = Scene::new(Mode::Raft, true);
     scene.start_without_holder();
@@ -191,7 +204,7 @@ fn a_holder_that_was_replaced_certifies_the_write_before_its_data_is_deleted() {
 
 #[test]
 fn a_primary_that_stepped_down_certifies_no_write_that_it_never_acknowledged() {
-    let mut scene = Scene::before_last_write(Mode::Raft, false);
+    let mut scene = Scene::before_last_write(options(Mode::Raft, Fsync::Always));
     scene.world.crash(scene.reverted);
     scene.world.ask(scene.holder, write(vec![put("k", "new")])).unwrap_err();
     scene.world.crash(scene.holder);

@@ -26,14 +26,18 @@ fn prepared_transactions_survive_a_failover_and_a_rebuilt_replica() {
 }
 
 #[test]
-fn a_primary_below_min_in_sync_resolves_but_does_not_prepare() {
+fn a_lone_primary_resolves_after_a_forced_start_but_does_not_prepare() {
     let (mut world, primary) = World::settled();
     let [id, other] = [world.id(1), world.id(2)];
     assert!(is_prepared(world.ask(primary, prepare(id, part(&[], &[("a", "1")])))));
     for node in (1..=3).map(NodeId).filter(|node| *node != primary) {
         world.crash(node);
     }
-    world.pass(4000);
+    world.pass(2000);
+    assert_eq!(world.ask(primary, commit(id)).unwrap_err().code(), "NOT_ENOUGH_REPLICAS");
+    world.inbox.push_back((primary, Event::ForcePromotion { group: GROUP, checked: world.configuration.version }));
+    world.pass(2000);
+
     let refused = world.ask(primary, prepare(other, part(&[], &[("b", "1")])));
     assert_eq!(refused.unwrap_err().code(), "NOT_ENOUGH_REPLICAS");
     let refused = world.ask(primary, commit_here(other, part(&[], &[("b", "1")])));
