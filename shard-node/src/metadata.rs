@@ -67,6 +67,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct PlacementContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) dialer: Dialer,
+    pub(crate) backends: Backends,
     pub(crate) metrics: PlacementMetrics,
 }
 
@@ -136,7 +137,7 @@ impl MetadataConnection {
             lease_duration: membership.lease,
             table: followers.table.clone(),
             clock: placement.clock,
-            backends: Backends::new(placement.dialer, followers.guard.to_show()),
+            backends: placement.backends,
             metrics: placement.metrics,
         };
         let leaving = CancellationToken::new();

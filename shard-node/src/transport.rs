@@ -5,11 +5,10 @@
 //! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
 //! retransmits.
 //!
-//! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver, its
-//! boot id and its release. A receiver with another cluster id or node id rejects the stream, so messages cannot reach
-//! a different node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then
-//! reconnects to the address in its current cluster map, with increasing delays. It reports each failed attempt to the
-//! node.
+//! **Protocol.** The sender opens `Peer.Link` and first sends its node id, its boot id and its release. Only the
+//! intended [recipient](fulcrum_api::recipient) accepts the stream. Keep-alive pings detect a peer that disappears. The
+//! sender then reconnects to the address in its current cluster map, with increasing delays. It reports each failed
+//! attempt to the node.
 //!
 //! `fulcrum_server::tls` checks the sender's certificate before the sender's first message.
 
@@ -24,7 +23,7 @@ pub use network::Network;
 pub(crate) use queue::Depth;
 
 use crate::runtime::inbox::Inbox;
-use fulcrum_api::secret::Internal;
+use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_node::event::Event;
@@ -45,13 +44,13 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) const MAX_PEER_MESSAGE_BYTES: usize = 128 * 1024 * 1024;
 
 /// How this node identifies itself to its peers.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct LocalPeer {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
     /// Credentials that the node sends to its peers.
-    pub(crate) credentials: Internal,
+    pub(crate) credentials: ClusterCredentials,
 }
 
 struct Link {

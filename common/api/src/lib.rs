@@ -2,6 +2,7 @@
 //!
 //! - [`wire`]: the protocol buffers, and their conversions to and from Fulcrum's types.
 //! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
+//! - [`recipient`] ensures that an internal call reaches the intended node.
 //! - [`in_flight_table`] tracks requests in flight.
 //! - [`sockets`] opens ports. [`trace`] records spans.
 //! - [`config`] and [`error`]: the forms of settings, and the text of errors.
@@ -9,6 +10,7 @@
 pub mod config;
 pub mod error;
 pub mod in_flight_table;
+pub mod recipient;
 pub mod secret;
 pub mod sockets;
 pub mod tls;

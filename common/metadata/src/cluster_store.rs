@@ -21,6 +21,8 @@ use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
+use fulcrum_api::recipient::ClusterCredentials;
+use fulcrum_api::secret::Internal;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{
@@ -145,6 +147,15 @@ impl ClusterStore {
     #[must_use]
     pub fn cluster_id(&self) -> &ClusterId {
         &self.cluster_id
+    }
+
+    /// Returns the credentials with which this process calls the cluster's shard-nodes.
+    #[must_use]
+    pub fn credentials(&self, secret: Internal) -> ClusterCredentials {
+        match self.metadata.guarded() {
+            Some(guarded) => guarded.credentials(secret),
+            None => ClusterCredentials::new(secret, self.cluster_id.clone()),
+        }
     }
 
     pub(super) fn configuration_key(&self, group: GroupId) -> String {

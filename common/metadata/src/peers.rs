@@ -25,10 +25,12 @@ pub use service::MetadataPeerService;
 
 use super::GuardedMetadata;
 use super::rollback::Stamp;
+use fulcrum_api::recipient::CallHeaders;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::metadata_peer_client::MetadataPeerClient;
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse, ReadCopyRequest};
 use fulcrum_os::entropy::random_u64;
+use fulcrum_types::NodeId;
 use futures::future::join_all;
 use relay::Route;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,25 +66,40 @@ pub struct Peers {
 /// A connection to a shard-node.
 #[derive(Clone)]
 struct Peer {
+    /// `None` for a seed, which can be any node of the cluster.
+    node: Option<NodeId>,
     address: String,
-    client: MetadataPeerClient<InterceptedService<Channel, Internal>>,
+    client: MetadataPeerClient<InterceptedService<Channel, CallHeaders>>,
 }
 
-impl Peers {
+impl Peer {
+    /// Whether both connections lead to the same node at the same address.
+    fn is_same(&self, other: &Self) -> bool {
+        self.node == other.node && self.address == other.address
+    }
+
+    /// Asks the node for the state of its copy and of its route to the store. Returns `None` if it does not answer.
+    async fn describe(&mut self) -> Option<DescribeResponse> {
+        let described = timeout(DESCRIBE_TIMEOUT, self.client.describe(DescribeRequest {})).await;
+        Some(described.ok()?.ok()?.into_inner())
+    }
+}
+
+impl GuardedMetadata {
     /// Returns a connection that opens on first use, or `None` if the address is invalid.
-    fn connect(&self, address: &str) -> Option<Peer> {
+    fn connect(&self, peers: &Peers, node: Option<NodeId>, address: &str) -> Option<Peer> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
             .connect_timeout(DESCRIBE_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE);
 
-        let client = MetadataPeerClient::with_interceptor((self.dial)(&endpoint), self.secret.clone());
-        Some(Peer { address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
+        let credentials = self.credentials(peers.secret.clone());
+        let headers = node.map_or_else(|| credentials.to_any_node(), |node| credentials.to(node));
+        let client = MetadataPeerClient::with_interceptor((peers.dial)(&endpoint), headers);
+        Some(Peer { node, address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
     }
-}
 
-impl GuardedMetadata {
     /// Runs the relay and the exchange of copies forever. Calls `on_addresses` whenever the addresses of the other
     /// shard-nodes in the cluster map have changed.
     pub async fn follow_peers(self, peers: Peers, on_addresses: impl Fn(&[String]) + Send + Sync) {
@@ -103,48 +120,56 @@ impl GuardedMetadata {
     /// Runs one round of the exchange every 500 ms, each with the next few nodes. A process that needs a majority asks
     /// all nodes, because the answer of an earlier round may predate a revocation.
     async fn exchange_copies(&self, peers: Peers, on_addresses: impl Fn(&[String])) {
-        let mut connections: BTreeMap<String, Peer> = BTreeMap::new();
-        let mut known = Vec::new();
+        let mut connections: BTreeMap<NodeId, Peer> = BTreeMap::new();
+        let mut known = BTreeMap::new();
         // Start at a random node, so that the processes do not all ask the same ones.
         let mut rotation = usize::from(random_u64() as u16);
         loop {
             // Report changes of the other nodes' addresses.
             let (_, in_map) = self.node_addresses();
             if in_map != known && !in_map.is_empty() {
-                on_addresses(&in_map);
+                on_addresses(&Vec::from_iter(in_map.values().cloned()));
             }
             known = in_map;
 
-            // Drop the connections to seeds too. A seed can be a DNS name of several nodes, and a new connection in
-            // each round eventually reaches another one.
-            connections.retain(|address, _| known.contains(address));
-            let addresses = self.addresses_to_ask(&known, &peers.seeds);
+            connections.retain(|node, peer| known.get(node) == Some(&peer.address));
+            let candidates = self.nodes_to_ask(&known, &peers.seeds);
 
             // The current relay comes first, so it stays selected while it works. The other nodes take turns.
             let mut round = Vec::from_iter(self.relay().route().into_peer());
-            let count = if self.needs_majority() { addresses.len() } else { addresses.len().min(NODES_PER_ROUND) };
+            let count = if self.needs_majority() { candidates.len() } else { candidates.len().min(NODES_PER_ROUND) };
             for _ in 0..count {
                 rotation += 1;
-                let address = addresses[rotation % addresses.len()];
-                let Some(peer) = connections.get(address).cloned().or_else(|| peers.connect(address)) else { continue };
-                if round.iter().all(|other| other.address != *address) {
-                    connections.insert(address.clone(), peer.clone());
-                    round.push(peer);
+                let (node, address) = candidates[rotation % candidates.len()];
+                let open = node.and_then(|node| connections.get(&node).cloned());
+                let Some(peer) = open.or_else(|| self.connect(&peers, node, address)) else { continue };
+                if round.iter().any(|other| other.is_same(&peer)) {
+                    continue;
                 }
+
+                // A seed can be a DNS name of several nodes. A new connection in each round eventually reaches another.
+                if let Some(node) = node {
+                    connections.insert(node, peer.clone());
+                }
+                round.push(peer);
             }
 
             tokio::join!(self.run_round(&peers, round), sleep(ROUND_EVERY));
         }
     }
 
-    /// Returns the candidates for a round, sorted. The store decides which nodes belong to the cluster, so the seeds
-    /// count only while it does not answer and the copy is unconfirmed.
-    fn addresses_to_ask<'a>(&self, in_map: &'a [String], seeds: &'a [String]) -> Vec<&'a String> {
-        let mut addresses: BTreeSet<&String> = in_map.iter().collect();
+    /// Returns the candidates for a round. The store decides which nodes belong to the cluster, so the seeds count only
+    /// while it does not answer and the copy is unconfirmed.
+    fn nodes_to_ask<'a>(
+        &self,
+        in_map: &'a BTreeMap<NodeId, String>,
+        seeds: &'a [String],
+    ) -> Vec<(Option<NodeId>, &'a String)> {
+        let mut candidates = Vec::from_iter(in_map.iter().map(|(node, address)| (Some(*node), address)));
         if self.needs_majority() {
-            addresses.extend(seeds);
+            candidates.extend(seeds.iter().map(|seed| (None, seed)));
         }
-        Vec::from_iter(addresses)
+        candidates
     }
 
     /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
@@ -155,7 +180,7 @@ impl GuardedMetadata {
         for (peer, theirs) in round.into_iter().zip(results) {
             let Some(theirs) = theirs else { continue };
             if self.is_vouched_for_by(&theirs) {
-                vouchers.insert(peer.address.clone());
+                vouchers.extend(peer.node);
             }
             if relay.is_none() && theirs.reaches_store {
                 relay = Some(peer);
@@ -172,7 +197,7 @@ impl GuardedMetadata {
     /// Takes the node's copy or passes this process's copy, whichever is newer. Returns what the node said before
     /// that, or `None` if it does not answer.
     async fn exchange(&self, peers: &Peers, mut peer: Peer) -> Option<DescribeResponse> {
-        let described = self.describe(&mut peer).await?;
+        let described = peer.describe().await?;
         let theirs = Stamp::of(&described);
         if theirs.is_ahead_of(self.stamp()) {
             self.pull_copy(&mut peer, theirs).await?;
@@ -204,12 +229,5 @@ impl GuardedMetadata {
         if has_copy || self.may_replace_lost_copy(peers).await {
             let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
         }
-    }
-
-    /// Asks a node for the state of its copy and of its route to the store. Returns `None` if it does not answer.
-    async fn describe(&self, peer: &mut Peer) -> Option<DescribeResponse> {
-        let root = self.relay().root.clone();
-        let described = timeout(DESCRIBE_TIMEOUT, peer.client.describe(DescribeRequest { root })).await;
-        Some(described.ok()?.ok()?.into_inner())
     }
 }

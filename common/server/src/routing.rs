@@ -40,7 +40,7 @@ mod view;
 mod view_wire;
 
 pub use attempts::{Attempts, Next, requires_split};
-pub use backends::{AttemptEnded, Backends, CallHeaders, NodeClient, RequestTap};
+pub use backends::{AttemptEnded, Backends, NodeClient, RequestTap};
 pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use fulcrum_api::error::AttemptError;

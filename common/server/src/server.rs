@@ -266,7 +266,8 @@ impl ServerContext {
         // Routing to the shard-nodes, which authenticate this process by its internal secret.
         let table = Arc::new(RoutingTable::new(map));
         register_release(table.clone(), &metrics);
-        let backends = Backends::new(Dialer::of(tls.as_ref()).through(config.detour.clone()), guard.to_show());
+        let dialer = Dialer::of(tls.as_ref()).through(config.detour.clone());
+        let backends = Backends::new(dialer, store.credentials(guard.to_show()));
 
         Ok(Self {
             audit: Audit::open(&config.audit, clock.clone())?,

@@ -19,8 +19,8 @@ use crate::service::{RequestBudgets, ServiceContext};
 use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
-use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_metadata::{GuardedMetadata, Metadata, StartError};
+use fulcrum_cluster::{ClusterMap, NodeInfo};
+use fulcrum_metadata::{ClusterStore, GuardedMetadata, Metadata, StartError};
 use fulcrum_node::event::Event;
 use fulcrum_node::{Boot, Node, NodeSettings};
 use fulcrum_os::Clock;
@@ -71,7 +71,8 @@ pub(crate) async fn start(
 
     let (failpoints, watcher) = Failpoints::start(config.failpoints.as_deref()).unzip();
     let (map_sender, map) = watch::channel(Arc::new(ClusterMap::new(cluster_id.clone())));
-    let parts = SharedParts::new(config, cluster_id, map, clock, network, failpoints)?;
+    let store = ClusterStore::new(metadata.clone(), cluster_id);
+    let parts = SharedParts::new(config, &store, map, clock, network, failpoints)?;
 
     // An old release must not open data of a newer cluster version.
     let version_file = VersionFile::open(&parts.config.data_dir)?;
@@ -103,7 +104,7 @@ pub(crate) async fn start(
     // Incoming connections.
     let closing = CancellationToken::new();
     let port = parts.grpc_port(port).map_err(bind_error)?;
-    let relay = Relay::new(parts.table.clone(), Backends::new(parts.dialer.clone(), parts.guard.to_show()));
+    let relay = Relay::new(parts.table.clone(), parts.backends());
     let serving =
         serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), relay, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
@@ -160,7 +161,7 @@ struct SharedParts {
 impl SharedParts {
     fn new(
         config: ShardNodeConfig,
-        cluster: ClusterId,
+        store: &ClusterStore,
         map: watch::Receiver<Arc<ClusterMap>>,
         mut clock: Arc<dyn Clock>,
         network: Network,
@@ -181,7 +182,12 @@ impl SharedParts {
         let table = Arc::new(RoutingTable::new(map.borrow().clone()));
         Ok(Self {
             memory: config.memory_shares(),
-            local: LocalPeer { cluster, node: config.node(), boot: BootId(random_u64()), credentials: guard.to_show() },
+            local: LocalPeer {
+                cluster: store.cluster_id().clone(),
+                node: config.node(),
+                boot: BootId(random_u64()),
+                credentials: store.credentials(guard.to_show()),
+            },
             dialer: Dialer::of(tls.as_ref()).through(config.detour.clone()),
             inbox: Arc::new(Inbox::new(Bounds::new(config.limits.queued_requests))),
             scales: Arc::default(),
@@ -260,6 +266,7 @@ impl SharedParts {
         let placement = PlacementContext {
             clock: self.clock.clone(),
             dialer: self.dialer.clone(),
+            backends: self.backends(),
             metrics: PlacementMetrics::new(self.metrics.served()),
         };
 
@@ -274,8 +281,13 @@ impl SharedParts {
         )
     }
 
+    /// Returns a new set of connections to the other nodes.
+    fn backends(&self) -> Backends {
+        Backends::new(self.dialer.clone(), self.local.credentials.clone())
+    }
+
     fn group_client(&self) -> Arc<dyn GroupClient> {
-        let backends = Backends::new(self.dialer.clone(), self.guard.to_show());
+        let backends = self.backends();
         if let Some(tap) = self.network.tap() {
             backends.set_tap(tap);
         }

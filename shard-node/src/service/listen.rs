@@ -2,6 +2,7 @@
 
 use crate::service::{KvService, ServiceContext, ShardService};
 use crate::transport::{MAX_PEER_MESSAGE_BYTES, PeerService};
+use fulcrum_api::recipient::RecipientCheck;
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_api::wire::internal::peer_server::PeerServer;
 use fulcrum_api::wire::internal::shard_server::ShardServer;
@@ -22,6 +23,24 @@ use tonic::service::interceptor::InterceptedService;
 const SERVICES: &[&str] =
     &[KvServer::<KvService>::NAME, ShardServer::<ShardService>::NAME, PeerServer::<PeerService>::NAME];
 
+/// The checks of every internal service, in their order.
+struct InternalChecks<'a> {
+    /// Checks the caller's certificate, if connections are encrypted.
+    role: OnlyServices,
+    recipient: RecipientCheck,
+    /// Checks the internal secret.
+    guard: &'a Arc<Guard>,
+}
+
+type Checked<S> = InterceptedService<InterceptedService<AuthenticationCheck<S>, RecipientCheck>, OnlyServices>;
+
+impl InternalChecks<'_> {
+    fn around<S>(&self, service: S) -> Checked<S> {
+        let service = AuthenticationCheck::for_services(self.guard, service);
+        InterceptedService::new(InterceptedService::new(service, self.recipient.clone()), self.role.clone())
+    }
+}
+
 /// Serves until `closing` is cancelled. Calls in flight then finish, and new ones are rejected. Returns an error if the
 /// server fails.
 ///
@@ -39,19 +58,22 @@ pub(crate) async fn serve(
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let shard = relay.around(shard);
+    let local = peers.local.clone();
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
 
-    // Internal services check the caller's certificate, if connections are encrypted, and then the internal secret.
-    let role = OnlyServices::new(port.acceptor.is_some());
+    let internal = InternalChecks {
+        role: OnlyServices::new(port.acceptor.is_some()),
+        recipient: local.credentials.recipient_check(local.node),
+        guard: &guard,
+    };
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))
-        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, shard), role.clone()))
-        .add_service(InterceptedService::new(AuthenticationCheck::for_services(&guard, peers), role.clone()));
+        .add_service(internal.around(shard))
+        .add_service(internal.around(peers));
 
     // Processes that cannot reach the metadata store get the metadata from their peers.
     if let Some(metadata) = metadata {
         let copies = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
-        let copies = AuthenticationCheck::for_services(&guard, copies.max_decoding_message_size(MAX_MESSAGE_BYTES));
-        services = services.add_service(InterceptedService::new(copies, role));
+        services = services.add_service(internal.around(copies.max_decoding_message_size(MAX_MESSAGE_BYTES)));
     }
 
     let served = port.serve(services, SERVICES, closing.cancelled()).await;

@@ -59,25 +59,11 @@ impl PeerIncarnations {
 }
 
 impl PeerService {
-    /// Validates a peer's `Hello`. Returns the peer's node id and boot id if the `Hello` is addressed to this node and
-    /// cluster.
+    /// Validates a peer's `Hello`. Returns the peer's node id and boot id.
     fn accept_hello(&self, hello: Option<Hello>) -> Result<(NodeId, BootId), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the first batch of a link must contain `hello`"))?;
 
         let local = &self.local;
-        if hello.cluster_id != local.cluster.as_str() {
-            return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster '{}', the sender to '{}'; correct the sender's cluster map",
-                local.cluster, hello.cluster_id
-            )));
-        }
-        if hello.to != local.node.0 {
-            return Err(Status::failed_precondition(format!(
-                "this node is {}, not {}; the sender's cluster map is out of date",
-                local.node,
-                NodeId(hello.to)
-            )));
-        }
         if hello.from == local.node.0 {
             return Err(Status::failed_precondition(format!("two processes run as {}; stop one of them", local.node)));
         }

@@ -7,7 +7,7 @@
 use super::queue::{LinkQueues, StreamQueue};
 use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use fulcrum_api::secret::Internal;
+use fulcrum_api::recipient::CallHeaders;
 use fulcrum_api::wire::internal::PeerBatch;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
@@ -91,7 +91,7 @@ async fn run_connection(
 
     // The end of either stream ends the connection.
     let opened = Instant::now();
-    let send = |queue| run_stream(channel.clone(), local.credentials.clone(), hello(local, peer), queue);
+    let send = |queue| run_stream(channel.clone(), local.credentials.to(peer), hello(local), queue);
     let reason = tokio::select! {
         reason = send(&queues.ordinary) => reason,
         reason = send(&queues.snapshots) => reason,
@@ -135,19 +135,17 @@ async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
     dialer.now(&endpoint).await
 }
 
-/// Builds the first batch of a stream, which identifies both nodes.
-fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
+/// Builds the first batch of a stream, which identifies the sender.
+fn hello(local: &LocalPeer) -> PeerBatch {
     let release = Some(Release::current().into());
-    let hello =
-        Hello { cluster_id: local.cluster.to_string(), from: local.node.0, to: peer.0, boot: local.boot.0, release };
+    let hello = Hello { from: local.node.0, boot: local.boot.0, release };
     PeerBatch { hello: Some(hello), messages: Vec::new() }
 }
 
 /// Sends messages until the stream ends. Returns the reason.
-async fn run_stream(channel: Channel, credentials: Internal, hello: PeerBatch, queue: &Arc<StreamQueue>) -> String {
+async fn run_stream(channel: Channel, headers: CallHeaders, hello: PeerBatch, queue: &Arc<StreamQueue>) -> String {
     let batches = queue.batches(Some(hello));
-    let mut client =
-        PeerClient::with_interceptor(channel, credentials).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
+    let mut client = PeerClient::with_interceptor(channel, headers).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
         Ok(closed) => closed.into_inner().reason,
         Err(status) => status.to_string(),

@@ -1,17 +1,19 @@
 //! Tests of failed starts and invalid input. Each must cause a specific error and no damage.
 
 use crate::support::{Cluster, channel};
+use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_api::wire::internal::peer_batch::Hello;
 use fulcrum_api::wire::internal::peer_client::PeerClient;
-use fulcrum_api::wire::internal::{PeerBatch, PeerMessage};
-use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_api::wire::internal::shard_client::ShardClient;
+use fulcrum_api::wire::internal::{PeerBatch, PeerMessage, ProbeRequest};
+use fulcrum_cluster::{ClusterId, KeyspaceOptions};
 use fulcrum_metadata::StartError;
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
 use fulcrum_types::codec::FORMAT;
-use fulcrum_types::{Mode, Now, Release};
+use fulcrum_types::{Mode, NodeId, Now, Release};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,7 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 fn hello() -> Hello {
-    Hello { cluster_id: "test".into(), from: 2, to: 1, boot: 5, release: Some(Release::current().into()) }
+    Hello { from: 2, boot: 5, release: Some(Release::current().into()) }
 }
 
 async fn refused(cluster: &Cluster, config: ShardNodeConfig) -> StartError {
@@ -106,13 +108,32 @@ async fn random_bytes_on_the_port_do_not_stop_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_links_and_links_for_other_nodes_are_rejected() {
+async fn calls_and_links_for_another_cluster_or_node_are_rejected() {
+    let cluster = Cluster::start(1).await;
+    let channel = channel(cluster.nodes[&1].local_addr()).await;
+    let of = |name| ClusterCredentials::new(Default::default(), ClusterId::new(name).unwrap());
+    for (headers, why) in [(of("other").to(NodeId(1)), "another cluster"), (of("test").to(NodeId(3)), "another node")] {
+        let first = PeerBatch { hello: Some(hello()), messages: Vec::new() };
+        let mut peer = PeerClient::with_interceptor(channel.clone(), headers.clone());
+        let mut shard = ShardClient::with_interceptor(channel.clone(), headers.clone());
+        let mut relay = ShardClient::with_interceptor(channel.clone(), headers.relayed_to(NodeId(1)));
+        for status in [
+            peer.link(futures::stream::iter([first])).await.unwrap_err(),
+            shard.exchange(futures::stream::empty()).await.unwrap_err(),
+            shard.probe(ProbeRequest {}).await.unwrap_err(),
+            relay.probe(ProbeRequest {}).await.unwrap_err(),
+        ] {
+            assert!(status.message().contains(why), "{status}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_links_are_rejected() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
     let cases = [
         (None, "must contain `hello`"),
-        (Some(Hello { cluster_id: "other".into(), ..hello() }), "to cluster 'test'"),
-        (Some(Hello { to: 3, ..hello() }), "not n3"),
         (Some(Hello { from: 1, ..hello() }), "two processes"),
         (Some(Hello { release: Some(Default::default()), ..hello() }), "n2 cannot take part: cluster version"),
     ];

@@ -9,6 +9,7 @@ use super::Peers;
 use crate::GuardedMetadata;
 use crate::rollback::Stamp;
 use fulcrum_api::wire::internal::DescribeResponse;
+use fulcrum_types::NodeId;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,9 +46,9 @@ impl GuardedMetadata {
         has_copy_of_cluster && !stamp.is_ahead_of(self.stamp())
     }
 
-    /// Confirms this process's copy if the store or enough nodes show that it is recent. `vouchers` has the addresses of
-    /// the nodes that have vouched for it in one round.
-    pub(super) async fn try_confirm(&self, peers: &Peers, vouchers: &BTreeSet<String>) {
+    /// Confirms this process's copy if the store or enough nodes show that it is recent. `vouchers` has the nodes that
+    /// have vouched for it in one round.
+    pub(super) async fn try_confirm(&self, peers: &Peers, vouchers: &BTreeSet<NodeId>) {
         if self.is_confirmed() {
             return;
         }
@@ -66,30 +67,30 @@ impl GuardedMetadata {
         }
 
         let (_, others) = self.node_addresses();
-        let answers = others.into_iter().map(|address| async move {
-            let node = self.describe(&mut peers.connect(&address)?).await?;
-            self.is_vouched_for_by(&node).then_some(address)
+        let answers = others.into_iter().map(|(node, address)| async move {
+            let described = self.connect(peers, Some(node), &address)?.describe().await?;
+            self.is_vouched_for_by(&described).then_some(node)
         });
         let vouchers = join_all(answers).await.into_iter().flatten().collect();
         self.is_majority(&vouchers)
     }
 
-    /// Whether the nodes at these addresses are a majority, together with this process if it is a node.
-    fn is_majority(&self, vouchers: &BTreeSet<String>) -> bool {
+    /// Whether these nodes are a majority, together with this process if it is a node.
+    fn is_majority(&self, vouchers: &BTreeSet<NodeId>) -> bool {
         let (own, others) = self.node_addresses();
         // A node votes for its own copy.
-        let voters = others.iter().chain(&own).count();
-        let votes = others.iter().filter(|other| vouchers.contains(*other)).chain(&own).count();
-        2 * votes > voters
+        let own_vote = usize::from(own.is_some());
+        let votes = own_vote + others.keys().filter(|other| vouchers.contains(*other)).count();
+        2 * votes > own_vote + others.len()
     }
 
     /// Whether another process answers at this node's address. A second process with the same node id would make the
     /// peers close their links to the first one.
     async fn is_address_taken(&self, peers: &Peers) -> bool {
         let (own, _) = self.node_addresses();
-        let Some(mut own) = own.and_then(|own| peers.connect(&own)) else {
+        let Some(mut own) = own.and_then(|own| self.connect(peers, self.own_node(), &own)) else {
             return false;
         };
-        self.describe(&mut own).await.is_some_and(|found| found.process != self.relay().process)
+        own.describe().await.is_some_and(|found| found.process != self.relay().process)
     }
 }

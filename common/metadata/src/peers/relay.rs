@@ -128,7 +128,7 @@ impl Relay {
         match (self.route(), peer) {
             // In these two cases, the route stays the same.
             (Route::Lost, None) => false,
-            (Route::Through(current), Some(peer)) if current.address == peer.address => false,
+            (Route::Through(current), Some(peer)) if current.is_same(&peer) => false,
             (_, Some(peer)) => {
                 tracing::warn!(
                     error,

@@ -7,6 +7,7 @@
 //! themselves for a majority. The wait then needs one of them, too.
 
 use crate::{ClusterStore, GuardedMetadata, Metadata, Revision};
+use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
@@ -43,9 +44,9 @@ impl ClusterStore {
         let nodes = guarded.saved_cluster_sizes();
         let mut lacking = BTreeMap::new();
         let mut waits = FuturesUnordered::new();
-        for (index, (address, cluster_size)) in nodes.iter().enumerate() {
+        for (index, (node, address, cluster_size)) in nodes.iter().enumerate() {
             lacking.insert(index, *cluster_size);
-            let wait = guarded.wait_until_saved(address, revision);
+            let wait = guarded.wait_until_saved(*node, address, revision);
             waits.push(async move {
                 wait.await;
                 index
@@ -69,15 +70,15 @@ impl ClusterStore {
 }
 
 impl GuardedMetadata {
-    /// Returns only when the node at `address` has saved the token table of this revision, or a later one.
-    async fn wait_until_saved(&self, address: &str, revision: Revision) {
+    /// Returns only when `node` has saved the token table of this revision, or a later one.
+    async fn wait_until_saved(&self, node: NodeId, address: &str, revision: Revision) {
         // A node that cannot be asked never counts. The caller's deadline ends the wait.
-        let Some(mut peer) = self.relay().peers.get().and_then(|peers| peers.connect(address)) else {
+        let Some(mut peer) = self.relay().peers.get().and_then(|peers| self.connect(peers, Some(node), address)) else {
             return std::future::pending().await;
         };
 
         loop {
-            if let Some(described) = self.describe(&mut peer).await
+            if let Some(described) = peer.describe().await
                 && described.instance == self.instance()
                 && self.includes_change(Revision(described.saved_tokens), revision)
             {

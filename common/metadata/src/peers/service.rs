@@ -141,8 +141,7 @@ fn unavailable(error: impl ToString) -> Status {
 impl MetadataPeer for MetadataPeerService {
     type RelayWatchStream = BoxStream<'static, Result<Relayed, Status>>;
 
-    async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
-        self.check_in_cluster(&request.get_ref().root).map_err(unavailable)?;
+    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         let relay = self.metadata.relay();
         Ok(Response::new(DescribeResponse {
             stamp: Some(self.metadata.stamp().into()),

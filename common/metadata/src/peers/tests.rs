@@ -128,7 +128,9 @@ impl Process {
             let info = NodeInfo::new(address.clone());
             store.register_node(NodeId(node), info, LONG).await.unwrap();
         }
-        let service = MetadataPeerServer::new(MetadataPeerService::new(guarded.clone(), Default::default()));
+        let check = store.credentials(Internal::default()).recipient_check(guarded.own_node().unwrap_or(NodeId(0)));
+        let service = MetadataPeerService::new(guarded.clone(), Default::default());
+        let service = MetadataPeerServer::with_interceptor(service, check);
         let server = tonic::transport::Server::builder().serve_with_incoming(service, TcpListenerStream::new(listener));
         let ((names, keyspaces), mut events) = (watch::channel(Vec::new()), store.watch());
         let follow = async move {
@@ -177,7 +179,8 @@ impl Process {
     /// Runs one round of the exchange. Returns whether this process's copy is confirmed afterwards.
     async fn is_confirmed_by(&self, nodes: &[&Process]) -> bool {
         let peers = peers_of(Vec::new());
-        let round = nodes.iter().filter_map(|node| peers.connect(&node.address)).collect();
+        let connect = |node: &&Process| self.guarded.connect(&peers, node.guarded.own_node(), &node.address);
+        let round = nodes.iter().filter_map(connect).collect();
         self.guarded.run_round(&peers, round).await;
         self.guarded.is_confirmed()
     }
@@ -337,6 +340,23 @@ async fn one_running_node_of_three_does_not_confirm_a_copy() {
 }
 
 #[tokio::test]
+async fn a_node_at_the_address_of_a_dead_one_does_not_count_twice() {
+    let ([stored], [first, second]) = (folders(), machines());
+    let store = new_store(stored.path(), "a").await;
+    let node = Process::start(&store, Some((1, &first)), false).await;
+    node.store.register_node(NodeId(2), NodeInfo::new(node.address.clone()), LONG).await.unwrap();
+    let third = NodeInfo::new(second.listener.local_addr().unwrap().to_string());
+    node.store.register_node(NodeId(3), third, LONG).await.unwrap();
+    let mut router = Process::start(&store, None, false).await;
+    router.follow_peers(&[]);
+
+    let change = router.store.restore_tokens(&[], 0).await.unwrap().revision;
+    until(|| node.guarded.saved_tokens() == change && router.guarded.known_tokens() == change).await;
+    let saved = router.store.wait_for_saved_tokens(change, tokio::time::Instant::now() + ROUND_EVERY).await;
+    assert!(saved.is_err(), "n1 has answered for n2");
+}
+
+#[tokio::test]
 async fn a_change_of_tokens_counts_only_on_the_disks_of_a_majority() {
     let ([stored], machines) = (folders(), machines());
     let store = stopped_cluster(&stored, "a", &machines).await;
@@ -428,7 +448,7 @@ async fn a_node_that_reaches_the_store_ignores_an_offered_copy() {
     let repairs = Op::put("/fulcrum/test/repairs", "1");
     forger.txn(Vec::new(), vec![repairs]).await.unwrap();
     let forger = Process::start(&forger, None, false).await;
-    let mut peer = peers_of(Vec::new()).connect(&node.address).unwrap();
+    let mut peer = forger.guarded.connect(&peers_of(Vec::new()), None, &node.address).unwrap();
     let copy = forger.guarded.copy_for(Stamp::default());
     peer.client.offer_copy(copy).await.unwrap();
     node.guarded.list("/fulcrum/test/").await.unwrap();

@@ -15,9 +15,13 @@ use super::keeper::{save_copy, witnessed_cluster_size};
 use crate::peers::Relay;
 use crate::{KeyValue, Listing, Revision, StoreError};
 use bytes::Bytes;
+use fulcrum_api::recipient::ClusterCredentials;
+use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
 use fulcrum_cluster::map::ClusterMap;
+use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 
@@ -77,6 +81,19 @@ impl GuardedMetadata {
         self.instance_in(&self.shared.memory.lock())
     }
 
+    /// Returns the credentials with which this process calls the shard-nodes of its cluster instance.
+    pub(crate) fn credentials(&self, secret: Internal) -> ClusterCredentials {
+        // The state owns the connection to its relay, so a strong reference would form a cycle.
+        let shared = Arc::downgrade(&self.shared);
+        let instance = move || shared.upgrade().map(|shared| Self { shared }.instance()).unwrap_or_default();
+        ClusterCredentials::new(secret, self.shared.cluster.clone()).with_instance(instance)
+    }
+
+    /// Returns the id of this process, if it is a shard-node.
+    pub(crate) fn own_node(&self) -> Option<NodeId> {
+        self.shared.node.as_ref().map(|(node, _)| *node)
+    }
+
     fn instance_in(&self, memory: &KnownState) -> Bytes {
         let found = memory.copy.get(&self.shared.keys.cluster_instance());
         found.map_or(&memory.bound_instance, |found| &found.value).clone()
@@ -103,18 +120,17 @@ impl GuardedMetadata {
 
     /// Returns the addresses of the shard-nodes in this process's copy: its own, and all others.
     #[must_use]
-    pub fn node_addresses(&self) -> (Option<String>, Vec<String>) {
-        let own = self.shared.node.as_ref().map(|(node, _)| node);
+    pub fn node_addresses(&self) -> (Option<String>, BTreeMap<NodeId, String>) {
         let map = self.map_head().and_then(Result::ok);
         let nodes = map.iter().flat_map(ClusterMap::nodes);
-        let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (id, info.address.clone())).collect();
-        let own = own.and_then(|own| addresses.remove(own));
-        (own, addresses.into_values().collect())
+        let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (*id, info.address.clone())).collect();
+        let own = self.own_node().and_then(|own| addresses.remove(&own));
+        (own, addresses)
     }
 
-    /// Returns the address of each shard-node, and the number of nodes in the copy on its disk. The number is at most
+    /// Returns each shard-node with its address, and the number of nodes in the copy on its disk. The number is at most
     /// the current one.
-    pub(crate) fn saved_cluster_sizes(&self) -> Vec<(String, usize)> {
+    pub(crate) fn saved_cluster_sizes(&self) -> Vec<(NodeId, String, usize)> {
         let Some(Ok(map)) = self.map_head() else { return Vec::new() };
         let current = map.nodes().len();
 
@@ -122,7 +138,7 @@ impl GuardedMetadata {
         let mut sizes = Vec::new();
         for (node, info) in map.nodes() {
             let witnessed = memory.copy.get(&self.shared.keys.witness(*node)).and_then(witnessed_cluster_size);
-            sizes.push((info.address.clone(), witnessed.unwrap_or(current).min(current)));
+            sizes.push((*node, info.address.clone(), witnessed.unwrap_or(current).min(current)));
         }
         sizes
     }

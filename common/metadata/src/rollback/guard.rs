@@ -53,6 +53,7 @@ pub struct GuardedMetadata {
 /// The state that the clones of a [`GuardedMetadata`] share with its background tasks.
 pub(super) struct GuardState {
     pub(super) store: Arc<Relay>,
+    pub(super) cluster: ClusterId,
     pub(super) keys: Keys,
     /// The shard-node and its data directory. `None` for routers and coordinators, which keep the copy only in memory.
     pub(super) node: Option<(NodeId, PathBuf)>,
@@ -160,6 +161,7 @@ impl GuardedMetadata {
 
         let shared = GuardState {
             store: Arc::new(Relay::new(store, keys.root.clone())),
+            cluster: cluster.clone(),
             keys,
             node,
             memory: Mutex::new(memory),

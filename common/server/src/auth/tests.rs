@@ -227,7 +227,8 @@ fn secrets_can_be_replaced_one_service_at_a_time() {
     });
 
     let may_call = |from: usize, to: usize| {
-        let request = tonic::service::Interceptor::call(&mut steps[from].to_show(), tonic::Request::new(())).unwrap();
+        let mut request = tonic::Request::new(());
+        steps[from].to_show().add_to(request.metadata_mut());
         let authorization = Some(request.metadata().get("authorization").unwrap().as_bytes());
         steps[to].service(&guard::Credentials { authorization, peer: None, path: "/" }).is_ok()
     };
@@ -263,8 +264,9 @@ async fn internal_services_accept_only_the_secret_of_the_cluster() {
     assert_eq!(call(bearer(&world.internal, ROOT)).await, refused);
     assert_eq!(call(bearer(&world.internal, INTERNAL)).await, None);
 
-    // Build the header with the interceptor that services use.
-    let request = tonic::service::Interceptor::call(&mut world.guard.to_show(), tonic::Request::new(())).unwrap();
+    // Build the header as services do.
+    let mut request = tonic::Request::new(());
+    world.guard.to_show().add_to(request.metadata_mut());
     let shown = request.metadata().get("authorization").unwrap().to_str().unwrap();
     assert_eq!(call(Some(shown.to_owned())).await, None);
     assert!(!format!("{:?} {request:?}", world.guard.to_show()).contains(&shown[shown.len() - 64..]));

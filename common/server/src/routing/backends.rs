@@ -13,8 +13,7 @@ mod stream;
 mod tap;
 
 pub(super) use attempt::Attempt;
-pub use route::CallHeaders;
-pub(super) use route::{RELAY_TO_HEADER, RelayAddresses, Route};
+pub(super) use route::{RelayAddresses, Route};
 pub use tap::{AttemptEnded, RequestTap};
 
 use super::{AttemptError, NodeContact, RoutedRequest};
@@ -22,7 +21,7 @@ use crate::pools::Allowance;
 use crate::threads::PerThread;
 use crate::tls::Dialer;
 use foldhash::fast::RandomState;
-use fulcrum_api::secret::Internal;
+use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
 use fulcrum_cluster::ClusterMap;
@@ -39,7 +38,7 @@ use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-/// A client of a node's internal service. It authenticates with the cluster's internal secret.
+/// A client of a node's internal service. Any other process at the node's address rejects its calls.
 pub type NodeClient = ShardClient<InterceptedService<Channel, CallHeaders>>;
 
 /// The result of an attempt.
@@ -79,7 +78,7 @@ impl ResponseHandler for AwaitedAttempt {
 pub struct Backends {
     dialer: Dialer,
     nodes: Arc<PerThread<Mutex<HashMap<NodeId, Backend, RandomState>>>>,
-    secret: Internal,
+    credentials: ClusterCredentials,
     tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
     contact: Arc<NodeContact>,
     relays: watch::Sender<RelayAddresses>,
@@ -99,10 +98,10 @@ impl Drop for Backend {
 }
 
 impl Backends {
-    /// Creates an empty set of connections. They will use `dialer` and authenticate with `secret`.
+    /// Creates an empty set of connections. They will use `dialer` and send `credentials`.
     #[must_use]
-    pub fn new(dialer: Dialer, secret: Internal) -> Self {
-        Self { dialer, secret, ..Self::default() }
+    pub fn new(dialer: Dialer, credentials: ClusterCredentials) -> Self {
+        Self { dialer, credentials, ..Self::default() }
     }
 
     /// Returns whether any node responds. Only routers and coordinators keep this up to date.
@@ -244,7 +243,7 @@ impl Backends {
 
     /// Starts the tasks of a connection. The first request opens it.
     fn start_backend(&self, node: NodeId, address: &str) -> Result<Backend, AttemptError> {
-        let route = Route::new(node, address, self.dialer.clone(), self.secret.clone(), self.relays.subscribe())?;
+        let route = Route::new(node, address, self.dialer.clone(), self.credentials.clone(), self.relays.subscribe())?;
         let route = Arc::new(route);
         let outbox = Arc::new(Outbox::new(node));
 

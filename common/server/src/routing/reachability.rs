@@ -153,7 +153,7 @@ fn relay_addresses(map: &ClusterMap, choices: &BTreeMap<NodeId, RelayChoice>) ->
         if let Some(relay) = choice.relay()
             && let Some(address) = map.address(relay)
         {
-            addresses.insert(*node, address.to_owned());
+            addresses.insert(*node, (relay, address.to_owned()));
         }
     }
     addresses

@@ -3,8 +3,9 @@
 //! The relay passes the bytes of a call on without decoding them, so HTTP/2 flow control bounds its memory. It forwards
 //! only to nodes of the cluster map, and a forwarded call is never forwarded again.
 
-use super::backends::RELAY_TO_HEADER;
 use super::{Backends, RoutingTable};
+use fulcrum_api::error::chain_of;
+use fulcrum_api::recipient::RELAY_TO_HEADER;
 use fulcrum_types::NodeId;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
@@ -50,10 +51,12 @@ impl Relay {
 
         // Each stream gets its own connection, so that a stalled router cannot use up the window of the others.
         let channel = if request.uri().path() == EXCHANGE_PATH { route.new_channel() } else { route.direct_channel() };
-        let mut service = InterceptedService::new(channel, route.secret());
+        let mut service = InterceptedService::new(channel, route.headers());
         request.extensions_mut().clear();
 
-        let failed = |_| Status::unavailable(format!("the relay has received no response from {node}"));
+        let failed = |error: tonic::transport::Error| {
+            Status::unavailable(chain_of(format!("the relay has received no response from {node}"), &error))
+        };
         poll_fn(|context| Service::<Request<Body>>::poll_ready(&mut service, context)).await.map_err(failed)?;
         let response = service.call(request).await.map_err(failed)?;
         Ok(response.map(Body::new))

@@ -3,7 +3,7 @@
 use super::NodeClient;
 use crate::routing::AttemptError;
 use crate::tls::Dialer;
-use fulcrum_api::secret::Internal;
+use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::NodeId;
@@ -11,49 +11,28 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
-use tonic::service::Interceptor;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The header that asks a node to forward a call. Its value is the id of the destination.
-pub(crate) const RELAY_TO_HEADER: &str = "fulcrum-relay-to";
-
-/// The address of the relay of each node that has one.
-pub(crate) type RelayAddresses = BTreeMap<NodeId, String>;
-
-/// Adds the internal secret to each call, and the destination if a relay receives the call.
-#[derive(Clone, Debug)]
-pub struct CallHeaders {
-    secret: Internal,
-    relay_to: Option<NodeId>,
-}
-
-impl Interceptor for CallHeaders {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(node) = self.relay_to {
-            request.metadata_mut().insert(RELAY_TO_HEADER, node.0.into());
-        }
-        self.secret.call(request)
-    }
-}
+/// The relay of each node that has one, with the relay's address.
+pub(crate) type RelayAddresses = BTreeMap<NodeId, (NodeId, String)>;
 
 /// One way to reach a node.
 #[derive(Clone)]
 pub(super) struct Path {
     pub(super) client: NodeClient,
-    /// The address of the relay. `None` for the direct path.
-    relay: Option<String>,
+    /// The relay and its address. `None` for the direct path.
+    relay: Option<(NodeId, String)>,
 }
 
 /// The connections of one serving thread to one node. They follow the relays that the process has chosen.
 pub(crate) struct Route {
     node: NodeId,
     dialer: Dialer,
-    secret: Internal,
+    credentials: ClusterCredentials,
     endpoint: Endpoint,
     direct: Channel,
     relays: watch::Receiver<RelayAddresses>,
@@ -66,13 +45,13 @@ impl Route {
         node: NodeId,
         address: &str,
         dialer: Dialer,
-        secret: Internal,
+        credentials: ClusterCredentials,
         relays: watch::Receiver<RelayAddresses>,
     ) -> Result<Self, AttemptError> {
         let endpoint = endpoint_of(address)
             .map_err(|error| AttemptError::NotSent(format!("{node} has the invalid address '{address}': {error}")))?;
         let direct = dialer.lazy(&endpoint);
-        Ok(Self { node, dialer, secret, endpoint, direct, relays, relayed: Mutex::new(None) })
+        Ok(Self { node, dialer, credentials, endpoint, direct, relays, relayed: Mutex::new(None) })
     }
 
     /// Returns the path that calls should take now.
@@ -84,10 +63,10 @@ impl Route {
             return path.clone();
         }
 
-        let Some(Ok(endpoint)) = relay.as_deref().map(endpoint_of) else {
+        let Some((through, Ok(endpoint))) = relay.as_ref().map(|(node, address)| (*node, endpoint_of(address))) else {
             return Path { client: self.direct_client(), relay };
         };
-        let client = self.client_on(self.dialer.lazy(&endpoint), Some(self.node));
+        let client = client_on(self.dialer.lazy(&endpoint), self.credentials.to(through).relayed_to(self.node));
         relayed.insert(Path { client, relay }).clone()
     }
 
@@ -102,12 +81,12 @@ impl Route {
 
     /// Returns a client that uses no relay.
     pub(crate) fn direct_client(&self) -> NodeClient {
-        self.client_on(self.direct.clone(), None)
+        client_on(self.direct.clone(), self.headers())
     }
 
     /// Returns a client for `destination` that uses this node as its relay.
     pub(crate) fn relaying_client(&self, destination: NodeId) -> NodeClient {
-        self.client_on(self.direct.clone(), Some(destination))
+        client_on(self.direct.clone(), self.headers().relayed_to(destination))
     }
 
     /// Returns the shared direct connection.
@@ -120,15 +99,16 @@ impl Route {
         self.dialer.lazy(&self.endpoint)
     }
 
-    pub(crate) fn secret(&self) -> Internal {
-        self.secret.clone()
+    /// Returns the headers for calls on a direct connection.
+    pub(crate) fn headers(&self) -> CallHeaders {
+        self.credentials.to(self.node)
     }
+}
 
-    fn client_on(&self, channel: Channel, relay_to: Option<NodeId>) -> NodeClient {
-        ShardClient::with_interceptor(channel, CallHeaders { secret: self.secret(), relay_to })
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
-    }
+fn client_on(channel: Channel, headers: CallHeaders) -> NodeClient {
+    ShardClient::with_interceptor(channel, headers)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 fn endpoint_of(address: &str) -> Result<Endpoint, tonic::transport::Error> {
