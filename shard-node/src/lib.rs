@@ -19,6 +19,6 @@ mod transport;
 
 pub use config::ShardNodeConfig;
 pub use config::memory::default_memory;
-pub use server::{RunningShardNode, ShardNode};
+pub use server::{RunningShardNode, ShardNode, StartFacts};
 pub use telemetry::tap::Tap;
 pub use transport::Network;

@@ -73,6 +73,7 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, data_dir, lease));
 
     let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
+    metadata.set_started(node.start_facts().clone());
     announce(&node.node().to_string(), node.local_addr(), node.metrics_addr(), None)?;
 
     // The node runs until it fails, the metadata access stops it, or a signal arrives.

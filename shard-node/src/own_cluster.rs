@@ -18,9 +18,10 @@
 //! Out of scope: routers, because they store no data.
 
 mod claim;
+mod takeover;
 
 use async_trait::async_trait;
-use claim::{Claim, ClaimOutcome, Location};
+use claim::{Claim, ClaimOutcome, Claimant, Location};
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
     Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreError,
@@ -28,6 +29,7 @@ use fulcrum_metadata::{
 };
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
+use fulcrum_shard_node::StartFacts;
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
 use std::fs;
@@ -35,7 +37,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{OnceCell, SetOnce, watch};
 use tokio::time::Instant;
 
 /// The random id of a cluster instance.
@@ -65,8 +67,8 @@ pub struct OwnCluster {
     cluster: ClusterId,
     claim: Claim,
     data_dir: PathBuf,
-    /// Duration of a node's lease. A dead process may still hold one for this long.
-    lease: Duration,
+    /// The claim waits for this.
+    process: SetOnce<StartFacts>,
     /// The lease of another process that has the same directory id.
     other_lease: Mutex<Option<LeaseSighting>>,
     /// The comparison that guards the node's transactions. It is set once the claim has succeeded.
@@ -96,15 +98,20 @@ impl OwnCluster {
 
         Self {
             metadata,
-            claim: Claim::of(&cluster, node),
+            claim: Claim::of(&cluster, node, lease),
             cluster,
             data_dir: data_dir.to_owned(),
-            lease,
+            process: SetOnce::new(),
             other_lease: Mutex::default(),
             claim_condition: OnceCell::new(),
             instance_id: OnceLock::new(),
             stop_reason: watch::Sender::new(None),
         }
+    }
+
+    /// Lets the node claim its number. Only the first call has an effect.
+    pub fn set_started(&self, process: StartFacts) {
+        let _ = self.process.set(process);
     }
 
     /// Whether a node with this data directory has ever joined a cluster.
@@ -168,6 +175,10 @@ impl OwnCluster {
             )));
         }
 
+        // Peers can call this node before its copy of the metadata contains the id.
+        if let Some(guarded) = self.metadata.guarded() {
+            guarded.bind_to_instance(&joined);
+        }
         self.instance_id.get_or_init(|| joined);
         Ok(())
     }
@@ -178,17 +189,20 @@ impl OwnCluster {
         let location = Location::of(&self.data_dir)
             .map_err(|error| self.request_stop(format!("cannot read {}: {error}", self.data_dir.display())))?;
 
-        match self.claim.take(&*self.metadata, &directory, &location).await? {
+        let disk_counter = self.counter_name(&format!("/fulcrum/{}/disks/{}", self.cluster, self.claim.node.0));
+        let claimant = Claimant { directory, location, process: self.process.wait().await, disk_counter };
+        match self.claim.take(&self.metadata, &claimant).await? {
             ClaimOutcome::Granted(compare) => Ok(compare),
             ClaimOutcome::Rejected(reason) => Err(self.request_stop(reason)),
-            ClaimOutcome::StillLeased => {
+            ClaimOutcome::Postponed(reason) => Err(MetadataError::Unavailable(reason)),
+            ClaimOutcome::StillRunning => {
                 // If the other process's lease outlasts a full lease period, that process is still running and renewing
                 // it.
                 let leased_for = self.record_other_lease();
-                if leased_for > self.lease + LEASE_SLACK {
+                if leased_for > self.claim.lease + LEASE_SLACK {
                     Err(self.request_stop(COPIED_MESSAGE.to_owned()))
                 } else {
-                    Err(MetadataError::Unavailable(self.claim.lease_message()))
+                    Err(MetadataError::Unavailable(self.claim.running_message()))
                 }
             }
         }
@@ -386,7 +400,18 @@ mod tests {
     }
 
     fn numbered(metadata: &Arc<dyn Metadata>, node: u64, data_dir: &Path) -> OwnCluster {
-        OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), data_dir, LEASE)
+        started(metadata, node, data_dir, process_at("first:1", 0))
+    }
+
+    fn started(metadata: &Arc<dyn Metadata>, node: u64, data_dir: &Path, process: StartFacts) -> OwnCluster {
+        let own = OwnCluster::new(metadata.clone(), ClusterId::new("test").unwrap(), NodeId(node), data_dir, LEASE);
+        own.set_started(process);
+        own
+    }
+
+    fn process_at(address: &str, disk_version: u64) -> StartFacts {
+        let listen = ([0, 0, 0, 0], 1).into();
+        StartFacts { listen, advertised: address.to_owned(), disk_version: Some(disk_version) }
     }
 
     #[tokio::test]
@@ -490,6 +515,44 @@ mod tests {
         let moved = node(&metadata, second.path());
         register(&moved).await.unwrap();
         assert!(one.txn(Vec::new(), vec![Op::put("/a", "2")]).await.is_err());
+    }
+
+    /// The processes share one directory, because a machine that is cloned with its memory keeps every `Location`.
+    #[tokio::test(start_paused = true)]
+    async fn a_process_at_another_address_waits_for_the_lease_and_then_fences_the_previous_one() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        let original = node(&metadata, folder.path());
+        let lease = register(&original).await.unwrap();
+        original.raise_counter("/fulcrum/test/disks/1", 7).await.unwrap();
+
+        let moved = started(&metadata, 1, folder.path(), process_at("second:1", 7));
+        assert!(register(&moved).await.is_err());
+        original.keep_alive(lease).await.unwrap();
+
+        metadata.revoke_lease(lease).await.unwrap();
+        register(&moved).await.unwrap();
+        assert!(original.txn(Vec::new(), vec![Op::put("/a", "1")]).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_older_copy_at_another_address_leaves_the_original_time_to_return() {
+        let (metadata, folder) = (etcd(), tempfile::tempdir().unwrap());
+        node(&metadata, folder.path()).raise_counter("/fulcrum/test/disks/1", 7).await.unwrap();
+        let clone = started(&metadata, 1, folder.path(), process_at("second:1", 6));
+        let waits = async || register(&clone).await.is_err_and(|error| error.to_string().contains("older copy"));
+        assert!(waits().await);
+        tokio::time::advance(Duration::from_secs(290)).await;
+        assert!(waits().await);
+
+        // The return of the original restarts the wait.
+        let lease = register(&node(&metadata, folder.path())).await.unwrap();
+        assert!(register(&clone).await.is_err());
+        metadata.revoke_lease(lease).await.unwrap();
+        tokio::time::advance(Duration::from_secs(20)).await;
+        assert!(waits().await);
+
+        tokio::time::advance(Duration::from_secs(301)).await;
+        register(&clone).await.unwrap();
     }
 
     #[tokio::test]

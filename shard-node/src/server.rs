@@ -77,6 +77,17 @@ impl ShardNode {
     }
 }
 
+/// What distinguishes a process from a clone of it. A node knows this once it has opened its port and its data.
+#[derive(Clone, Debug)]
+pub struct StartFacts {
+    /// The address of its port.
+    pub listen: SocketAddr,
+    /// The address at which other processes call it.
+    pub advertised: String,
+    /// The version of its disk. `None` if that record is unreadable.
+    pub disk_version: Option<u64>,
+}
+
 /// A started shard-node. Dropping this handle crashes the node.
 pub struct RunningShardNode {
     node: NodeId,
@@ -95,7 +106,13 @@ impl RunningShardNode {
     /// Address of its services.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.endpoints.address
+        self.endpoints.facts.listen
+    }
+
+    /// What distinguishes this process from a clone of it.
+    #[must_use]
+    pub fn start_facts(&self) -> &StartFacts {
+        &self.endpoints.facts
     }
 
     /// Address of its metrics, if they are served.

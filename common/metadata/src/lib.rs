@@ -54,7 +54,7 @@ mod watcher;
 pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease};
 pub use embedded::EmbeddedMetadata;
 pub use error::StartError;
-pub use peers::{MetadataPeerService, Peers, UnsavedTokens};
+pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens};
 pub use placing::{Leader, PlacementView, Replacement};
 pub use rollback::{GuardedMetadata, Repair};
 pub use store_error::StoreError;

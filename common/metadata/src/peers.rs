@@ -9,16 +9,18 @@
 //!   shard-nodes, and takes a newer one. It passes its own copy to a node that is behind and has no route to the store.
 //!   The processes therefore agree on one map even if none of them reaches the store.
 //!
-//! `confirmation` decides when a process may start from its copy.
+//! `confirmation` decides when a process may start from its copy. `occupant` finds a second process of a node.
 //! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it.
 
 mod confirmation;
+mod occupant;
 mod relay;
 mod saved_tokens;
 mod service;
 #[cfg(test)]
 mod tests;
 
+pub use occupant::Occupant;
 pub(super) use relay::Relay;
 pub use saved_tokens::UnsavedTokens;
 pub use service::MetadataPeerService;

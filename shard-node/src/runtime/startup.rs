@@ -14,6 +14,7 @@ use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::failpoints::Failpoints;
 use crate::runtime::inbox::{Bounds, Inbox};
+use crate::server::StartFacts;
 use crate::service::listen::serve;
 use crate::service::{RequestBudgets, ServiceContext};
 use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
@@ -49,7 +50,7 @@ const QUEUED_BYTES_PER_PEER: usize = 32 * 1024 * 1024;
 
 /// Addresses and metrics of a started node.
 pub(crate) struct NodeEndpoints {
-    pub(crate) address: SocketAddr,
+    pub(crate) facts: StartFacts,
     pub(crate) metrics: Option<SocketAddr>,
     pub(crate) registry: Registry,
 }
@@ -77,7 +78,9 @@ pub(crate) async fn start(
     // An old release must not open data of a newer cluster version.
     let version_file = VersionFile::open(&parts.config.data_dir)?;
     let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
-    let node = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let (node, disk_version) = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let advertised = parts.config.advertise.clone().unwrap_or_else(|| address.to_string());
+    let facts = StartFacts { listen: address, advertised: advertised.clone(), disk_version };
 
     // The metrics port reports the node as not ready until the event loop says otherwise.
     let (ready_sender, ready) = watch::channel(Err("the node is starting".to_owned()));
@@ -85,7 +88,7 @@ pub(crate) async fn start(
     let registry = parts.metrics.served().registry().clone();
     let metrics_server =
         MetricsServer::start_if(parts.config.metrics_listen, parts.tls.as_ref(), registry.clone(), ready).await?;
-    let endpoints = NodeEndpoints { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
+    let endpoints = NodeEndpoints { facts, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
 
     // Outgoing connections: to the metadata store, to other groups and to peers.
     let guarded = metadata.guarded();
@@ -96,7 +99,7 @@ pub(crate) async fn start(
         version_file,
         signals: signals.clone(),
     };
-    let connection = Arc::new(parts.connect_metadata(metadata, address, followers));
+    let connection = Arc::new(parts.connect_metadata(metadata, advertised, followers));
     let groups = groups.unwrap_or_else(|| parts.group_client());
     let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(connection.store.clone()));
     let effects = parts.effects(connection.clone(), groups);
@@ -203,8 +206,8 @@ impl SharedParts {
         })
     }
 
-    /// Opens the data directory, and the node on it.
-    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<Node, StorageError> {
+    /// Opens the data directory, and the node on it. Also returns the disk version, if it is readable.
+    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<(Node, Option<u64>), StorageError> {
         let Self { config, memory, local, .. } = self;
 
         // The storage threads report to the event loop through its inbox.
@@ -245,23 +248,21 @@ impl SharedParts {
             slow_replicas: config.slow_replicas.limits(),
             ..NodeSettings::new(local.node)
         };
-        Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())
+        let disk_version = fulcrum_storage::disk_version(&store).ok();
+        let node = Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())?;
+        Ok((node, disk_version))
     }
 
     fn connect_metadata(
         &self,
         metadata: Arc<dyn Metadata>,
-        address: SocketAddr,
+        address: String,
         followers: Followers,
     ) -> MetadataConnection {
         register_metadata(metadata.clone(), self.metrics.served());
         register_release(self.table.clone(), self.metrics.served());
 
-        let info = NodeInfo {
-            address: self.config.advertise.clone().unwrap_or_else(|| address.to_string()),
-            zone: self.config.zone.clone(),
-            machine: self.config.machine.clone(),
-        };
+        let info = NodeInfo { address, zone: self.config.zone.clone(), machine: self.config.machine.clone() };
         let membership = Membership { node: self.local.node, info, lease: self.config.times.node_lease };
         let placement = PlacementContext {
             clock: self.clock.clone(),

@@ -5,7 +5,7 @@
 //! is not newer. A revocation waits until a majority has saved it (`saved_tokens`), so one node is in both majorities. A
 //! single running node proves nothing, because it may have been cut off.
 
-use super::Peers;
+use super::{DESCRIBE_TIMEOUT, Occupant, Peers};
 use crate::GuardedMetadata;
 use crate::rollback::Stamp;
 use fulcrum_api::wire::internal::DescribeResponse;
@@ -87,10 +87,7 @@ impl GuardedMetadata {
     /// Whether another process answers at this node's address. A second process with the same node id would make the
     /// peers close their links to the first one.
     async fn is_address_taken(&self, peers: &Peers) -> bool {
-        let (own, _) = self.node_addresses();
-        let Some(mut own) = own.and_then(|own| self.connect(peers, self.own_node(), &own)) else {
-            return false;
-        };
-        own.describe().await.is_some_and(|found| found.process != self.relay().process)
+        let (Some(own), _) = self.node_addresses() else { return false };
+        self.ask_occupant(peers, &own, DESCRIBE_TIMEOUT).await == Occupant::Duplicate
     }
 }

@@ -391,6 +391,14 @@ async fn a_second_process_of_a_running_node_does_not_start_from_its_copy() {
     while !first.is_confirmed_by(&[&peer]).await {}
     let second = Process::start(&store, Some((1, &twin)), true).await;
     assert!(!second.is_confirmed_by(&[&peer]).await);
+
+    let peers = peers_of(Vec::new());
+    let occupant = async |address: &str, time_limit| second.guarded.ask_occupant(&peers, address, time_limit).await;
+    assert_eq!(occupant(&first.address, LONG).await, Occupant::Duplicate);
+    assert_eq!(occupant(&second.address, LONG).await, Occupant::ThisProcess);
+    assert_eq!(occupant(&peer.address, LONG).await, Occupant::Absent);
+    let paused = machines[2].listener.local_addr().unwrap().to_string();
+    assert_eq!(occupant(&paused, WATCH_DELAY).await, Occupant::Silent);
 }
 
 #[tokio::test]
