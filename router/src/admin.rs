@@ -14,13 +14,13 @@ pub(crate) mod backup;
 pub(crate) mod cluster_status;
 pub(crate) mod drops;
 pub(crate) mod losses;
+pub(crate) mod placement;
 pub(crate) mod retired;
 pub(crate) mod scaling;
 
 mod certificates;
 mod loss_reports;
 mod methods;
-mod placement;
 mod primary_change;
 mod tokens;
 mod visible;

@@ -205,8 +205,12 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, KeyspaceTotals> {
     keyspaces
 }
 
-/// The last cell of a node's row: red if the node is unreachable, and yellow with remarks if it is degraded.
+/// The last cell of a node's row: red if the node is unreachable or isolated, and yellow if it is degraded.
 fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String {
+    if let Some(why) = &node.peer_problem {
+        let state = if node.reachable { "isolated" } else { "unreachable" };
+        return paint.red(&format!("{state}: {why}; gets no replicas and no primaries"));
+    }
     if let Some(why) = &node.error {
         return paint.red(&format!("unreachable: {why}"));
     }
@@ -468,6 +472,14 @@ mod tests {
         status.nodes[0].map_version = 4;
         let state = node_state(&status.nodes[0], &status, Paint::plain());
         assert_eq!(state, "up, no connection to etcd, old cluster map m4");
+    }
+
+    #[test]
+    fn an_isolated_node_is_not_up_although_the_router_reaches_it() {
+        let mut status = sample();
+        status.nodes[0].peer_problem = Some("n2 cannot reach n1: refused".to_owned());
+        let state = node_state(&status.nodes[0], &status, Paint::plain());
+        assert_eq!(state, "isolated: n2 cannot reach n1: refused; gets no replicas and no primaries");
     }
 
     #[test]

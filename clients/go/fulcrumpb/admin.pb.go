@@ -3514,7 +3514,10 @@ type StatusResponse_Node struct {
 	// Absent if the node is unreachable.
 	Release *Release `protobuf:"bytes,20,opt,name=release,proto3" json:"release,omitempty"`
 	// The machine that the node runs on. Absent if the node names none.
-	Machine       *string `protobuf:"bytes,25,opt,name=machine,proto3,oneof" json:"machine,omitempty"`
+	Machine *string `protobuf:"bytes,25,opt,name=machine,proto3,oneof" json:"machine,omitempty"`
+	// Why the node is isolated: it has a lease, but no working connections with its peers. Such a node gets no replicas
+	// and no primaries. Absent for all other nodes.
+	PeerProblem   *string `protobuf:"bytes,26,opt,name=peer_problem,json=peerProblem,proto3,oneof" json:"peer_problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3664,6 +3667,13 @@ func (x *StatusResponse_Node) GetRelease() *Release {
 func (x *StatusResponse_Node) GetMachine() string {
 	if x != nil && x.Machine != nil {
 		return *x.Machine
+	}
+	return ""
+}
+
+func (x *StatusResponse_Node) GetPeerProblem() string {
+	if x != nil && x.PeerProblem != nil {
+		return *x.PeerProblem
 	}
 	return ""
 }
@@ -4838,7 +4848,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xb2\x19\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xeb\x19\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4884,7 +4894,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\rR\breplicas\x12\x1c\n" +
 	"\tprimaries\x18\x03 \x01(\rR\tprimariesB\t\n" +
-	"\a_acting\x1a\xf9\x04\n" +
+	"\a_acting\x1a\xb2\x05\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -4903,13 +4913,15 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"mapVersion\x12.\n" +
 	"\x10metadata_problem\x18\x10 \x01(\tH\x03R\x0fmetadataProblem\x88\x01\x01\x12-\n" +
 	"\arelease\x18\x14 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x12\x1d\n" +
-	"\amachine\x18\x19 \x01(\tH\x04R\amachine\x88\x01\x01B\b\n" +
+	"\amachine\x18\x19 \x01(\tH\x04R\amachine\x88\x01\x01\x12&\n" +
+	"\fpeer_problem\x18\x1a \x01(\tH\x05R\vpeerProblem\x88\x01\x01B\b\n" +
 	"\x06_errorB\t\n" +
 	"\a_leasedB\x0f\n" +
 	"\r_disk_healthyB\x13\n" +
 	"\x11_metadata_problemB\n" +
 	"\n" +
-	"\b_machineJ\x04\b\n" +
+	"\b_machineB\x0f\n" +
+	"\r_peer_problemJ\x04\b\n" +
 	"\x10\v\x1a\x96\x04\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +

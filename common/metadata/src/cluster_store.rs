@@ -250,14 +250,22 @@ impl ClusterStore {
         })
     }
 
-    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before.
+    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before, and without isolated nodes.
     pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
-        self.create_keyspace_at(name, options, 0).await
+        self.create_keyspace_at(name, options, 0, &BTreeSet::new()).await
     }
 
-    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
-    pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
+    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map. The
+    /// `isolated` nodes count as dead.
+    pub async fn create_keyspace_at(
+        &self,
+        name: &str,
+        options: KeyspaceOptions,
+        now_ms: u64,
+        isolated: &BTreeSet<NodeId>,
+    ) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
+        let live = &live - isolated;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             // The same transaction writes the first configuration of each new group.
             self.randomize_ids(map);

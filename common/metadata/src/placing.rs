@@ -118,6 +118,13 @@ impl ClusterStore {
         Ok(())
     }
 
+    /// Gives up the lead of placement, unless another node has it by now.
+    pub async fn resign_placement(&self, leader: Leader) -> Result<(), StoreError> {
+        let key = self.leader_key();
+        self.metadata.txn(vec![Compare::new(key.clone(), leader.revision)], vec![Op::Delete { key }]).await?;
+        Ok(())
+    }
+
     /// Changes a group's replicas in the map and in its configuration, in one transaction. Returns false if the map or
     /// the configuration has changed, or if `leader` no longer leads placement. The caller must then read a new view.
     pub async fn replace_replicas(&self, leader: Leader, change: &Replacement) -> Result<bool, StoreError> {

@@ -8,7 +8,8 @@ use super::format::encode;
 use super::{ClusterStore, Op, StoreError};
 use fulcrum_cluster::map::{ClusterMap, MapError, ScaleRequest};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
+use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, NodeId, Traffic};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl ClusterStore {
@@ -28,15 +29,17 @@ impl ClusterStore {
     }
 
     /// Begins to scale a keyspace ([`ClusterMap::begin_scale`]). One transaction adds the new groups with their
-    /// configurations and starts the first move. Returns the new map.
+    /// configurations and starts the first move. Returns the new map. The `isolated` nodes count as dead.
     pub async fn begin_scale(
         &self,
         name: &str,
         groups: u32,
         traffic: Traffic,
         now_ms: u64,
+        isolated: &BTreeSet<NodeId>,
     ) -> Result<Arc<ClusterMap>, StoreError> {
         let (live, drained) = self.live_and_drained().await?;
+        let live = &live - isolated;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             self.randomize_ids(map);
             let request = ScaleRequest { groups, unfit: map.unfit(&live, &drained), traffic: traffic.clone(), now_ms };

@@ -16,6 +16,7 @@
 //! - [`GroupClient`] is its interface for transactions and slot moves, which tests can replace.
 //! - [`follow()`] updates the routing view from the metadata store.
 //! - [`NodeContact`] shows whether the process reaches any node. It reaches the others through a [`Relay`].
+//! - [`isolated_nodes`] finds the nodes that must get no replicas.
 //! - [`ClusterClock`] shows the groups' replicated time. Use it for timestamps that groups will check.
 
 mod attempts;
@@ -25,6 +26,7 @@ mod distance;
 mod follow;
 mod group_client;
 mod in_flight;
+mod isolation;
 pub mod levels;
 mod moved;
 mod reachability;
@@ -46,6 +48,7 @@ pub use follow::follow;
 pub use fulcrum_api::error::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::RequestOwner;
+pub use isolation::{ISOLATION_TIMEOUT, IsolatedNodes, isolated_nodes};
 pub use moved::{has_moved, home_slot};
 pub use reachability::NodeContact;
 pub(crate) use reachability::probe_nodes;

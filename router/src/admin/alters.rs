@@ -103,7 +103,7 @@ mod tests {
         store.register_node(NodeId(1), node, ttl).await.unwrap();
         let options = KeyspaceOptions::of(Mode::Leaderless, 1);
         let (id, _) = store.create_keyspace("a", options).await.unwrap();
-        let map = store.begin_scale("a", 9, Traffic::default(), 0).await.unwrap();
+        let map = store.begin_scale("a", 9, Traffic::default(), 0, &Default::default()).await.unwrap();
         let record = |map: &ClusterMap| map.keyspace(id).unwrap().scaling.current.clone().unwrap();
         let seal = MoveChange::Seal(Box::new(record(&map).remaining));
         let map = store.change_move(&map, id, MoveId(1), 0, &seal).await.unwrap();

@@ -5,6 +5,7 @@
 
 use super::cluster_status::status_response;
 use super::drops::DropError;
+use super::placement::placement_status;
 use super::{AdminService, in_time, invalid, store_error, visible};
 use crate::kv::deadline_of;
 use fulcrum_api::wire::{map, status, v1};
@@ -52,7 +53,8 @@ impl v1::admin_server::Admin for AdminService {
 
         let work = async {
             let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
-            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms);
+            let isolated = self.isolated_before(until).await.map_err(store_error)?;
+            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms, &isolated);
             let (id, created) = created.await.map_err(store_error)?;
             self.wait_for_map(created.version(), until).await;
 
@@ -166,21 +168,20 @@ impl v1::admin_server::Admin for AdminService {
             Some(self.keyspace(&name)?.1)
         };
 
-        // Each node reports on itself and its replicas.
+        // Each node reports on itself and its replicas. The metadata store knows the rest.
         let _reserved_memory = reserve_reports().await?;
         let view = self.dispatch.table.view();
         let asked = view.map.nodes().keys().map(|node| async { (*node, self.node_status(&view, *node).await) });
-        let answers = join_all(asked).await.into_iter().collect();
-        let mut response = status_response(&view, only.as_deref(), &answers);
+        let placement = async {
+            let stored = self.placement_view().await?;
+            Some((self.isolated_in(&stored.cluster_state).await, stored))
+        };
+        let (answers, placement, processes, metadata_space, metadata_members) =
+            tokio::join!(join_all(asked), placement, self.processes(), self.metadata_space(), self.metadata_members());
 
-        // The metadata store knows the rest.
-        let (placement, processes, metadata_space, metadata_members) = tokio::join!(
-            self.placement_status(&mut response.nodes),
-            self.processes(),
-            self.metadata_space(),
-            self.metadata_members()
-        );
-        response.placement = placement;
+        let mut response = status_response(&view, only.as_deref(), &answers.into_iter().collect());
+        response.placement =
+            placement.map(|(isolated, stored)| placement_status(stored, &isolated, &mut response.nodes));
         response.processes = processes;
         response.metadata_space = metadata_space;
         response.metadata_members = metadata_members;

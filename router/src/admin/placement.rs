@@ -1,33 +1,48 @@
 //! Shows the state of placement to operators and changes its settings.
 //!
 //! The router makes no placement decisions: one shard-node at a time does that. The router computes the status from the
-//! metadata store alone. It therefore shows under-replicated groups even while no shard-node runs placement.
+//! metadata store and its own probes. It therefore shows under-replicated groups even while no shard-node runs
+//! placement.
 
 use crate::admin::{AdminService, invalid, store_error};
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
+use fulcrum_metadata::{PlacementView, StoreError};
+use fulcrum_server::routing::{ISOLATION_TIMEOUT, IsolatedNodes, isolated_nodes};
 use fulcrum_types::NodeId;
+use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// Time limit for reading the metadata store. If it is exceeded, the status lacks the placement information.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminService {
-    /// Adds placement information to the nodes and returns the cluster-wide placement status. Returns `None` if the
-    /// metadata store does not answer.
-    pub(crate) async fn placement_status(&self, nodes: &mut [Node]) -> Option<Placement> {
-        let Ok(Ok(view)) = tokio::time::timeout(STORE_TIMEOUT, self.store.placement_view()).await else { return None };
-        for node in nodes {
-            let id = NodeId(node.id);
-            node.leased = Some(view.cluster_state.is_alive(id));
-            node.draining = view.cluster_state.is_draining(id);
-        }
+    /// Reads the input of placement. Returns `None` if the metadata store does not answer.
+    pub(crate) async fn placement_view(&self) -> Option<PlacementView> {
+        tokio::time::timeout(STORE_TIMEOUT, self.store.placement_view()).await.ok()?.ok()
+    }
 
-        let acting = view.leader.map(|leader| leader.node.0);
-        Some(placement_to_wire(&view.cluster_state, acting))
+    /// Returns the isolated ones among the nodes with a lease. Returns none if this router cannot tell.
+    async fn isolated_among(&self, live: &BTreeSet<NodeId>, time_limit: Duration) -> IsolatedNodes {
+        let map = self.dispatch.table.view().map.clone();
+        isolated_nodes(&self.dispatch.backends, &map, live, time_limit).await.unwrap_or_default()
+    }
+
+    /// Returns the isolated nodes of a cluster state.
+    pub(super) async fn isolated_in(&self, cluster_state: &ClusterState) -> IsolatedNodes {
+        let live = cluster_state.nodes.keys().copied().filter(|node| cluster_state.is_alive(*node));
+        self.isolated_among(&live.collect(), ISOLATION_TIMEOUT).await
+    }
+
+    /// Returns the nodes that new groups must avoid although they have a lease. Leaves time for the change itself.
+    pub(super) async fn isolated_before(&self, until: Instant) -> Result<BTreeSet<NodeId>, StoreError> {
+        let live = self.store.live_nodes().await?;
+        let time_limit = ISOLATION_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / 3);
+        Ok(self.isolated_among(&live, time_limit).await.into_keys().collect())
     }
 
     /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.
@@ -63,13 +78,15 @@ impl AdminService {
         let node = NodeId(request.node);
         let view = self.store.placement_view().await.map_err(store_error)?;
         let cluster = &view.cluster_state;
-        let targets = cluster.nodes.iter().filter(|(id, other)| **id != node && other.alive && !other.draining);
-        let others = cluster.machines(targets.map(|(id, _)| *id));
+        let isolated = self.isolated_in(cluster).await;
+        let is_working = |id: NodeId| cluster.is_alive(id) && !isolated.contains_key(&id);
+        let is_target = |id: &NodeId| *id != node && is_working(*id) && !cluster.is_draining(*id);
+        let others = cluster.machines(cluster.nodes.keys().copied().filter(is_target));
         let wanted = assess(cluster).wanted;
 
         // The replicas of a live node need enough other machines. A dead node may always be drained, because its groups
         // may have to drop it before they accept writes on fewer nodes.
-        if !request.abort && others < wanted && cluster.is_alive(node) {
+        if !request.abort && others < wanted && is_working(node) {
             return Err(invalid(format!(
                 "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
                  on different machines, but the cluster has only {others}; start more nodes"
@@ -113,6 +130,22 @@ pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSet
         failover_cooldown_ms: millis(settings.failover_cooldown),
         rebalance_after_ms: millis(settings.rebalance_after),
     }
+}
+
+/// Adds placement information to the nodes, and returns the cluster-wide placement status.
+pub(crate) fn placement_status(mut view: PlacementView, isolated: &IsolatedNodes, nodes: &mut [Node]) -> Placement {
+    for node in nodes {
+        let id = NodeId(node.id);
+        node.leased = Some(view.cluster_state.is_alive(id));
+        node.draining = view.cluster_state.is_draining(id);
+        node.peer_problem = isolated.get(&id).cloned();
+    }
+
+    // Placement treats an isolated node as dead.
+    for (id, node) in &mut view.cluster_state.nodes {
+        node.alive &= !isolated.contains_key(id);
+    }
+    placement_to_wire(&view.cluster_state, view.leader.map(|leader| leader.node.0))
 }
 
 /// Summarizes the cluster state. `acting` is the placement leader.

@@ -118,7 +118,7 @@ mod tests {
         {
             let options = KeyspaceOptions::of(mode, 1);
             let (id, _) = store.create_keyspace(name, options).await.unwrap();
-            store.begin_scale(name, 9, Traffic::default(), 0).await.unwrap();
+            store.begin_scale(name, 9, Traffic::default(), 0, &Default::default()).await.unwrap();
             let map = store.cancel_scale(name).await.unwrap();
             let finished = store.change_move(&map, id, MoveId(1), 1, &MoveChange::Finish).await;
             retired.extend(&finished.unwrap().keyspace(id).unwrap().scaling.retired);

@@ -44,9 +44,9 @@ impl AdminService {
                 return self.store.cancel_scale(name).await;
             }
             // The plan takes the traffic into account when it chooses the slots to move.
-            let traffic = self.traffic_of(name).await;
+            let (traffic, isolated) = tokio::join!(self.traffic_of(name), self.isolated_before(until));
             let now_ms = self.clock.now().wall_ms;
-            self.store.begin_scale(name, *groups, traffic, now_ms).await
+            self.store.begin_scale(name, *groups, traffic, now_ms, &isolated?).await
         };
         let changed = in_time(until, change).await?.map_err(store_error)?;
         self.changed_keyspace(&changed, name, until).await

@@ -6,6 +6,7 @@
 
 use crate::admin::AdminService;
 use crate::admin::cluster_status::{NodeAnswers, status_response};
+use crate::admin::placement::placement_status;
 use crate::admin::scaling::running_scales;
 use crate::kv::KvService;
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::TransactionsService;
 use fulcrum_server::auth::{Caller, Guard};
-use fulcrum_server::routing::RoutingView;
+use fulcrum_server::routing::{IsolatedNodes, RoutingView};
 use fulcrum_server::tls::{Acceptor, Port, Tls};
 use fulcrum_types::{NodeId, RequestError};
 use futures::StreamExt;
@@ -98,7 +99,9 @@ impl Inspector {
         let mut nodes: Vec<Node> = self.view().map.nodes().keys().map(node).collect();
         let admin = self.admin.clone();
         let read = self.run(async move {
-            let placement = admin.placement_status(&mut nodes).await;
+            // The console polls too often to look for isolated nodes.
+            let view = admin.placement_view().await;
+            let placement = view.map(|view| placement_status(view, &IsolatedNodes::new(), &mut nodes));
             Ok(Response::new(placement.map(|placement| (placement, nodes))))
         });
         read.await.ok()?

@@ -8,15 +8,20 @@
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
 //! The service requests transfers of the primary role in the same way as an operator. For balancing, it asks the nodes
 //! for the sizes and request rates of their replicas.
+//!
+//! The active node also looks for isolated nodes (`exclusions`). It gives up the leader key if it is isolated itself.
+
+mod exclusions;
 
 use super::{DEADLINE, with_deadline};
 use crate::telemetry::metrics::PlacementMetrics;
+use exclusions::{Addresses, Exclusions};
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
 use fulcrum_os::Clock;
-use fulcrum_server::routing::{Backends, RoutingTable};
+use fulcrum_server::routing::{Backends, ISOLATION_TIMEOUT, RoutingTable, isolated_nodes};
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +31,8 @@ use tokio::sync::watch;
 /// Placement checks the cluster this many times per node lease, and at least once per [`CHECK_INTERVAL_MAX`].
 const CHECKS_PER_LEASE: u32 = 10;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Placement looks for isolated nodes this many times per node lease.
+const CONNECTION_CHECKS_PER_LEASE: u32 = 2;
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
@@ -67,6 +74,15 @@ struct ActivePlacement {
     survey: Survey,
 }
 
+/// What decides whether this node may run placement.
+#[derive(Default)]
+struct Candidacy {
+    exclusions: Exclusions,
+    /// The last check has found this node isolated. It must pass one before it takes the leader key again, because each
+    /// attempt adds to the history of the store.
+    is_unfit: bool,
+}
+
 /// Runs placement on this node.
 pub(crate) struct Placer {
     pub(crate) node: NodeId,
@@ -87,12 +103,13 @@ impl Placer {
         let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
         let gap_max = (interval + DEADLINE) * MISSED_CHECKS_MAX;
         let mut active = None;
+        let mut candidacy = Candidacy::default();
         loop {
             tokio::time::sleep(interval).await;
             let Some(store) = self.store.borrow().clone() else { continue };
 
             // A node that becomes active starts with a new core, because an old one has missed the changes in between.
-            match self.try_to_lead(&store).await {
+            match self.try_to_lead(&store, &mut candidacy).await {
                 Ok(Some((leader, view))) => {
                     let active = active.get_or_insert_with(|| ActivePlacement {
                         core: Placement::new(gap_max),
@@ -127,20 +144,53 @@ impl Placer {
     }
 
     /// Returns the cluster state if placement is active on this node. Tries to become the active node if there is none.
-    async fn try_to_lead(&self, store: &ClusterStore) -> Result<Option<(Leader, PlacementView)>, StoreError> {
+    async fn try_to_lead(
+        &self,
+        store: &ClusterStore,
+        candidacy: &mut Candidacy,
+    ) -> Result<Option<(Leader, PlacementView)>, StoreError> {
         let Some(lease) = *self.lease.borrow() else { return Ok(None) };
         match with_deadline(store.placement_leader()).await? {
-            Some(leader) if leader.node != self.node => return Ok(None),
-            Some(_) => {}
-            None => with_deadline(store.lead_placement(self.node, lease)).await?,
+            Some(leader) if leader.node != self.node => {
+                candidacy.exclusions = Exclusions::default();
+                return Ok(None);
+            }
+            None if !candidacy.is_unfit => with_deadline(store.lead_placement(self.node, lease)).await?,
+            _ => {}
         }
 
         // Another node may have won the race.
-        let view = with_deadline(store.placement_view()).await?;
-        match view.leader {
-            Some(leader) if leader.node == self.node => Ok(Some((leader, view))),
-            _ => Ok(None),
+        let mut view = with_deadline(store.placement_view()).await?;
+        if view.leader.is_some_and(|leader| leader.node != self.node) {
+            return Ok(None);
         }
+
+        self.check_connections(&mut candidacy.exclusions, &view.cluster_state).await;
+        candidacy.is_unfit = !candidacy.exclusions.may_lead(self.node, &view.cluster_state);
+        let Some(leader) = view.leader else { return Ok(None) };
+        if candidacy.is_unfit {
+            tracing::warn!("leaving placement to another node, because this one seems isolated; see `fulcrum status`");
+            return with_deadline(store.resign_placement(leader)).await.map(|()| None);
+        }
+        candidacy.exclusions.apply(&mut view.cluster_state);
+        Ok(Some((leader, view)))
+    }
+
+    /// Looks for isolated nodes, if that is due.
+    async fn check_connections(&self, exclusions: &mut Exclusions, cluster_state: &ClusterState) {
+        let map = self.table.view().map.clone();
+        let live = map.nodes().iter().filter(|(node, _)| cluster_state.is_alive(**node));
+        let live: Addresses = live.map(|(node, info)| (*node, info.address.clone())).collect();
+        if !exclusions.is_due(self.clock.now().mono, self.lease_duration / CONNECTION_CHECKS_PER_LEASE, &live) {
+            return;
+        }
+
+        let isolated = isolated_nodes(&self.backends, &map, &live.keys().copied().collect(), ISOLATION_TIMEOUT).await;
+        for (node, reason) in isolated.iter().flatten().filter(|(node, _)| exclusions.is_news(**node)) {
+            tracing::warn!(%node, reason, "a node is isolated from its peers; it gets no replicas and no primaries");
+        }
+        let has_passed = |node: &NodeId| isolated.as_ref().is_some_and(|isolated| !isolated.contains_key(node));
+        exclusions.record(self.clock.now().mono, live, has_passed);
     }
 
     /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.

@@ -53,7 +53,11 @@ async fn a_move_ends_although_its_driver_reaches_the_destination_only_through_a_
     cluster.nodes.insert(source, started.await.unwrap());
     eventually!("the node has its lease", cluster.store.live_nodes().await.unwrap().len() == 3);
 
-    let map = cluster.store.begin_scale("users", 2, Default::default(), SystemClock.now().wall_ms).await.unwrap();
+    let map = cluster
+        .store
+        .begin_scale("users", 2, Default::default(), SystemClock.now().wall_ms, &Default::default())
+        .await
+        .unwrap();
     let keyspace = map.keyspace_of(GroupId(1)).unwrap();
     let destination = map.replicas(keyspace.scaling.current.as_ref().unwrap().to)[0];
     assert_ne!(destination.0, source);

@@ -6,6 +6,7 @@ mod end_to_end;
 mod handshakes;
 #[cfg(target_os = "linux")]
 mod hostile;
+mod identity;
 mod locks;
 mod placement;
 mod readiness;

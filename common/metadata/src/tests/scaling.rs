@@ -41,7 +41,7 @@ impl Fixture {
     }
 
     async fn scale(&mut self, groups: u32) -> Result<(), String> {
-        let begun = self.store.begin_scale("a", groups, Traffic::default(), 7).await;
+        let begun = self.store.begin_scale("a", groups, Traffic::default(), 7, &Default::default()).await;
         self.map = begun.map_err(|error| error.to_string())?;
         Ok(())
     }

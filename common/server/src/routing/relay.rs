@@ -54,9 +54,8 @@ impl Relay {
         let mut service = InterceptedService::new(channel, route.headers());
         request.extensions_mut().clear();
 
-        let failed = |error: tonic::transport::Error| {
-            Status::unavailable(chain_of(format!("the relay has received no response from {node}"), &error))
-        };
+        let failed =
+            |error: tonic::transport::Error| Status::unavailable(chain_of(format!("no response from {node}"), &error));
         poll_fn(|context| Service::<Request<Body>>::poll_ready(&mut service, context)).await.map_err(failed)?;
         let response = service.call(request).await.map_err(failed)?;
         Ok(response.map(Body::new))

@@ -278,7 +278,7 @@ async fn a_group_with_too_many_cuts_returns_its_own_error() {
 
 /// Starts a scale from 2 to 3 groups. Returns the source's slots, the source and the destination of its first move.
 async fn begin_scale(service: &BackupService) -> (SlotSet, GroupId, GroupId) {
-    service.store.begin_scale("orders", 3, Default::default(), 0).await.unwrap();
+    service.store.begin_scale("orders", 3, Default::default(), 0, &Default::default()).await.unwrap();
     let map = service.store.load_map().await.unwrap();
     service.table.set_map(map.clone());
     let assignment = map.keyspace_by_name("orders").unwrap().assignment().unwrap();
