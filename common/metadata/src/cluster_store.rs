@@ -21,6 +21,8 @@ use super::stored_map::{MapKeys, MapReader, changes, put_head};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
+use fulcrum_api::recipient::ClusterCredentials;
+use fulcrum_api::secret::Internal;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use fulcrum_types::{
@@ -147,6 +149,15 @@ impl ClusterStore {
         &self.cluster_id
     }
 
+    /// Returns the credentials with which this process calls the cluster's shard-nodes.
+    #[must_use]
+    pub fn credentials(&self, secret: Internal) -> ClusterCredentials {
+        match self.metadata.guarded() {
+            Some(guarded) => guarded.credentials(secret),
+            None => ClusterCredentials::new(secret, self.cluster_id.clone()),
+        }
+    }
+
     pub(super) fn configuration_key(&self, group: GroupId) -> String {
         format!("{}groups/{}/configuration", self.prefix, group.0)
     }
@@ -239,14 +250,22 @@ impl ClusterStore {
         })
     }
 
-    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before.
+    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before, and without isolated nodes.
     pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
-        self.create_keyspace_at(name, options, 0).await
+        self.create_keyspace_at(name, options, 0, &BTreeSet::new()).await
     }
 
-    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
-    pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
+    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map. The
+    /// `isolated` nodes count as dead.
+    pub async fn create_keyspace_at(
+        &self,
+        name: &str,
+        options: KeyspaceOptions,
+        now_ms: u64,
+        isolated: &BTreeSet<NodeId>,
+    ) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
+        let live = &live - isolated;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             // The same transaction writes the first configuration of each new group.
             self.randomize_ids(map);

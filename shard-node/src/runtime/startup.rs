@@ -14,13 +14,14 @@ use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::failpoints::Failpoints;
 use crate::runtime::inbox::{Bounds, Inbox};
+use crate::server::StartFacts;
 use crate::service::listen::serve;
 use crate::service::{RequestBudgets, ServiceContext};
 use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
-use fulcrum_cluster::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_metadata::{GuardedMetadata, Metadata, StartError};
+use fulcrum_cluster::{ClusterMap, NodeInfo};
+use fulcrum_metadata::{ClusterStore, GuardedMetadata, Metadata, StartError};
 use fulcrum_node::event::Event;
 use fulcrum_node::{Boot, Node, NodeSettings};
 use fulcrum_os::Clock;
@@ -49,7 +50,7 @@ const QUEUED_BYTES_PER_PEER: usize = 32 * 1024 * 1024;
 
 /// Addresses and metrics of a started node.
 pub(crate) struct NodeEndpoints {
-    pub(crate) address: SocketAddr,
+    pub(crate) facts: StartFacts,
     pub(crate) metrics: Option<SocketAddr>,
     pub(crate) registry: Registry,
 }
@@ -71,12 +72,15 @@ pub(crate) async fn start(
 
     let (failpoints, watcher) = Failpoints::start(config.failpoints.as_deref()).unzip();
     let (map_sender, map) = watch::channel(Arc::new(ClusterMap::new(cluster_id.clone())));
-    let parts = SharedParts::new(config, cluster_id, map, clock, network, failpoints)?;
+    let store = ClusterStore::new(metadata.clone(), cluster_id);
+    let parts = SharedParts::new(config, &store, map, clock, network, failpoints)?;
 
     // An old release must not open data of a newer cluster version.
     let version_file = VersionFile::open(&parts.config.data_dir)?;
     let disk = DiskWatch::new(parts.clock.clone(), &parts.config.data_dir, parts.config.times.sync_overdue);
-    let node = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let (node, disk_version) = parts.open_node(&disk).map_err(|error| start_error(&parts.config, error))?;
+    let advertised = parts.config.advertise.clone().unwrap_or_else(|| address.to_string());
+    let facts = StartFacts { listen: address, advertised: advertised.clone(), disk_version };
 
     // The metrics port reports the node as not ready until the event loop says otherwise.
     let (ready_sender, ready) = watch::channel(Err("the node is starting".to_owned()));
@@ -84,7 +88,7 @@ pub(crate) async fn start(
     let registry = parts.metrics.served().registry().clone();
     let metrics_server =
         MetricsServer::start_if(parts.config.metrics_listen, parts.tls.as_ref(), registry.clone(), ready).await?;
-    let endpoints = NodeEndpoints { address, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
+    let endpoints = NodeEndpoints { facts, metrics: metrics_server.as_ref().map(MetricsServer::address), registry };
 
     // Outgoing connections: to the metadata store, to other groups and to peers.
     let guarded = metadata.guarded();
@@ -95,7 +99,7 @@ pub(crate) async fn start(
         version_file,
         signals: signals.clone(),
     };
-    let connection = Arc::new(parts.connect_metadata(metadata, address, followers));
+    let connection = Arc::new(parts.connect_metadata(metadata, advertised, followers));
     let groups = groups.unwrap_or_else(|| parts.group_client());
     let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(connection.store.clone()));
     let effects = parts.effects(connection.clone(), groups);
@@ -103,7 +107,7 @@ pub(crate) async fn start(
     // Incoming connections.
     let closing = CancellationToken::new();
     let port = parts.grpc_port(port).map_err(bind_error)?;
-    let relay = Relay::new(parts.table.clone(), Backends::new(parts.dialer.clone(), parts.guard.to_show()));
+    let relay = Relay::new(parts.table.clone(), parts.backends());
     let serving =
         serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), relay, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
@@ -160,7 +164,7 @@ struct SharedParts {
 impl SharedParts {
     fn new(
         config: ShardNodeConfig,
-        cluster: ClusterId,
+        store: &ClusterStore,
         map: watch::Receiver<Arc<ClusterMap>>,
         mut clock: Arc<dyn Clock>,
         network: Network,
@@ -181,7 +185,12 @@ impl SharedParts {
         let table = Arc::new(RoutingTable::new(map.borrow().clone()));
         Ok(Self {
             memory: config.memory_shares(),
-            local: LocalPeer { cluster, node: config.node(), boot: BootId(random_u64()), credentials: guard.to_show() },
+            local: LocalPeer {
+                cluster: store.cluster_id().clone(),
+                node: config.node(),
+                boot: BootId(random_u64()),
+                credentials: store.credentials(guard.to_show()),
+            },
             dialer: Dialer::of(tls.as_ref()).through(config.detour.clone()),
             inbox: Arc::new(Inbox::new(Bounds::new(config.limits.queued_requests))),
             scales: Arc::default(),
@@ -197,8 +206,8 @@ impl SharedParts {
         })
     }
 
-    /// Opens the data directory, and the node on it.
-    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<Node, StorageError> {
+    /// Opens the data directory, and the node on it. Also returns the disk version, if it is readable.
+    fn open_node(&self, disk: &Arc<DiskWatch>) -> Result<(Node, Option<u64>), StorageError> {
         let Self { config, memory, local, .. } = self;
 
         // The storage threads report to the event loop through its inbox.
@@ -239,27 +248,26 @@ impl SharedParts {
             slow_replicas: config.slow_replicas.limits(),
             ..NodeSettings::new(local.node)
         };
-        Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())
+        let disk_version = fulcrum_storage::disk_version(&store).ok();
+        let node = Node::open(settings, store, Boot { id: local.boot, clean }, random_u64, self.clock.now())?;
+        Ok((node, disk_version))
     }
 
     fn connect_metadata(
         &self,
         metadata: Arc<dyn Metadata>,
-        address: SocketAddr,
+        address: String,
         followers: Followers,
     ) -> MetadataConnection {
         register_metadata(metadata.clone(), self.metrics.served());
         register_release(self.table.clone(), self.metrics.served());
 
-        let info = NodeInfo {
-            address: self.config.advertise.clone().unwrap_or_else(|| address.to_string()),
-            zone: self.config.zone.clone(),
-            machine: self.config.machine.clone(),
-        };
+        let info = NodeInfo { address, zone: self.config.zone.clone(), machine: self.config.machine.clone() };
         let membership = Membership { node: self.local.node, info, lease: self.config.times.node_lease };
         let placement = PlacementContext {
             clock: self.clock.clone(),
             dialer: self.dialer.clone(),
+            backends: self.backends(),
             metrics: PlacementMetrics::new(self.metrics.served()),
         };
 
@@ -274,8 +282,13 @@ impl SharedParts {
         )
     }
 
+    /// Returns a new set of connections to the other nodes.
+    fn backends(&self) -> Backends {
+        Backends::new(self.dialer.clone(), self.local.credentials.clone())
+    }
+
     fn group_client(&self) -> Arc<dyn GroupClient> {
-        let backends = Backends::new(self.dialer.clone(), self.guard.to_show());
+        let backends = self.backends();
         if let Some(tap) = self.network.tap() {
             backends.set_tap(tap);
         }
