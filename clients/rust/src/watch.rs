@@ -186,7 +186,7 @@ pub struct WatchEvents {
 impl WatchEvents {
     /// Returns the token to resume after the events received so far. `None` before the watch has started. While
     /// [`WatchEvent::Current`] events arrive, the token points to the start of the current page, so a resumed watch
-    /// repeats that page.
+    /// repeats that page. It also reports the deletes and expiries of its keys.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
         self.token.lock().clone()

@@ -91,10 +91,11 @@ pub(crate) async fn open(
 
     let keyspace = keyspace_with_log(service, &request.keyspace)?;
     let selection = decode_selection(request.keys)?;
+    let is_resumed = from.is_some();
 
     // A resumed watch holds a position in every group from the start.
     let group_count = start::owners(&keyspace, &selection).len();
-    let active = if from.is_some() { group_count } else { 0 };
+    let active = if is_resumed { group_count } else { 0 };
     let memory = Account::current().admit_watch(task::memory_for(group_count, active))?;
 
     // Find the position at which the watch starts in each group.
@@ -128,6 +129,7 @@ pub(crate) async fn open(
         keyspace,
         memberships: Memberships::new(&selection, group_count),
         selection,
+        is_resumed,
         output: WatchOutput::new(responses, token),
     };
     Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
@@ -170,6 +172,8 @@ struct Watch {
     service: KvService,
     keyspace: Arc<Keyspace>,
     selection: Selection,
+    /// Whether the watch continues from a token. Its client can then hold current values that the token does not show.
+    is_resumed: bool,
     memberships: Memberships,
     output: WatchOutput,
 }

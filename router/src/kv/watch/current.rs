@@ -8,7 +8,8 @@
 //!
 //! 1. Read the rows after the last key sent, exactly as of some log entry P.
 //! 2. Follow the log up to P. Send the changes to keys of earlier pages. Drop the changes to other keys, because their
-//!    pages are read at P or later.
+//!    pages are read at P or later. A resumed watch drops no deletes and expiries, because its client can hold a part
+//!    of the next page.
 //! 3. Send the page. The cursor is now at P.
 //!
 //! The cursor thus keeps up with the log, however large the keyspace is. A watch token issued between two pages resumes

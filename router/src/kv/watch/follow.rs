@@ -15,7 +15,8 @@ use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{
-    Change, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition, WatchToken,
+    Change, ChangeKind, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition,
+    WatchToken,
 };
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -146,7 +147,7 @@ impl<'a> GroupWatcher<'a> {
         self.watch.update_token(|frontier| frontier.arrive(self.group, entry.position, *entry.change)).await
     }
 
-    /// Sends the changes of a poll, except those of keys that the initial load has not reached. Returns the entry
+    /// Sends the changes of a poll, except those that a later page of current values covers. Returns the entry
     /// before which the watch must stop, if the poll ended at one.
     pub(super) async fn deliver(&mut self, mut page: WatchPage) -> Option<OwnershipEntry> {
         self.position.cursor = match (&page.ownership, page.changes.last()) {
@@ -157,8 +158,7 @@ impl<'a> GroupWatcher<'a> {
         };
 
         if !self.position.loading.is_empty() {
-            let is_loaded = |key: &[u8]| self.position.has_loaded(key, self.watch.keyspace.slot_of(key));
-            page.changes.retain(|change| is_loaded(&change.key));
+            page.changes.retain(|change| self.is_needed_during_load(change));
         }
 
         if page.ownership.is_some() {
@@ -172,6 +172,16 @@ impl<'a> GroupWatcher<'a> {
             self.send(Vec::new(), page.changes, page.origin).await;
         }
         page.ownership.map(|change| OwnershipEntry { position: page.reached.position, change })
+    }
+
+    /// Whether the client needs a change although current values are still to come.
+    ///
+    /// A client can stop within a page, and then holds keys that its token counts as not loaded. A later page replaces
+    /// their values, but omits the keys that are gone. A resumed watch therefore sends all deletes and expiries.
+    fn is_needed_during_load(&self, change: &Change) -> bool {
+        let removes_value = !matches!(change.kind, ChangeKind::Put(_));
+        (removes_value && self.watch.is_resumed)
+            || self.position.has_loaded(&change.key, self.watch.keyspace.slot_of(&change.key))
     }
 
     /// Returns the changes after the cursor.

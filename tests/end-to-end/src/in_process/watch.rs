@@ -248,6 +248,59 @@ async fn current_values_and_changes_add_up_to_the_state() {
     }
 }
 
+/// Applies the next event of a watch to a copy of the keyspace. Returns whether it was a current value.
+async fn apply_next(events: &mut WatchEvents, copy: &mut BTreeMap<String, String>) -> bool {
+    match next(events).await {
+        WatchEvent::Current { row, .. } => {
+            copy.insert(text(&row.key), text(&row.value.value));
+            return true;
+        }
+        WatchEvent::Change { change, .. } => match change.kind {
+            ChangeKind::Put(put) => copy.insert(text(&change.key), text(&put.value)),
+            ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => copy.remove(&text(&change.key)),
+        },
+        WatchEvent::Progress(_) | WatchEvent::CurrentComplete => None,
+    };
+    false
+}
+
+#[tokio::test]
+async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_expiry() {
+    let (_cluster, client) = cluster("sync", 2).await;
+    let keys = client.keyspace("k");
+    for number in 0..40 {
+        keys.put(format!("key{number:02}"), "old").await.unwrap();
+    }
+
+    // The consumer stops twice within a page. Each time, three keys that it holds change.
+    let mut copy = BTreeMap::new();
+    let mut events = keys.watch().with_current().events();
+    for _ in 0..2 {
+        let mut rows = 0;
+        while rows < 8 {
+            rows += usize::from(apply_next(&mut events, &mut copy).await);
+        }
+        events = keys.watch().from(events.token().unwrap()).events();
+
+        let mut held = copy.keys().rev();
+        keys.delete(held.next().unwrap()).await.unwrap();
+        keys.put(held.next().unwrap(), "new").await.unwrap();
+        let expiring = held.next().unwrap();
+        keys.put(expiring, "brief").expires_in(Duration::from_millis(1)).await.unwrap();
+        while keys.get(expiring).await.unwrap().value.is_some() {}
+    }
+
+    let rows = keys.scan(fulcrum_client::Range::all()).rows();
+    let stored: BTreeMap<_, _> =
+        rows.map_ok(|row| (text(&row.key), text(&row.value.value))).try_collect().await.unwrap();
+    let converged = tokio::time::timeout(WITHIN, async {
+        while copy != stored {
+            apply_next(&mut events, &mut copy).await;
+        }
+    });
+    assert!(converged.await.is_ok(), "{copy:?}");
+}
+
 #[tokio::test]
 async fn a_watch_continues_without_gaps_after_failovers() {
     let (mut cluster, client) = cluster("sync", 2).await;
