@@ -9,7 +9,7 @@ mod terminal;
 
 pub use requests::{at_levels, key_from, prefix_range, scan_at_levels, value_from};
 pub use session_file::SessionFile;
-pub use terminal::{confirm, note, print, show_plan};
+pub use terminal::{confirm, note, print, print_raw, show_plan};
 
 use crate::args::{Global, Output};
 use crate::exit::{CliError, Exit};
@@ -55,7 +55,7 @@ impl Context {
     }
 
     /// Prints the result of a command that has succeeded: `result` with `-o json`, and otherwise `text`.
-    pub fn show(&self, result: impl Serialize, text: impl AsRef<[u8]>) -> CommandResult {
+    pub fn show(&self, result: impl Serialize, text: impl AsRef<str>) -> CommandResult {
         if self.json() {
             self.print_json(&json!(result))?;
         } else {

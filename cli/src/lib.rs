@@ -42,7 +42,7 @@ use args::{Cli, Command, Global, Output};
 use context::{CommandResult, Context, note};
 use exit::{CliError, Exit, OrFail};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
-use render::Paint;
+use render::{Paint, json_line};
 use std::process::ExitCode;
 
 /// Runs the command line of this process.
@@ -72,7 +72,7 @@ pub fn main() -> ExitCode {
 /// Prints a failure to standard error, in the format of `--output`.
 fn report(global: &Global, failure: &CliError) {
     match global.output {
-        Output::Json => note(failure.to_json()),
+        Output::Json => note(json_line(&failure.to_json())),
         Output::Table => note(format!("{} {failure}", Paint::for_stderr().red("error:"))),
     }
 }

@@ -9,11 +9,12 @@ use crate::context::{CommandResult, Context, note, prefix_range, scan_at_levels,
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
-use crate::render::{ProgressDisplay, number_of, span};
+use crate::render::{ProgressDisplay, number_of, span, visible_lines};
 use crate::stop_signals::StopSignals;
 use fulcrum_client::{Row, Scan};
 use futures::TryStreamExt;
 use serde_json::json;
+use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
 /// Exports a keyspace.
@@ -104,6 +105,23 @@ async fn copy(
     Ok(counts)
 }
 
+/// Standard output. On a terminal, it escapes the control codes that the formats leave in keys and values.
+struct StandardOutput;
+
+impl Write for StandardOutput {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        let mut output = io::stdout();
+        if !output.is_terminal() {
+            return output.write(lines);
+        }
+        output.write_all(visible_lines(lines).as_bytes()).map(|()| lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stdout().flush()
+    }
+}
+
 /// The output of an export. Its errors name the file.
 struct ExportWriter {
     writer: RecordWriter,
@@ -118,7 +136,7 @@ impl ExportWriter {
         let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         if path == Path::new("-") {
             return Ok(ExportWriter {
-                writer: RecordWriter::new(Box::new(std::io::stdout()), format, gzip),
+                writer: RecordWriter::new(Box::new(StandardOutput), format, gzip),
                 name: "standard output".to_owned(),
                 file: None,
             });

@@ -6,7 +6,7 @@
 //! then shows the command that replaces the siblings.
 
 use crate::args::GetArgs;
-use crate::context::{CommandResult, Context, at_levels, note, print};
+use crate::context::{CommandResult, Context, at_levels, note, print, print_raw};
 use crate::exit::{Exit, OrFail, shell_word};
 use crate::key::key_fields;
 use crate::render::{bytes_field, receipt_json, visible_lines};
@@ -42,7 +42,7 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     for found in &result.values {
         match encoding {
             Encoding::Text if std::io::stdout().is_terminal() => print(format!("{}\n", visible_lines(&found.value)))?,
-            Encoding::Text => print([&found.value[..], b"\n"].concat())?,
+            Encoding::Text => print_raw(&[&found.value[..], b"\n"].concat())?,
             _ => print(format!("{}\n", encoding.encode(&found.value)))?,
         }
     }

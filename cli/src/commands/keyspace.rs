@@ -8,7 +8,7 @@ use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
-use crate::render::{Table, keyspace_json, number_of, words};
+use crate::render::{Table, keyspace_json, number_of, visible, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_cluster::KeyspaceOptions;
@@ -254,7 +254,8 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
 
 /// The end of a summary that names the primary zone. Empty if there is none.
 fn primary_zone_suffix(options: &KeyspaceOptions) -> String {
-    options.primary_zone.as_ref().map(|zone| format!(", primaries in zone {zone}")).unwrap_or_default()
+    let Some(zone) = &options.primary_zone else { return String::new() };
+    format!(", primaries in zone {}", visible(zone.as_bytes()))
 }
 
 /// Formats the options that only a leaderless keyspace has.
@@ -310,7 +311,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ("lease", duration::format(options.timing.lease)),
         ("grace", duration::format(options.timing.grace)),
         ("wait_after_restart", options.wait_after_restart.to_string()),
-        ("primary_zone", options.primary_zone.clone().unwrap_or_else(|| "any".to_owned())),
+        ("primary_zone", visible(options.primary_zone.as_deref().unwrap_or("any").as_bytes())),
     ]);
     rows
 }

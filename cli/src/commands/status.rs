@@ -9,7 +9,7 @@ use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
 use crate::ids::group_names;
-use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent};
+use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent, visible};
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
 use fulcrum_client::v1::{self, Role};
@@ -128,8 +128,8 @@ fn node_table(status: &ClusterStatus, paint: Paint) -> String {
         let if_reachable = |text: String| if node.reachable { text } else { "?".to_owned() };
         table.row([
             format!("n{}", node.id),
-            node.address.clone(),
-            if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
+            visible(node.address.as_bytes()),
+            if node.zone.is_empty() { "-".to_owned() } else { visible(node.zone.as_bytes()) },
             if_reachable(node.primaries.to_string()),
             if_reachable(node.replicas.to_string()),
             if_reachable(bytes(data_on_node(status, node.id).bytes)),
@@ -154,7 +154,7 @@ fn machine_table(status: &ClusterStatus, paint: Paint) -> String {
 
     let mut table = Table::new(&["machine", "nodes"]);
     for (machine, nodes) in machines {
-        table.row([machine.to_owned(), names('n', &nodes)]);
+        table.row([visible(machine.as_bytes()), names('n', &nodes)]);
     }
     format!("\n{}", table.render(paint))
 }
@@ -459,6 +459,16 @@ mod tests {
         assert_eq!(json!([group["mode"], group["primary"], group["in_sync"]]), json!(["sync", 1, [1, 2]]));
         assert_eq!(json!([group["replicas"][0]["role"], group["replicas"][2]["role"]]), json!(["primary", null]));
         assert_eq!(json!([node["reachable"], node["error"], node["metadata_problem"]]), json!([true, null, null]));
+    }
+
+    #[test]
+    fn names_and_messages_of_nodes_contain_no_control_codes() {
+        let mut status = sample();
+        status.nodes[0].zone = "\x1b[31m\x1b]0;title\x07".to_owned();
+        status.nodes[0].machine = Some("\x1b[1m".to_owned());
+        status.nodes[1].error = Some("\x1b[2J\u{9b}".to_owned());
+        let text = render(&status, Paint::plain());
+        assert!(!text.contains(['\x1b', '\x07', '\u{9b}']), "{text:?}");
     }
 
     #[test]

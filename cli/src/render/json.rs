@@ -1,6 +1,6 @@
 //! JSON output, and receipts as one line of text.
 
-use super::{is_harmful, latency};
+use super::{is_harmful, latency, visible};
 use crate::value::Encoding;
 use fulcrum_client::{KeyspaceInfo, v1};
 use fulcrum_types::{NodeId, Receipt, StalenessBasis};
@@ -103,7 +103,7 @@ pub fn write_receipt_line(receipt: &Receipt) -> String {
 fn origin(receipt: &Receipt) -> String {
     let group = receipt.group;
     let role = receipt.role.name();
-    let zone = receipt.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    let zone = receipt.zone.as_ref().map(|zone| format!(" in zone {}", visible(zone.as_bytes()))).unwrap_or_default();
     let replica = format!("{} of {group}{zone}", receipt.replica);
 
     // Only the receipts of leaderless keyspaces have a quorum. They have no log position.

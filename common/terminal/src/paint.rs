@@ -1,9 +1,13 @@
 //! Capabilities of the terminal: its width, and colours unless `NO_COLOR` is set.
 
+use super::text::visible_lines;
 use std::io::IsTerminal;
 
 /// Width in columns that is assumed for a terminal that does not report its size.
 const USUAL_COLUMNS: usize = 80;
+
+/// The escape sequences of the styles below, and the one that ends them.
+const STYLES: [&str; 7] = ["\x1b[0m", "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[36m"];
 
 /// Adds colours to text, or returns it unchanged if colours are off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +94,22 @@ impl Paint {
         self.styled("36", text)
     }
 
+    /// Escapes all control characters except line breaks, tabs, and the styles of this type if colours are on. Text
+    /// from outside can then at most change a colour.
+    #[must_use]
+    pub fn harmless(self, text: &str) -> String {
+        let mut harmless = String::with_capacity(text.len());
+        let mut copied = 0;
+        for (start, _) in text.match_indices('\x1b').filter(|_| self.has_colours) {
+            if let Some(style) = STYLES.iter().find(|style| text[start..].starts_with(**style)) {
+                harmless += &visible_lines(&text.as_bytes()[copied..start]);
+                harmless += style;
+                copied = start + style.len();
+            }
+        }
+        harmless + &visible_lines(&text.as_bytes()[copied..])
+    }
+
     /// Wraps text in the ANSI escape sequence with this style code.
     fn styled(self, code: &str, text: &str) -> String {
         if !self.has_colours || text.is_empty() {
@@ -102,4 +122,21 @@ impl Paint {
 /// Follows the convention of `NO_COLOR`: any value but the empty one turns colours off.
 fn user_wants_colours() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_own_colours_pass_as_control_codes() {
+        let paint = Paint::colour();
+        let styles = [Paint::bold, Paint::dim, Paint::red, Paint::green, Paint::yellow, Paint::cyan];
+        let painted = styles.map(|style| style(paint, "a\tb")).join("\n");
+        assert_eq!(paint.harmless(&painted), painted);
+        assert!(!Paint::plain().harmless(&painted).contains('\x1b'));
+
+        let hostile = "\x1b[2J\x1b[8m\x1b]0;title\x07\r\u{9b}2J";
+        assert_eq!(paint.harmless(hostile), "\\x1b[2J\\x1b[8m\\x1b]0;title\\x07\\r\\u{9b}2J");
+    }
 }

@@ -56,9 +56,10 @@ impl Table {
         self
     }
 
-    /// Adds a row. Missing cells stay empty. The caller must escape user-supplied text with [`super::visible`].
+    /// Adds a row. Missing cells stay empty. Control characters are escaped, except for colours.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.rows.push(cells.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")).collect());
+        let one_line = |cell: String| Paint::colour().harmless(&cell.replace(['\n', '\r', '\t'], " "));
+        self.rows.push(cells.into_iter().map(one_line).collect());
     }
 
     /// Returns whether the table has no rows.
@@ -160,6 +161,13 @@ g1        7  half way
 g12345   12
 ";
         assert_eq!(sample().render(Paint::plain()), golden);
+    }
+
+    #[test]
+    fn control_codes_are_escaped_before_the_layout() {
+        let mut table = Table::new(&["zone", "state"]);
+        table.row(["\x1b[2J".into(), "up".into()]);
+        assert_eq!(table.render(Paint::plain()), "zone     state\n──────────────\n\\x1b[2J  up\n");
     }
 
     #[test]
