@@ -18,7 +18,7 @@ pub use reader::{ReadError, RecordReader};
 pub use writer::RecordWriter;
 
 use bytes::Bytes;
-use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS};
 use std::path::Path;
 use std::str::FromStr;
 use thiserror::Error;
@@ -47,7 +47,7 @@ impl KeyValueRecord {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }
 
-    /// Creates a record if its key and value are within the limits of the store.
+    /// Creates a record if its key, value and expiry are within the limits of the store.
     fn checked(key: Vec<u8>, value: Vec<u8>, expires_at_ms: u64) -> Result<Self, String> {
         if key.is_empty() {
             return Err("the key is empty".to_owned());
@@ -57,6 +57,11 @@ impl KeyValueRecord {
         }
         if value.len() > MAX_VALUE_BYTES {
             return Err(format!("the value has {} bytes; at most {MAX_VALUE_BYTES} are allowed", value.len()));
+        }
+        if (1..MIN_EXPIRES_AT_MS).contains(&expires_at_ms) {
+            return Err(format!(
+                "expires_at_ms {expires_at_ms} is decades in the past; use milliseconds since the Unix epoch"
+            ));
         }
         Ok(KeyValueRecord { key: key.into(), value: value.into(), expires_at_ms })
     }
@@ -168,6 +173,15 @@ mod tests {
                     assert!(!record.key.is_empty());
                 }
             }
+        }
+    }
+
+    #[test]
+    fn an_expiry_in_seconds_is_malformed() {
+        let tsv = Format::Tsv.parse(b"k\tv\texpires_at_ms=1766000000");
+        let json = Format::JsonLines.parse(br#"{"key":"k","value":"v","expires_at_ms":1766000000}"#);
+        for parsed in [tsv, json] {
+            assert!(parsed.unwrap_err().contains("use milliseconds"));
         }
     }
 

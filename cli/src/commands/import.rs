@@ -3,6 +3,8 @@
 //! Without `--keep-going`, the first malformed or rejected record stops the import. Records sent before that may have
 //! been written. With `--keep-going`, all other records are written, and the bad ones are listed with line number and
 //! reason. A repeated import overwrites the same keys again.
+//!
+//! The import omits and counts records that have expired. Writing them would remove the live values of their keys.
 
 use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note, show_plan};
@@ -11,7 +13,8 @@ use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, Numbered
 use crate::outage::OUTAGE;
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
-use fulcrum_client::{Error, KeyspaceInfo};
+use fulcrum_client::{Client, Error, KeyspaceInfo};
+use fulcrum_os::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
@@ -34,6 +37,8 @@ struct InputErrors {
     malformed: Vec<LineError>,
     /// Number of all malformed lines.
     malformed_total: u64,
+    /// Number of records that were omitted because they had expired.
+    expired: u64,
     /// The error that has ended the input early.
     failed: Option<ReadError>,
 }
@@ -48,7 +53,9 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let target = client.admin().show_keyspace(&args.keyspace).await;
     let values = loaded_values(&target, args)?;
     // If not even the first request arrives, the address is probably wrong. Fail at once instead of retrying.
-    let retry_for = if matches!(target, Err(Error::Unreachable { .. })) { Duration::ZERO } else { OUTAGE };
+    let is_reachable = !matches!(target, Err(Error::Unreachable { .. }));
+    let retry_for = if is_reachable { OUTAGE } else { Duration::ZERO };
+    let now_ms = cluster_clock(&client, is_reachable).await;
 
     show_plan(format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
@@ -60,7 +67,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
     let reader_progress = Arc::clone(&progress);
     let reading = tokio::task::spawn_blocking(move || {
-        read_records(bytes, format, sender, keep_going, |consumed| reader_progress.read_so_far(consumed))
+        read_records(bytes, format, sender, keep_going, now_ms, |consumed| reader_progress.read_so_far(consumed))
     });
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
@@ -78,6 +85,15 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     print_summary(context, &name, &errors, &loaded, took)?;
     let bad_total = errors.malformed_total + loaded.refused.len() as u64;
     exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+}
+
+/// Returns a clock that shows the cluster's time in milliseconds, by which values expire. It shows the local time if
+/// the cluster does not answer.
+async fn cluster_clock(client: &Client, is_reachable: bool) -> impl Fn() -> u64 + use<> {
+    let reported_ms = if is_reachable { client.time_ms().await.ok() } else { None };
+    let began = SystemClock.now();
+    let began_ms = reported_ms.unwrap_or(began.wall_ms);
+    move || began_ms.saturating_add(SystemClock.now().mono.since(began.mono).as_millis() as u64)
 }
 
 /// Returns `--batch`, or else the size that suits the keyspace.
@@ -108,6 +124,7 @@ fn print_summary(
         return context.print_json(&json!({
             "imported": loaded.written,
             "malformed": errors.malformed_total,
+            "expired": errors.expired,
             "refused": loaded.refused.len(),
             "bad": bad,
             "seconds": took.as_secs_f64(),
@@ -123,6 +140,11 @@ fn print_summary(
     let unlisted = bad_total - listed.len() as u64;
     if unlisted > 0 {
         note(format!("{name}: {} more lines were malformed or rejected", count(unlisted)));
+    }
+
+    if errors.expired > 0 {
+        let expired = number_of(errors.expired, "expired record");
+        note(format!("warning: omitted {expired} of {name}, and left these keys unchanged"));
     }
 
     let records = number_of(loaded.written, "record");
@@ -206,6 +228,7 @@ fn read_records(
     format: Option<Format>,
     mut sender: BatchSender,
     keep_going: bool,
+    now_ms: impl Fn() -> u64,
     report_bytes: impl Fn(u64),
 ) -> InputErrors {
     let mut errors = InputErrors::default();
@@ -222,6 +245,7 @@ fn read_records(
     for (line, item) in (1..).zip(reader) {
         report_bytes(consumed.load(Ordering::Relaxed));
         match item {
+            Ok(Ok(record)) if record.has_expired(now_ms()) => errors.expired += 1,
             Ok(Ok(record)) => {
                 if !sender.send(NumberedRecord { line, record }) {
                     break;
@@ -251,7 +275,7 @@ mod tests {
 
     fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputErrors) {
         let (sender, mut source) = BatchSender::new(100, LoadedValues::Single);
-        let errors = read_records(Box::new(text.as_bytes()), None, sender, keep_going, |_| {});
+        let errors = read_records(Box::new(text.as_bytes()), None, sender, keep_going, || 1_766_000_000_000, |_| {});
         (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), errors)
     }
 
@@ -264,6 +288,13 @@ mod tests {
         let (lines, errors) = read_all(text, false);
         assert_eq!(lines, [1]);
         assert_eq!(errors.malformed[0].line, 2);
+    }
+
+    #[test]
+    fn expired_records_are_counted_and_not_written() {
+        let text = "a\t1\texpires_at_ms=1766000000000\nb\t2\texpires_at_ms=1766000000001\nc\t3\n";
+        let (lines, errors) = read_all(text, false);
+        assert_eq!((lines, errors.expired), (vec![2, 3], 1));
     }
 
     #[test]

@@ -6,7 +6,8 @@
 use super::{Format, KeyValueRecord, LineError};
 use flate2::read::MultiGzDecoder;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use std::io::{self, BufRead, BufReader, Read};
+use memchr::memchr_iter;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use thiserror::Error;
@@ -20,6 +21,11 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Byte order marks of UTF-16.
 const UTF_16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
+/// So many bytes determine encoding and format. One line is not enough, because a character of UTF-16 can contain the
+/// byte of a tab or a line break.
+const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
+const NOT_UTF_8: &str = "the text is UTF-16 or UTF-32; convert it, for example with `iconv -f UTF-16LE -t UTF-8`; \
+                         if it is UTF-8, escape its zero bytes";
 
 /// An error after which the input cannot be read any further.
 #[derive(Debug, Error)]
@@ -64,23 +70,21 @@ impl RecordReader {
         let read_error = |source| ReadError { line: 0, source };
         let consumed = Arc::new(AtomicU64::new(0));
         let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
-        let mut raw = BufReader::with_capacity(BUFFER_BYTES, MinLengthReader(counting_reader));
+        let raw = BufReader::with_capacity(BUFFER_BYTES, counting_reader);
 
-        // `fill_buf` shows the first bytes without consuming them.
-        let compressed = raw.fill_buf().map_err(read_error)?.starts_with(&GZIP_MAGIC);
-        let mut input: Box<dyn BufRead + Send> = if compressed {
+        let (magic, raw) = peek(raw, GZIP_MAGIC.len()).map_err(read_error)?;
+        let text: Box<dyn BufRead + Send> = if magic == GZIP_MAGIC {
             Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
         } else {
-            Box::new(raw)
+            raw
         };
 
         // The first bytes of the uncompressed text show its encoding and format.
-        let start = input.fill_buf().map_err(read_error)?;
-        if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) {
-            let reason = "the input is UTF-16; convert it to UTF-8, for example with `iconv -f UTF-16 -t UTF-8`";
-            return Err(read_error(io::Error::new(io::ErrorKind::InvalidData, reason)));
+        let (start, input) = peek(text, START_BYTES).map_err(read_error)?;
+        if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) || has_wide_separator(&start) {
+            return Err(read_error(io::Error::new(io::ErrorKind::InvalidData, NOT_UTF_8)));
         }
-        let format = format.unwrap_or_else(|| detect_format(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start)));
+        let format = format.unwrap_or_else(|| detect_format(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start)));
         Ok(RecordReader { input, format, line: 0, consumed, failed: false })
     }
 
@@ -93,6 +97,11 @@ impl RecordReader {
 
     /// Parses the current line, without its byte order mark and line break.
     fn parse(&self, line: &[u8]) -> Result<KeyValueRecord, LineError> {
+        // Some shells append UTF-16 to a file in UTF-8.
+        if has_wide_separator(line) {
+            return Err(self.line_error(NOT_UTF_8.to_owned()));
+        }
+
         let line = match self.line {
             1 => line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line),
             _ => line,
@@ -134,25 +143,23 @@ enum NextLine {
     EndOfInput,
 }
 
-/// A reader whose `read` returns at least three bytes unless the input ends first. Format detection then works even on
-/// a pipe that delivers one byte at a time.
-struct MinLengthReader<R>(R);
+/// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
+fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(Vec<u8>, Box<dyn BufRead + Send>)> {
+    let mut start = Vec::new();
+    input.by_ref().take(count as u64).read_to_end(&mut start)?;
 
-impl<R: Read> Read for MinLengthReader<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut filled = 0;
-        while filled < buffer.len().min(BYTE_ORDER_MARK.len()) {
-            match self.0.read(&mut buffer[filled..]) {
-                Ok(0) => break,
-                Ok(count) => filled += count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if filled == 0 => return Err(error),
-                // A read that has consumed bytes must return them. A lasting error recurs in the next read.
-                Err(_) => break,
-            }
-        }
-        Ok(filled)
-    }
+    // A terminal reports the end of its input only once, so it must not be read again.
+    let replay = Cursor::new(start.clone());
+    let whole: Box<dyn BufRead + Send> =
+        if start.len() < count { Box::new(replay) } else { Box::new(replay.chain(input)) };
+    Ok((start, whole))
+}
+
+/// Returns whether a zero byte is next to a tab, a line break or `{`. Every record in UTF-16 or UTF-32 has such a pair,
+/// in either byte order. An export has none, because it escapes zero bytes.
+fn has_wide_separator(text: &[u8]) -> bool {
+    let is_separator = |index: usize| matches!(text.get(index), Some(b'\t' | b'\n' | b'{'));
+    memchr_iter(0, text).any(|zero| is_separator(zero + 1) || zero.checked_sub(1).is_some_and(is_separator))
 }
 
 /// Returns whether `RecordReader` would detect input that starts with these bytes as uncompressed tab-separated
@@ -205,7 +212,7 @@ mod tests {
     use super::*;
     use fastrand::Rng;
     use flate2::{Compression, write::GzEncoder};
-    use std::io::{Cursor, Write};
+    use std::io::Write;
 
     fn read(bytes: Vec<u8>, format: Option<Format>) -> Vec<Result<KeyValueRecord, LineError>> {
         let reader = RecordReader::open(Cursor::new(bytes), format).unwrap();
@@ -246,9 +253,32 @@ mod tests {
                 assert_eq!(read(bytes, None)[0].as_ref().unwrap().key, "k");
             }
         }
-        let utf_16 = b"\xff\xfek\0\t\0v\0\n\0".to_vec();
-        let error = RecordReader::open(Cursor::new(utf_16), None).err().unwrap();
-        assert!(error.to_string().contains("iconv"), "{error}");
+    }
+
+    #[test]
+    fn utf_16_and_utf_32_are_rejected_before_the_first_record() {
+        // In UTF-16LE, the second key begins with the bytes of a whole record.
+        for text in ["k\tv\r\nl\tw\r\n", "中三上\t值", "{\"key\":\"k\",\"value\":\"v\"}"] {
+            for text in [text.to_owned(), format!("\u{feff}{text}")] {
+                let encodings: [Vec<u8>; 4] = [
+                    text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                    text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+                    text.chars().map(u32::from).flat_map(u32::to_le_bytes).collect(),
+                    text.chars().map(u32::from).flat_map(u32::to_be_bytes).collect(),
+                ];
+                for bytes in encodings.into_iter().flat_map(|bytes| [gzip(&bytes), bytes]) {
+                    let error = RecordReader::open(Cursor::new(bytes), None).err().unwrap();
+                    assert!(error.to_string().contains("iconv"), "{error}");
+                }
+            }
+        }
+        assert_eq!(read(b"k\0l\tv\0w\n".to_vec(), None)[0].as_ref().unwrap().value, "v\0w");
+    }
+
+    #[test]
+    fn appended_utf_16_is_malformed() {
+        let bytes = [&b"k\tv\n".repeat(START_BYTES)[..], b"k\0\t\0v\0\n\0"].concat();
+        assert_eq!(read(bytes, None).iter().flatten().count(), START_BYTES);
     }
 
     #[test]

@@ -62,6 +62,11 @@ fn values_are_imported_unchanged(dev: &DevProcess) {
     let twice = import("{\"key\":\"n\",\"key\":\"m\",\"value\":\"v\"}\n");
     assert!(text(&twice.stderr).contains("duplicate field"), "{twice:?}");
 
+    let expired = import("n\tgone\texpires_at_ms=1000000000000\n");
+    assert!(expired.status.success() && text(&expired.stderr).contains("1 expired record"), "{expired:?}");
+    assert!(!import("n\tgone\texpires_at_ms=4000000000\n").status.success(), "this expiry is in seconds");
+    assert_eq!(dev.ok(&["get", "to", "n"]), "12345678901234567890.10\n");
+
     let lines: String = (0..500).map(|n| format!("same\t{n}\nother{n}\t{n}\n")).collect();
     assert!(import(&lines).status.success());
     assert_eq!(dev.ok(&["get", "to", "same"]), "499\n", "the last line wins");

@@ -131,6 +131,8 @@ impl<'a> Write<'a> {
 
     /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. 0 means never, as in the
     /// result of a read. It is valid only for a put without [`Write::expires_in`].
+    ///
+    /// A time in the past replaces the key's value with an expired one. The router rejects a time in seconds.
     pub fn expires_at_ms(mut self, expires_at_ms: u64) -> Self {
         let Mutation::Put { value, ttl: None } = &self.op.mutation else {
             let reason =

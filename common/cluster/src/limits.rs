@@ -7,6 +7,9 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
 /// Maximum size of a value.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
+/// The earliest fixed expiry of a put, in milliseconds since the Unix epoch. It lies in 1973. A smaller number is a
+/// time in seconds or a duration, and the put would only remove the key's value.
+pub const MIN_EXPIRES_AT_MS: u64 = 100_000_000_000;
 /// Maximum size of the causal context of a write. A group must accept every context that it returns. The largest one
 /// names 512 actors and 512 unseen siblings for each replica that has added them concurrently.
 pub const MAX_CONTEXT_BYTES: usize = 256 * 1024;

@@ -6,6 +6,7 @@
 use super::leaderless::{clock_from_wire, clock_to_wire};
 use super::{Malformed, v1};
 use bytes::Bytes;
+use fulcrum_cluster::limits::MIN_EXPIRES_AT_MS;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
     ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, Level, LogPosition, LoweredBy, MapVersion, Mode,
@@ -392,10 +393,14 @@ impl TryFrom<v1::Write> for WriteOp {
 /// Creates a put that expires after `ttl_ms` or at `expires_at_ms`. If both are 0, the value never expires.
 ///
 /// # Errors
-/// If both times are set.
+/// If both times are set, or if `expires_at_ms` is in another unit.
 pub fn mutation(value: Bytes, ttl_ms: u64, expires_at_ms: u64) -> Result<Mutation, Malformed> {
     match (ttl_ms, expires_at_ms) {
         (ttl_ms, 0) => Ok(Mutation::Put { value, ttl: ttl(ttl_ms) }),
+        (0, ..MIN_EXPIRES_AT_MS) => Err(Malformed(format!(
+            "expires_at_ms {expires_at_ms} is decades in the past; nothing was written; use milliseconds since \
+             the Unix epoch"
+        ))),
         (0, expires_at_ms) => Ok(Mutation::PutUntil { value, expires_at_ms }),
         _ => Err(Malformed("ttl_ms and expires_at_ms are both set; set only one of them".into())),
     }

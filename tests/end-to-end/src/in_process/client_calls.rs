@@ -115,6 +115,8 @@ async fn misuse_writes_nothing(client: &Client, shop: &Keyspace) {
         shop.put("z", "2").at_least(5).await.err(),
         shop.delete("z").expires_in(HOUR).await.err(),
         shop.increment("z", 1).expires_at_ms(1).await.err(),
+        // The router rejects an expiry in seconds.
+        shop.put("z", "v").expires_at_ms(4_000_000_000).await.err(),
         shop.touch("z", Duration::ZERO).await.err(),
         shop.delete_range(Range::between("y", "")).await.err(),
         shop.delete_range(Range::prefix("").starting_at("y")).await.err(),
@@ -122,6 +124,6 @@ async fn misuse_writes_nothing(client: &Client, shop: &Keyspace) {
         zero_ttl.await.err(),
         shop.with_session("not a token").err(),
     ];
-    assert_eq!(errors.map(|error| error.map(|error| error.code())), [Some("INVALID"); 10]);
+    assert_eq!(errors.map(|error| error.map(|error| error.code())), [Some("INVALID"); 11]);
     assert_eq!(shop.get("z").await.unwrap().value.unwrap().value, "1".into_bytes());
 }
