@@ -13,6 +13,7 @@ use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
 use crate::internal_attempts::needs_internal_attempts;
 use crate::load::Load;
+use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
 use crate::plan::plan;
 use crate::read_locks::ReadLocks;
@@ -26,7 +27,7 @@ use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, Committed, Fingerprint, GroupId, Locking, Participant, Priority, Receipt,
+    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
     RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
@@ -163,10 +164,11 @@ impl Coordinator {
     pub async fn read(
         &self,
         read: TransactionRead,
+        rights: &dyn LockRights,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<TransactionValues, RequestError> {
-        let values = self.read_values(read, until, trace).await;
+        let values = self.read_values(read, rights, until, trace).await;
         values.map_err(RequestError::of_read)
     }
 
@@ -174,6 +176,7 @@ impl Coordinator {
     async fn read_values(
         &self,
         read: TransactionRead,
+        rights: &dyn LockRights,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<TransactionValues, RequestError> {
@@ -194,21 +197,21 @@ impl Coordinator {
             };
 
             // Dropping the locks releases them.
-            let locks = lock_id.and_then(|id| self.admit_locks(id, Fingerprint::READ_LOCKS, &parts));
+            let locks = lock_id.map(|id| self.admit_locks(&map, id, &parts, rights)).unwrap_or_default();
             if read.locking == Locking::Release {
-                drop(locks);
                 return Ok(TransactionValues::default());
             }
-            if let Some(locks) = &locks {
-                locks.acquire(priority, &parts, until).await;
+            for locks in &locks {
+                let limited = limited_priority(rights, locks.id, priority, self.now_ms());
+                Box::pin(locks.acquire(if locks.is_limited { limited } else { priority }, until)).await;
             }
 
             // Read. The client releases the locks that it has asked for, and the read releases its own.
             let reply =
                 self.ask(ClientOperation::Read { id: read.id, parts, consistent: read.consistent }, until, trace).await;
-            match locks {
-                Some(locks) if read.locking == Locking::Acquire => locks.leave_to_client(),
-                locks => drop(locks),
+            match read.locking {
+                Locking::Acquire => locks.into_iter().for_each(ReadLocks::leave_to_client),
+                _ => drop(locks),
             }
 
             // A moved slot and a starved validation lead to another attempt.
@@ -235,12 +238,13 @@ impl Coordinator {
     pub async fn commit(
         &self,
         request: CommitRequest,
+        rights: &dyn LockRights,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
         let id = request.id;
         let has_writes = !request.writes.is_empty();
-        let committed = self.plan_and_commit(request, until, trace).await;
+        let committed = self.plan_and_commit(request, rights, until, trace).await;
         committed.map_err(|error| if has_writes { with_lookup_hint(id, error) } else { error.of_read() })
     }
 
@@ -248,6 +252,7 @@ impl Coordinator {
     async fn plan_and_commit(
         &self,
         request: CommitRequest,
+        rights: &dyn LockRights,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
@@ -255,7 +260,10 @@ impl Coordinator {
         let mut map = self.map_for_session(&request.session, until).await?;
 
         let reply = loop {
-            let plan = plan(&map, request.clone())?;
+            let mut plan = plan(&map, request.clone())?;
+            for planned in plan.parts.iter_mut().filter(|planned| planned.part.writes.is_empty()) {
+                planned.is_limited = is_limited(rights, &map, planned.participant);
+            }
             reserve_prepares(&plan, until).await?;
 
             // Commits on the same counter start in sequence.
@@ -348,13 +356,22 @@ impl Coordinator {
     }
 
     /// The groups' replicated time, in milliseconds since the Unix epoch.
-    pub(crate) fn now_ms(&self) -> u64 {
+    fn now_ms(&self) -> u64 {
         self.0.clock.now().wall_ms
     }
 
-    /// See [`ReadLocks::admit`].
-    pub(crate) fn admit_locks(&self, id: TransactionId, kind: Fingerprint, parts: &[PlannedRead]) -> Option<ReadLocks> {
-        ReadLocks::admit(self.groups(), &self.0.lock_calls, id, kind, parts)
+    /// Takes charge of the read locks `id`, as [`ReadLocks::admit`] does. The limited locks come first, because they
+    /// can wait for their turn.
+    fn admit_locks(
+        &self,
+        map: &ClusterMap,
+        id: TransactionId,
+        parts: &[PlannedRead],
+        rights: &dyn LockRights,
+    ) -> Vec<ReadLocks> {
+        let (limited, unlimited) = parts.iter().cloned().partition(|part| is_limited(rights, map, part.participant));
+        let admit = |limited, parts| ReadLocks::admit(self.groups(), &self.0.lock_calls, id, limited, parts);
+        admit(true, limited).into_iter().chain(admit(false, unlimited)).collect()
     }
 
     pub(crate) fn lists(&self) -> &Semaphore {
@@ -367,11 +384,7 @@ impl Coordinator {
 
     /// Returns the current cluster map. First waits until the map is at least as new as the map version in the session
     /// token.
-    pub(crate) async fn map_for_session(
-        &self,
-        session: &SessionToken,
-        until: Instant,
-    ) -> Result<Arc<ClusterMap>, RequestError> {
+    async fn map_for_session(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
         self.0.table.catch_up_briefly(session.map_version, until).await?;
         Ok(self.map())
     }

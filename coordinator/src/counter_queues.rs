@@ -96,6 +96,7 @@ mod tests {
             participant: Participant::new(1, group),
             seen: None,
             part: Part { writes: vec![KeyWrite::new(group.to_string(), Mutation::increment(1))], ..Part::default() },
+            is_limited: false,
         };
         Plan {
             id: TransactionId::default(),

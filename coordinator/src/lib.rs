@@ -42,6 +42,7 @@ mod tests;
 mod traces;
 
 pub use coordinator::Coordinator;
+pub use lock_rights::LockRights;
 pub use metrics::Metrics;
 pub use plan::plan;
 pub use server::start;

@@ -54,6 +54,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         participant,
         seen: request.session.groups.get(&participant.group).copied(),
         part,
+        is_limited: false,
     });
     let mut parts: Vec<_> = parts.collect();
     parts.sort_by_key(|planned| planned.participant.group);

@@ -3,9 +3,10 @@
 //! The locks only let the reader succeed. Its validation still proves its result, so a lock may be lost at any time.
 //! Each group is the home of its own locks, and releases them by itself after 1 to 30 s.
 
+use crate::lock_rights::LIMITED_LOCKS_FROM;
 use fulcrum_server::routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::PlannedRead;
-use fulcrum_types::{Fingerprint, Operation, Participant, Priority, RequestError, TransactionId};
+use fulcrum_types::{Operation, Priority, RequestError, TransactionId};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +20,12 @@ const DEADLINE_PER_LOCK_WAIT: u32 = 2;
 /// Pause before the next request to a group that grants no locks at present.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The locks of one read in all its groups. Dropping it releases them.
+/// The limited or the unlimited locks of one read, in all their groups. Dropping it releases them.
 pub(crate) struct ReadLocks {
     groups: Arc<dyn GroupClient>,
-    id: TransactionId,
-    /// [`Fingerprint::READ_LOCKS`] or [`Fingerprint::LIMITED_READ_LOCKS`].
-    kind: Fingerprint,
-    participants: Vec<Participant>,
+    pub(crate) id: TransactionId,
+    pub(crate) is_limited: bool,
+    parts: Vec<PlannedRead>,
     /// One permit for each group. The calls that release the locks outlive the request, so they keep the permits.
     permits: Arc<OwnedSemaphorePermit>,
 }
@@ -36,23 +36,27 @@ impl ReadLocks {
     pub(crate) fn admit(
         groups: Arc<dyn GroupClient>,
         calls: &Arc<Semaphore>,
-        id: TransactionId,
-        kind: Fingerprint,
-        parts: &[PlannedRead],
+        mut id: TransactionId,
+        is_limited: bool,
+        parts: Vec<PlannedRead>,
     ) -> Option<Self> {
         let count = u32::try_from(parts.len()).ok()?;
         let permits = Arc::new(calls.clone().try_acquire_many_owned(count).ok()?);
-        Some(Self { groups, id, kind, participants: parts.iter().map(|part| part.participant).collect(), permits })
+        if is_limited {
+            id.sequence.0 |= LIMITED_LOCKS_FROM;
+        }
+        Some(Self { groups, id, is_limited, parts, permits })
     }
 
     /// Asks the groups for the locks. The read continues without the locks of a group that refuses or is too slow.
-    pub(crate) async fn acquire(&self, priority: Priority, parts: &[PlannedRead], until: Instant) {
+    pub(crate) async fn acquire(&self, priority: Priority, until: Instant) {
+        let parts = &self.parts;
         let time_limit = CALL_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / DEADLINE_PER_LOCK_WAIT);
         let until = Instant::now() + time_limit;
 
         // Wait for the turn of one group without any lock. Locks that are held during such a wait would lengthen the
         // turns of their groups, and these would then never have their pauses at the same time.
-        if self.kind == Fingerprint::LIMITED_READ_LOCKS
+        if self.is_limited
             && let Some(first) = parts.iter().min_by_key(|part| part.participant)
         {
             let others = parts.iter().filter(|part| part.participant != first.participant);
@@ -67,7 +71,7 @@ impl ReadLocks {
     async fn lock(&self, priority: Priority, read: &PlannedRead, until: Instant) {
         while Instant::now() < until {
             let time_left = until.saturating_duration_since(Instant::now());
-            let operation = Operation::Transaction(read.lock(self.id, priority, self.kind));
+            let operation = Operation::Transaction(read.lock(self.id, priority, self.is_limited));
             let answer = timeout_at(until, self.groups.ask(read.participant, operation, time_left)).await;
             if !matches!(answer, Ok(Err(RequestError::Overloaded))) {
                 return;
@@ -78,14 +82,14 @@ impl ReadLocks {
 
     /// Leaves the release to the client.
     pub(crate) fn leave_to_client(mut self) {
-        self.participants.clear();
+        self.parts.clear();
     }
 }
 
 impl Drop for ReadLocks {
     fn drop(&mut self) {
-        for to in self.participants.drain(..) {
-            let operation = Operation::Transaction(PlannedRead::unlock(self.id, self.kind));
+        for PlannedRead { participant: to, .. } in self.parts.drain(..) {
+            let operation = Operation::Transaction(PlannedRead::unlock(self.id));
             let call = GroupCall { to, operation, deadline: CALL_TIMEOUT, trace: None };
             let permits = self.permits.clone();
             self.groups.clone().submit(call, Box::new(move |_| drop(permits)));

@@ -19,9 +19,7 @@ use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::NodeContact;
 use fulcrum_server::server::ServerContext;
-use fulcrum_types::{
-    CommitRequest, Locking, OutcomeRequest, RequestError, ResolveRequest, Right, TraceContext, TransactionRead,
-};
+use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
 use futures::stream::BoxStream;
 use measurement::Measurement;
 use prost::Message;
@@ -99,14 +97,10 @@ impl TransactionsService {
         let read = TransactionRead::try_from(request)?;
 
         let measurement = Measurement::of_read(&self.coordinator.map(), &read);
-        let values = match read.locking {
-            _ if self.contact.is_cut_off() => Err(cut_off_error()),
-            Locking::None => self.coordinator.read(read, until, trace).await,
-            _ => {
-                let may_write = |keyspace: &str| caller.has(Right::Write, keyspace);
-                let is_writer = caller.has_anywhere(Right::Write);
-                Box::pin(self.coordinator.read_with_rights(read, is_writer, may_write, until, trace)).await
-            }
+        let values = if self.contact.is_cut_off() {
+            Err(cut_off_error())
+        } else {
+            self.coordinator.read(read, caller, until, trace).await
         };
         measurement.end(&self.requests, values.as_ref().err());
 
@@ -134,7 +128,7 @@ impl TransactionsService {
         let committed = if self.contact.is_cut_off() {
             Err(cut_off_error())
         } else {
-            self.coordinator.commit(commit, until, trace).await
+            self.coordinator.commit(commit, caller, until, trace).await
         };
         measurement.end(&self.requests, committed.as_ref().err());
         Ok(committed?.into())

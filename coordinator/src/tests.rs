@@ -19,13 +19,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 const SOON: Duration = Duration::from_secs(5);
+static ANYONE: &Caller = &Caller::anyone();
 
 /// Fake groups that accept every operation. They withhold their responses until `open` is true.
 #[derive(Default)]
 pub(crate) struct FakeGroups {
     asked: Mutex<Vec<(Participant, &'static str)>>,
-    /// The kind of each request for read locks, and its age in milliseconds.
-    locks: Mutex<Vec<(Fingerprint, u64)>>,
+    /// Each request for read locks: whether it is limited, and its age in milliseconds.
+    locks: Mutex<Vec<(bool, u64)>>,
+    /// The groups of the other prepares that are limited.
+    limited_prepares: Mutex<Vec<Participant>>,
+    /// Whether validations fail until a read has taken locks.
+    starves_reads: bool,
     open: watch::Sender<bool>,
     silent: Option<GroupId>,
 }
@@ -135,10 +140,16 @@ impl GroupClient for FakeGroups {
         let Operation::Transaction(step) = operation else { panic!("not a transaction operation: {operation:?}") };
         let name = step.name();
         self.asked.lock().push((to, name));
-        if let TransactionOperation::Prepare(request) = &step
-            && request.only_locks()
-        {
-            self.locks.lock().push((request.fingerprint, request.id.begun_at_ms - request.priority.0.begun_at_ms));
+        match &step {
+            TransactionOperation::Prepare(request) if request.only_locks() => {
+                self.locks.lock().push((request.is_limited, request.id.begun_at_ms - request.priority.0.begun_at_ms));
+            }
+            TransactionOperation::Prepare(request) if request.is_limited => self.limited_prepares.lock().push(to),
+            TransactionOperation::Validate { .. } if self.starves_reads && self.locks.lock().is_empty() => {
+                let answer = Answer::Transaction(TransactionAnswer::Validation(Validation::Invalidated { read: 0 }));
+                return Ok(Answered { answer, receipt: receipt(to.group, 1) });
+            }
+            _ => {}
         }
         let _ = self.open.subscribe().wait_for(|open| *open).await;
         if self.silent == Some(to.group) {
@@ -196,7 +207,7 @@ fn until() -> Instant {
 #[tokio::test]
 async fn versions_are_returned_in_the_order_of_the_writes() {
     let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
-    let committed = coordinator.commit(write_of(&NAMES), until(), None).await.unwrap();
+    let committed = coordinator.commit(write_of(&NAMES), ANYONE, until(), None).await.unwrap();
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let expected = NAMES.map(|name| version(orders.group_of(name.as_bytes())));
@@ -209,7 +220,7 @@ async fn a_failed_condition_is_reported_with_its_key() {
     let (coordinator, _) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let condition = |name: &str| named(KeyCondition { key: key(name), condition: Condition::Exists });
     let request = CommitRequest { conditions: vec![condition("{a}1"), condition("{a}2")], ..write_of(&["{a}3"]) };
-    let failed = coordinator.commit(request, until(), None).await.unwrap();
+    let failed = coordinator.commit(request, ANYONE, until(), None).await.unwrap();
     let outcome = CommitOutcome::ConditionFailed { key: named(key("{a}2")), current: Some(Version(7)) };
     assert_eq!(failed.outcome, outcome);
 }
@@ -223,7 +234,7 @@ async fn values_are_returned_in_the_order_of_the_keys() {
         keys: names.map(|name| named(key(name))).to_vec(),
         ..TransactionRead::default()
     };
-    let values = coordinator.read(read, until(), None).await.unwrap();
+    let values = coordinator.read(read, ANYONE, until(), None).await.unwrap();
     let lengths: Vec<_> = values.observed.iter().map(|one| one.version.0).collect();
     assert_eq!(lengths, [1, 2, 3, 4, 5, 2, 1]);
 }
@@ -234,7 +245,7 @@ async fn a_commit_continues_after_its_call_is_dropped() {
     let (coordinator, _) = coordinator(groups.clone(), TRANSACTIONS_MAX);
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
-        async move { coordinator.commit(write_of(&NAMES), until(), None).await }
+        async move { coordinator.commit(write_of(&NAMES), ANYONE, until(), None).await }
     });
     groups.until_asked("prepare", 2).await;
     call.abort();
@@ -251,14 +262,17 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
     let read = || TransactionRead { id: attempt(1), keys: vec![named(key("a"))], ..TransactionRead::default() };
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
-        async move { coordinator.read(read(), until(), None).await }
+        async move { coordinator.read(read(), ANYONE, until(), None).await }
     });
     groups.until_asked("transaction_read", 1).await;
-    assert_eq!(coordinator.read(read(), until(), None).await, Err(RequestError::Overloaded));
+    assert_eq!(coordinator.read(read(), ANYONE, until(), None).await, Err(RequestError::Overloaded));
     call.abort();
     let _ = call.await;
     groups.open.send_replace(true);
-    assert!(coordinator.read(read(), until(), None).await.is_ok(), "the cancelled read did not release its slot");
+    assert!(
+        coordinator.read(read(), ANYONE, until(), None).await.is_ok(),
+        "the cancelled read did not release its slot"
+    );
 }
 
 /// The coordinator tracks a transaction until all participants have resolved it, which can be after the response to the
@@ -275,7 +289,7 @@ async fn values_are_freed_once_no_call_needs_them() {
     let mut request = write_of(&NAMES);
     request.writes[0].what.mutation = Mutation::put(value.clone());
     let soon = Instant::now() + Duration::from_millis(200);
-    let refused = coordinator.commit(request, soon, None).await.unwrap_err();
+    let refused = coordinator.commit(request, ANYONE, soon, None).await.unwrap_err();
     let asked = ["commit", "decide"].map(|step| groups.count(step));
     assert_eq!((refused.code(), asked), ("UNKNOWN", [1, 1]));
     assert!(value.is_unique(), "the values of prepared writes are still in memory");
@@ -287,9 +301,9 @@ async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
     let seen = |version| SessionToken { map_version: MapVersion(version), ..SessionToken::default() };
     let request = |version| CommitRequest { session: seen(version), ..write_of(&NAMES) };
     let soon = Instant::now() + Duration::from_millis(50);
-    let refused = coordinator.commit(request(4), soon, None).await.unwrap_err();
+    let refused = coordinator.commit(request(4), ANYONE, soon, None).await.unwrap_err();
     assert_eq!(refused.code(), "UNREACHABLE");
-    assert!(coordinator.commit(request(3), until(), None).await.is_ok());
+    assert!(coordinator.commit(request(3), ANYONE, until(), None).await.is_ok());
 }
 
 #[tokio::test]
@@ -299,7 +313,7 @@ async fn an_unknown_outcome_names_the_transaction() {
     let request = write_of(&NAMES);
     let id = request.id;
     let soon = Instant::now() + Duration::from_millis(100);
-    let refused = coordinator.commit(request, soon, None).await.unwrap_err();
+    let refused = coordinator.commit(request, ANYONE, soon, None).await.unwrap_err();
     assert_eq!(refused.code(), "UNKNOWN");
     let what_to_do = format!("`fulcrum txn show {id}`");
     assert!(refused.to_string().contains(&what_to_do), "{refused}");
@@ -319,8 +333,11 @@ async fn only_writes_have_an_unknown_outcome_when_the_coordinator_stops() {
         groups.until_asked("prepare", 1).await;
         runtime.shutdown_background();
     };
-    let (read, commit, ()) =
-        tokio::join!(coordinator.read(read, until(), None), coordinator.commit(write_of(&NAMES), until(), None), stop);
+    let (read, commit, ()) = tokio::join!(
+        coordinator.read(read, ANYONE, until(), None),
+        coordinator.commit(write_of(&NAMES), ANYONE, until(), None),
+        stop
+    );
     let (read, commit) = (read.unwrap_err(), commit.unwrap_err());
     assert_eq!((read.code(), read.action()), ("UNREACHABLE", ErrorAction::Retry));
     assert_eq!((commit.code(), commit.action()), ("UNKNOWN", ErrorAction::CheckOutcome));
@@ -354,7 +371,7 @@ async fn groups_that_were_only_read_are_counted() {
     let (coordinator, registry) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
     let read = |name: &&str| named(ReadCheck { key: key(name), version: Version(1), exists: true });
     let request = CommitRequest { id: attempt(1), reads: NAMES.iter().map(read).collect(), ..CommitRequest::default() };
-    let committed = coordinator.commit(request, until(), None).await.unwrap();
+    let committed = coordinator.commit(request, ANYONE, until(), None).await.unwrap();
     let families = registry.registry().gather();
     let groups = families.iter().find(|family| family.name() == "fulcrum_coordinator_transaction_groups").unwrap();
     let counted = groups.get_metric()[0].get_histogram().get_sample_sum();
@@ -390,8 +407,8 @@ async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
     let commit = CommitRequest { id, ..write_of(&NAMES) };
     let outcome = OutcomeRequest { id, first_written: Some(named(key("a"))), settle: true };
     let refused = [
-        coordinator.read(read, until(), None).await.unwrap_err(),
-        coordinator.commit(commit, until(), None).await.unwrap_err(),
+        coordinator.read(read, ANYONE, until(), None).await.unwrap_err(),
+        coordinator.commit(commit, ANYONE, until(), None).await.unwrap_err(),
         coordinator.outcome(outcome, true, until()).await.unwrap_err(),
     ];
     for error in refused {
@@ -441,7 +458,7 @@ async fn concurrent_lists_are_limited() {
 #[tokio::test]
 async fn a_commit_is_counted_in_the_metrics() {
     let (coordinator, registry) = coordinator(FakeGroups::new(true), TRANSACTIONS_MAX);
-    coordinator.commit(write_of(&NAMES), until(), None).await.unwrap();
+    coordinator.commit(write_of(&NAMES), ANYONE, until(), None).await.unwrap();
     let families = registry.registry().gather();
     let ended = families.iter().find(|family| family.name() == "fulcrum_coordinator_transactions_total").unwrap();
     let metric = &ended.get_metric()[0];

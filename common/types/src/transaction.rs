@@ -77,12 +77,9 @@ pub struct Priority(pub TransactionId);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint(#[serde(with = "crate::codec::fixed")] pub u128);
 
-/// Read locks have no contents to hash, so their fingerprint names their kind.
 impl Fingerprint {
-    /// Read locks that a group grants at any time.
+    /// The fingerprint of read locks, which have no contents to hash.
     pub const READ_LOCKS: Self = Self(0);
-    /// Read locks of a caller that may not write in the keyspace. A group grants them for at most half of the time.
-    pub const LIMITED_READ_LOCKS: Self = Self(1);
 }
 
 /// A group that a transaction touches.
@@ -209,6 +206,8 @@ pub struct PrepareRequest {
     pub votes: Vec<CommittedPart>,
     /// The reads, conditions and writes in this participant.
     pub part: Part,
+    /// Whether the caller may not write in this keyspace. Its locks then block writers for at most half of the time.
+    pub is_limited: bool,
 }
 
 impl PrepareRequest {
@@ -683,6 +682,7 @@ mod tests {
             seen: None,
             votes: Vec::new(),
             part: Part::default(),
+            is_limited: false,
         }));
         assert!(!commit.ends_doubt());
     }

@@ -1,6 +1,7 @@
-//! Tests of the limits on read locks.
+//! Tests of the limits on locks.
 
 use super::*;
+use crate::LockRights;
 use crate::read_locks::ReadLocks;
 use fulcrum_two_phase::PlannedRead;
 use tokio::sync::Semaphore;
@@ -13,38 +14,79 @@ impl Clock for StoppedWallClock {
     }
 }
 
-/// Returns the kinds and ages of the locks that a transaction of 50 s gets in `orders` and `prices`.
-async fn locks_of(writable: &[&str]) -> Vec<(Fingerprint, u64)> {
-    let now_ms = 60_000;
+const NOW_MS: u64 = 60_000;
+
+/// A caller that may write in these keyspaces.
+struct WriterOf<'a>(&'a [&'a str]);
+
+impl LockRights for WriterOf<'_> {
+    fn may_write(&self, keyspace: &str) -> bool {
+        self.0.contains(&keyspace)
+    }
+
+    fn is_writer(&self) -> bool {
+        !self.0.is_empty()
+    }
+}
+
+/// Starts a coordinator for the keyspaces `orders` and `prices`.
+fn coordinator_of(groups: &Arc<FakeGroups>) -> Coordinator {
     let mut map = map();
     map.add_keyspace("prices", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
     let table = Arc::new(RoutingTable::new(Arc::new(map)));
-    let groups = FakeGroups::new(true);
-    let clock = Arc::new(StoppedWallClock(now_ms));
-    let metrics = Metrics::new(&Registry::new());
-    let coordinator = Coordinator::start(groups.clone(), table, clock, TRANSACTIONS_MAX, metrics);
+    let clock = Arc::new(StoppedWallClock(NOW_MS));
+    Coordinator::start(groups.clone(), table, clock, TRANSACTIONS_MAX, Metrics::new(&Registry::new()))
+}
 
-    let read = TransactionRead {
-        id: TransactionId::new(now_ms, 1, 2),
-        first_attempt: Some(TransactionId::new(now_ms - 50_000, 1, 1)),
+/// A read in `orders` and `prices`, by a transaction that claims an age of 50 s.
+fn old_read() -> TransactionRead {
+    TransactionRead {
+        id: TransactionId::new(NOW_MS, 1, 2),
+        first_attempt: Some(TransactionId::new(NOW_MS - 50_000, 1, 1)),
         keys: vec![named(key("a")), InKeyspace { keyspace: "prices".into(), what: key("a") }],
-        locking: Locking::Acquire,
         ..TransactionRead::default()
-    };
-    let values =
-        coordinator.read_with_rights(read, !writable.is_empty(), |name| writable.contains(&name), until(), None);
-    assert_eq!(values.await.unwrap().observed.len(), 2);
+    }
+}
+
+/// Returns the locks that [`old_read`] gets: whether they are limited, and their ages.
+async fn locks_of(writable: &[&str]) -> Vec<(bool, u64)> {
+    let groups = FakeGroups::new(true);
+    let read = TransactionRead { locking: Locking::Acquire, ..old_read() };
+    let values = coordinator_of(&groups).read(read, &WriterOf(writable), until(), None).await;
+    assert_eq!(values.unwrap().observed.len(), 2);
     assert_eq!(groups.count("resolve"), 0);
     groups.locks.lock().clone()
 }
 
 #[tokio::test]
 async fn locks_without_the_right_to_write_are_limited() {
-    let unlimited = (Fingerprint::READ_LOCKS, 50_000);
-    let limited = (Fingerprint::LIMITED_READ_LOCKS, 30_000);
-    assert_eq!(locks_of(&["orders", "prices"]).await, [unlimited, unlimited]);
-    assert_eq!(locks_of(&["orders"]).await, [limited, unlimited]);
-    assert_eq!(locks_of(&[]).await, [(Fingerprint::LIMITED_READ_LOCKS, 2_000); 2]);
+    assert_eq!(locks_of(&["orders", "prices"]).await, [(false, 50_000); 2]);
+    assert_eq!(locks_of(&["orders"]).await, [(true, 30_000), (false, 50_000)]);
+    assert_eq!(locks_of(&[]).await, [(true, 2_000); 2]);
+}
+
+#[tokio::test]
+async fn the_locks_of_a_starving_read_are_limited_too() {
+    let groups = Arc::new(FakeGroups { starves_reads: true, ..FakeGroups::default() });
+    groups.open.send_replace(true);
+    let read = TransactionRead { consistent: true, ..old_read() };
+    coordinator_of(&groups).read(read, &WriterOf(&[]), until(), None).await.unwrap();
+    assert_eq!(*groups.locks.lock(), [(true, 2_000); 2]);
+}
+
+#[tokio::test]
+async fn a_commit_is_limited_where_its_caller_may_not_write() {
+    for (writable, limited) in [(&["orders", "prices"][..], 0), (&["orders"], 1)] {
+        let groups = FakeGroups::new(true);
+        let condition = KeyCondition { key: key("a"), condition: Condition::Exists };
+        let request = CommitRequest {
+            id: TransactionId::new(NOW_MS, 1, 1),
+            conditions: vec![InKeyspace { keyspace: "prices".into(), what: condition }],
+            ..write_of(&NAMES)
+        };
+        coordinator_of(&groups).commit(request, &WriterOf(writable), until(), None).await.unwrap();
+        assert_eq!(groups.limited_prepares.lock().len(), limited);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,15 +98,8 @@ async fn a_release_counts_against_the_limit_until_its_calls_end() {
         keys: Vec::new(),
         ranges: Vec::new(),
     };
-    let admit = || {
-        ReadLocks::admit(
-            FakeGroups::new(false),
-            &calls,
-            TransactionId::default(),
-            Fingerprint::READ_LOCKS,
-            &[part(1), part(2)],
-        )
-    };
+    let admit =
+        || ReadLocks::admit(FakeGroups::new(false), &calls, TransactionId::default(), false, vec![part(1), part(2)]);
     drop(admit().unwrap());
     assert!(admit().is_none());
 

@@ -58,7 +58,7 @@ fn planned_versions() -> Vec<Version> {
 }
 
 async fn versions(coordinator: &Coordinator) -> Vec<Version> {
-    match coordinator.commit(write_of(&NAMES), late(), None).await.unwrap().outcome {
+    match coordinator.commit(write_of(&NAMES), ANYONE, late(), None).await.unwrap().outcome {
         CommitOutcome::Committed { versions, .. } => versions,
         other => panic!("{other:?}"),
     }
@@ -77,7 +77,7 @@ async fn a_read_follows_its_keys() {
         consistent: true,
         ..TransactionRead::default()
     };
-    let values = start(earlier_map(1), map(), None).read(read, late(), None).await.unwrap();
+    let values = start(earlier_map(1), map(), None).read(read, ANYONE, late(), None).await.unwrap();
     assert_eq!(values.observed.len(), NAMES.len());
     assert!(values.receipts.len() > 1);
 }

@@ -184,7 +184,7 @@ impl MultiGroupRead {
 impl ReadPart {
     /// Creates a part that begins with the second round.
     fn validating(planned: PlannedPart) -> Self {
-        let PlannedPart { participant, seen, part } = planned;
+        let PlannedPart { participant, seen, part, .. } = planned;
         Self {
             participant,
             seen,

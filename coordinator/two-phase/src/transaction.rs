@@ -205,7 +205,7 @@ impl Transaction {
     /// missing.
     pub(crate) fn vote_operation(&self, part: usize) -> Option<(Participant, TransactionOperation)> {
         let Plan { id, priority, fingerprint, home, .. } = self.plan;
-        let PlannedPart { participant, seen, part } = self.plan.parts.get(part)?.clone();
+        let PlannedPart { participant, seen, part, is_limited } = self.plan.parts.get(part)?.clone();
         if self.is_of_one_group() {
             let request = Transact { id, priority, fingerprint, seen, part };
             return Some((participant, TransactionOperation::Transact(Box::new(request))));
@@ -214,7 +214,7 @@ impl Transaction {
         // The home group's request carries the other votes, because its own vote is the decision.
         let votes = if participant == home { self.votes_of_others()? } else { Vec::new() };
         let participants = self.participants().collect();
-        let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part };
+        let request = PrepareRequest { id, priority, fingerprint, home, participants, seen, votes, part, is_limited };
         Some((participant, TransactionOperation::Prepare(Box::new(request))))
     }
 

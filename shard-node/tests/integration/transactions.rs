@@ -124,6 +124,7 @@ fn prepare(id: TransactionId) -> TransactionOperation {
         participants: vec![home, here],
         seen: None,
         votes: vec![],
+        is_limited: false,
         part: Part {
             reads: vec![],
             ranges: vec![],

@@ -36,6 +36,8 @@ pub struct PlannedPart {
     pub seen: Option<LogPosition>,
     /// The reads, conditions and writes.
     pub part: Part,
+    /// See [`PrepareRequest::is_limited`].
+    pub is_limited: bool,
 }
 
 /// The part of one group in a read.
@@ -53,10 +55,9 @@ pub struct PlannedRead {
 }
 
 impl PlannedRead {
-    /// Returns the request that takes read locks on the keys and ranges. `id` names the locks, and `kind` is
-    /// [`Fingerprint::READ_LOCKS`] or [`Fingerprint::LIMITED_READ_LOCKS`].
+    /// Returns the request that takes read locks on the keys and ranges. `id` names the locks.
     #[must_use]
-    pub fn lock(&self, id: TransactionId, priority: Priority, kind: Fingerprint) -> TransactionOperation {
+    pub fn lock(&self, id: TransactionId, priority: Priority, is_limited: bool) -> TransactionOperation {
         let unchecked = |query: &RangeQuery| RangeCheck { range: query.range.clone(), ..RangeCheck::default() };
         let part = Part {
             reads: self.keys.iter().map(|key| Observed::default().check(key.clone())).collect(),
@@ -68,20 +69,21 @@ impl PlannedRead {
         TransactionOperation::Prepare(Box::new(PrepareRequest {
             id,
             priority,
-            fingerprint: kind,
+            fingerprint: Fingerprint::READ_LOCKS,
             home: self.participant,
             participants: vec![self.participant],
             seen: None,
             votes: Vec::new(),
             part,
+            is_limited,
         }))
     }
 
     /// Returns the request that releases the read locks `id`. Its marker also rejects a lock request in flight.
-    /// A client chooses `id`, so `kind` must protect a prepared transaction with the same id.
+    /// A client chooses `id`, so the fingerprint must protect a prepared transaction with the same id.
     #[must_use]
-    pub fn unlock(id: TransactionId, kind: Fingerprint) -> TransactionOperation {
-        let verdict = Verdict::Abort { of: Some(kind), cause: AbortCause::Client };
+    pub fn unlock(id: TransactionId) -> TransactionOperation {
+        let verdict = Verdict::Abort { of: Some(Fingerprint::READ_LOCKS), cause: AbortCause::Client };
         TransactionOperation::Resolve(vec![Resolution { id, verdict }])
     }
 }

@@ -175,8 +175,12 @@ impl Script {
         }
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
-        let planned =
-            parts.into_iter().map(|(group, part)| PlannedPart { participant: place(group), seen: None, part });
+        let planned = parts.into_iter().map(|(group, part)| PlannedPart {
+            participant: place(group),
+            seen: None,
+            part,
+            is_limited: false,
+        });
         Ok(Plan {
             id,
             priority: Priority(priority),

@@ -230,7 +230,7 @@ impl Simulation {
                     condition: if self.rng.chance(50) { Condition::Exists } else { Condition::Absent },
                 });
             }
-            parts.push(PlannedPart { participant: place(number_of_group), seen: None, part });
+            parts.push(PlannedPart { participant: place(number_of_group), seen: None, part, is_limited: false });
         }
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
@@ -269,8 +269,12 @@ impl Simulation {
         parts.entry(home).or_default().writes = vec![KeyWrite::new(Bytes::from_static(b"out"), Mutation::Delete)];
         let mut hash = DefaultHasher::new();
         format!("{parts:?}").hash(&mut hash);
-        let planned =
-            parts.into_iter().map(|(group, part)| PlannedPart { participant: place(group), seen: None, part });
+        let planned = parts.into_iter().map(|(group, part)| PlannedPart {
+            participant: place(group),
+            seen: None,
+            part,
+            is_limited: false,
+        });
         Some(Plan {
             id,
             priority: Priority(id),
@@ -507,6 +511,7 @@ impl Simulation {
             participant: place(group),
             seen: None,
             part: Part { reads: vec![seen.check(key(counter))], ..Part::default() },
+            is_limited: false,
         });
         let plan = Plan {
             id: self.new_id(),

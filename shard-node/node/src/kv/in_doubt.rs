@@ -25,8 +25,8 @@ use crate::context::NodeContext;
 use crate::node::NodeSettings;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Decide, Decision, Fingerprint, GroupId, Mono, PrepareRequest, Priority, RequestError,
-    Resolution, TransactionAnswer, TransactionId, TransactionOperation, Verdict,
+    AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, PrepareRequest, Priority, RequestError, Resolution,
+    TransactionAnswer, TransactionId, TransactionOperation, Verdict,
 };
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,7 +145,7 @@ pub(super) struct InDoubt {
     verdicts: BTreeMap<TransactionId, Verdict>,
     /// Decisions to propose at the end of this iteration of the event loop.
     to_propose: BTreeMap<TransactionId, Verdict>,
-    turns: LockTurns,
+    pub(super) turns: LockTurns,
 }
 
 impl InDoubt {
@@ -167,7 +167,7 @@ impl InDoubt {
         // Read locks get no heartbeats, so they have a longer timeout.
         let read_locks = replica.transactions().find_prepared(id).filter(|prepared| prepared.only_locks());
         let due = match read_locks {
-            Some(locks) if locks.fingerprint == Fingerprint::LIMITED_READ_LOCKS => {
+            Some(locks) if locks.is_limited => {
                 self.turns.grant(now, id, read_lock_duration(settings, id, locks.priority))
             }
             Some(locks) => now + read_lock_duration(settings, id, locks.priority),
@@ -182,7 +182,7 @@ impl InDoubt {
 
     /// Whether a prepare asks for limited read locks that must wait for their next turn.
     pub(super) fn is_out_of_turn(&self, settings: &NodeSettings, now: Mono, request: &PrepareRequest) -> bool {
-        let is_limited = request.fingerprint == Fingerprint::LIMITED_READ_LOCKS && request.only_locks();
+        let is_limited = request.is_limited && request.only_locks();
         is_limited && !self.turns.admits(now, read_lock_duration(settings, request.id, request.priority))
     }
 

@@ -367,7 +367,6 @@ impl LockQueue {
 
     /// Returns the transactions that block waiting requests, except those whose own prepare was proposed again and is
     /// not applied yet.
-    #[cfg(debug_assertions)]
     pub(super) fn holders(&self) -> impl Iterator<Item = TransactionId> {
         self.by_holder.keys().copied().filter(|holder| !self.woken.contains_key(holder))
     }

@@ -21,6 +21,8 @@
 //! - to an older prepare that was still blocked 50 ms after its arrival. A woken prepare enters
 //!   the log behind all prepares in flight. If a commit takes long, one of those would always get the lock first.
 //!
+//! A limited prepare also yields if limited locks have blocked the writers for too long (`lock_turns`).
+//!
 //! A range counts like a shared lock on each key in it. A prepare that yields aborts instead of waiting for the
 //! writer, so these rules cause no deadlock.
 //!
@@ -28,13 +30,14 @@
 //! instead of yielding. The primary proposes them after the other prepares, oldest first.
 
 use super::lock_queue::{Claim, LockQueue, LockWaiter, keys_of_writer};
+use super::lock_turns::LockTurns;
 use super::replica::LocalReplica;
 use super::state_machine::{ApplyOutcome, Command, LockKeys, Transactions, waits_for_any_holder};
 use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
 use bytes::Bytes;
-use fulcrum_types::{Mono, Now, PrepareRequest, RequestError, TransactionAnswer, TransactionId, Vote};
+use fulcrum_types::{AbortCause, Mono, Now, PrepareRequest, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
 
 /// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
@@ -43,20 +46,31 @@ const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 /// Moves requests between the lock queue and the write path, according to the locks in the replica's state.
 pub(super) struct LockWaits<'a> {
     queue: &'a mut LockQueue,
+    turns: &'a mut LockTurns,
     replica: &'a LocalReplica,
     writes: &'a mut Writes,
 }
 
 impl<'a> LockWaits<'a> {
-    pub(super) fn new(queue: &'a mut LockQueue, replica: &'a LocalReplica, writes: &'a mut Writes) -> Self {
-        Self { queue, replica, writes }
+    pub(super) fn new(
+        queue: &'a mut LockQueue,
+        turns: &'a mut LockTurns,
+        replica: &'a LocalReplica,
+        writes: &'a mut Writes,
+    ) -> Self {
+        Self { queue, turns, replica, writes }
     }
 
-    /// Returns the older transaction to which a new prepare must yield, if any.
-    pub(super) fn gives_way_to(&self, request: &PrepareRequest) -> Option<TransactionId> {
+    /// Returns the transaction to which a new prepare must yield, if any.
+    pub(super) fn gives_way_to(&self, now: Mono, request: &PrepareRequest) -> Option<TransactionId> {
         // The home group's prepare decides immediately and keeps no locks, so it cannot delay waiting requests.
         if request.decides() || waits_for_any_holder(request) {
             return None;
+        }
+        if request.is_limited
+            && let Some(blocker) = self.turns.commit_gives_way_to(now)
+        {
+            return Some(blocker);
         }
         let rival = self.queue.gives_way_to(request)?;
 
@@ -67,6 +81,29 @@ impl<'a> LockWaits<'a> {
             .prepared()
             .any(|(_, holder)| holder.priority == request.priority && holder.only_locks());
         if has_read_locks { None } else { Some(rival) }
+    }
+
+    /// Records whether a request waits for a limited commit. Such a commit has only shared locks, so a writer waits.
+    pub(super) fn count_blocked_writers(&mut self, now: Mono) {
+        let blocker = self.queue.holders().find(|holder| self.is_limited_commit(*holder));
+        self.turns.set_blocker(now, blocker);
+    }
+
+    /// Records the abort of a writer's prepare, if a limited commit has caused it.
+    fn count_aborted_writer(&mut self, now: Mono, command: &Bytes, outcome: &ApplyOutcome) {
+        if let ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Refused(cause))) = outcome
+            && let AbortCause::Conflict { with } = cause
+            && self.is_limited_commit(*with)
+            && let Ok(Command::Prepare { request, .. }) = Command::decode(command)
+            && !request.part.writes.is_empty()
+        {
+            let age_ms = self.replica.machine.time().0.saturating_sub(request.priority.0.begun_at_ms);
+            self.turns.count_abort(now, *with, Duration::from_millis(age_ms));
+        }
+    }
+
+    fn is_limited_commit(&self, id: TransactionId) -> bool {
+        self.replica.transactions().find_prepared(id).is_some_and(|holder| holder.is_limited && !holder.only_locks())
     }
 
     /// Returns the transaction for which a new command must wait before it enters the log, if any.
@@ -178,6 +215,7 @@ impl<'a> LockWaits<'a> {
         command: &Bytes,
         outcome: &ApplyOutcome,
     ) {
+        self.count_aborted_writer(now.mono, command, outcome);
         if !self.queue.has_woken() {
             return;
         }

@@ -67,7 +67,8 @@ impl TransactionTasks {
 
 impl KeyValueService {
     pub(super) fn lock_waits(&mut self) -> LockWaits<'_> {
-        LockWaits::new(&mut self.transactions.lock_queue, &self.replica, &mut self.writes)
+        let TransactionTasks { lock_queue, in_doubt, .. } = &mut self.transactions;
+        LockWaits::new(lock_queue, &mut in_doubt.turns, &self.replica, &mut self.writes)
     }
 
     /// Restarts the transaction tasks after a change of role or epoch.

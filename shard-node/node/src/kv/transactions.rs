@@ -40,7 +40,7 @@ impl KeyValueService {
                     return arrival.reject(node, RequestError::Overloaded);
                 }
                 self.hot_slots.meter(&self.replica, now).count_part(&request.part);
-                Command::Prepare { give_way: self.lock_waits().gives_way_to(&request), request }
+                Command::Prepare { give_way: self.lock_waits().gives_way_to(now, &request), request }
             }
             TransactionOperation::Decide(decide) => Command::Decide(decide),
             TransactionOperation::Resolve(resolutions) => match self.admit_resolve(node, resolutions) {

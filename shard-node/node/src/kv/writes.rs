@@ -20,6 +20,7 @@ use fulcrum_types::{Answer, Answered, Entry, Index, Mono, Now, Payload, RequestE
 impl KeyValueService {
     /// Proposes the queued commands.
     pub(super) fn propose(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.lock_waits().count_blocked_writers(now.mono);
         self.transactions.queue_commands(&self.replica, &mut self.writes, node);
         if !self.writes.is_queued() {
             return Ok(());

@@ -10,6 +10,7 @@ use crate::in_process::support::*;
 use async_trait::async_trait;
 use fulcrum_coordinator::{Coordinator, Metrics};
 use fulcrum_os::SystemClock;
+use fulcrum_server::auth::Caller;
 use fulcrum_server::metrics::Metrics as Registry;
 use fulcrum_server::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient, follow};
 use fulcrum_types::*;
@@ -187,7 +188,7 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
     let coordinator = cluster_view.coordinator(crash_point.clone());
     let until = Instant::now() + TIMEOUT;
     let commit = async {
-        let _ = coordinator.commit(request.clone(), until, None).await;
+        let _ = coordinator.commit(request.clone(), &Caller::anyone(), until, None).await;
         // The coordinator responds before it has notified all participants, so wait for its remaining calls.
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
@@ -262,7 +263,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
         let coordinator = cluster_view.coordinator(gate.clone());
         let commit = tokio::spawn({
             let (coordinator, request) = (coordinator.clone(), request.clone());
-            async move { coordinator.commit(request, Instant::now() + TIMEOUT, None).await }
+            async move { coordinator.commit(request, &Caller::anyone(), Instant::now() + TIMEOUT, None).await }
         });
         gate.reached.notified().await;
         let group = world.group_of(&map, &keys[victim]);
@@ -324,7 +325,10 @@ async fn held_before_the_decision(
     });
     let coordinator = cluster_view.coordinator(gate.clone());
     let request = request.clone();
-    let commit = tokio::spawn(async move { coordinator.commit(request, Instant::now() + TIMEOUT, None).await });
+    let commit =
+        tokio::spawn(
+            async move { coordinator.commit(request, &Caller::anyone(), Instant::now() + TIMEOUT, None).await },
+        );
     gate.reached.notified().await;
     (gate, commit)
 }

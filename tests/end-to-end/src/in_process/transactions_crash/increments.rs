@@ -36,7 +36,8 @@ async fn increments_do_not_abort_each_other_and_concurrent_duplicates_count_once
         let mut keys = keys.clone();
         keys.rotate_left(number % 3);
         let request = increment_all(&keys[..2 + number % 2]);
-        let direct = coordinators[number % 3].commit(request.clone(), Instant::now() + TIMEOUT, None);
+        let caller = Caller::anyone();
+        let direct = coordinators[number % 3].commit(request.clone(), &caller, Instant::now() + TIMEOUT, None);
         let (first, second) = tokio::join!(direct, world.transactions.commit(request.clone()));
 
         assert_eq!(is_committed(&first), is_committed(&second), "{first:?} {second:?}");

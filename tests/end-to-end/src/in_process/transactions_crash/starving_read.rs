@@ -58,7 +58,8 @@ async fn a_starving_read_locks_its_keys_and_ranges_and_the_groups_release_them()
         consistent: true,
         ..TransactionRead::default()
     };
-    let values = cluster_view.coordinator(groups.clone()).read(read, Instant::now() + TIMEOUT, None).await.unwrap();
+    let coordinator = cluster_view.coordinator(groups.clone());
+    let values = coordinator.read(read, &Caller::anyone(), Instant::now() + TIMEOUT, None).await.unwrap();
     assert_eq!((values.observed.len(), values.ranges.len()), (1, 1));
     let blocked = std::mem::take(&mut *groups.writes.lock().await);
     assert!(blocked.len() >= 2, "the locks have delayed a write in each group");

@@ -15,7 +15,7 @@ use crate::sim::world::{SimulationEvent, World, rate};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, plan};
 use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Plan, PlannedRead, Reply, RequestId, Status, TwoPhase};
-use fulcrum_types::{Fingerprint, Mono, Operation, Priority, RequestError, TransactionId};
+use fulcrum_types::{Mono, Operation, Priority, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -212,8 +212,8 @@ impl World {
         // No client waits for an attempt with the number 0.
         let owner = Owner::Client(0, 0);
         for part in parts {
-            let unlock = self.transactions.rng.percent(60).then(|| PlannedRead::unlock(id, Fingerprint::READ_LOCKS));
-            for operation in [part.lock(id, Priority(reader), Fingerprint::READ_LOCKS)].into_iter().chain(unlock) {
+            let unlock = self.transactions.rng.percent(60).then(|| PlannedRead::unlock(id));
+            for operation in [part.lock(id, Priority(reader), false)].into_iter().chain(unlock) {
                 self.ask_group(owner, part.participant, Operation::Transaction(operation), 500 * MS);
             }
         }

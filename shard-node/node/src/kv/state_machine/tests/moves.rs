@@ -140,6 +140,7 @@ fn prepare(number: u64, key: &'static str, home: u64) -> Command {
         seen: None,
         votes: Vec::new(),
         part: part(key),
+        is_limited: false,
     };
     Command::Prepare { request: Box::new(request), give_way: None }
 }

@@ -90,6 +90,7 @@ pub(super) fn prepare_at(id: TransactionId, home: Participant, wanted: Wanted) -
         seen: None,
         votes: if home == here() { vec![yes(elsewhere(), 5)] } else { Vec::new() },
         part: wanted.0,
+        is_limited: false,
     }
 }
 

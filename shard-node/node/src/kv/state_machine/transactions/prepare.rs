@@ -253,6 +253,7 @@ impl Transactions {
             exclusive: keys.exclusive,
             shared: keys.shared,
             ranges: keys.ranges,
+            is_limited: request.is_limited,
         };
         self.put_record(writer, request.id, &TransactionRecord::Prepared(prepared.clone()));
         self.open.add_prepared(writer.store, request.id, prepared);

@@ -48,6 +48,8 @@ pub struct PreparedTransaction {
     pub(crate) shared: Vec<Bytes>,
     /// Ranges that were read.
     pub(crate) ranges: Vec<KeyRange>,
+    /// Whether the caller may not write in this keyspace, so that its locks take turns with the writers.
+    pub(crate) is_limited: bool,
 }
 
 impl PreparedTransaction {

@@ -71,6 +71,7 @@ fn prepare_at(id: TransactionId, home: Participant, part: Part) -> Operation {
         seen: None,
         votes: if home == here() { vec![yes(elsewhere(), 9)] } else { Vec::new() },
         part,
+        is_limited: false,
     })))
 }
 

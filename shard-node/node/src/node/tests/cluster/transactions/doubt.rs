@@ -203,6 +203,7 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
         seen: None,
         votes: Vec::new(),
         part: part(&[], &[("a", "1")]),
+        is_limited: false,
     }));
     assert!(is_prepared(world.ask(primary, Operation::Transaction(promise))));
     world.pass(1500);

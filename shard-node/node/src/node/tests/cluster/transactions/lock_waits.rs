@@ -384,7 +384,7 @@ fn limited_read_locks_cover_a_slow_attempt_and_leave_half_of_the_time_to_writers
     let lock = |world: &mut World, number, age_ms| {
         let id = world.id(number);
         let first_attempt = TransactionId { begun_at_ms: id.begun_at_ms - age_ms, ..id };
-        let limit = |request: &mut PrepareRequest| request.fingerprint = Fingerprint::LIMITED_READ_LOCKS;
+        let limit = |request: &mut PrepareRequest| request.is_limited = true;
         world.ask(primary, changed(read_lock(id, first_attempt, &["a"]), limit))
     };
 
@@ -401,10 +401,87 @@ fn limited_read_locks_cover_a_slow_attempt_and_leave_half_of_the_time_to_writers
     // The pause is as long as the turn, whatever age a reader claims. It does not concern other read locks.
     world.pass(4_500);
     assert_eq!(lock(&mut world, 4, 30_000).err(), Some(RequestError::Overloaded));
+    let commit = limited_commit(&mut world, primary, 7).expect("a turn must not stop the commits of other readers");
+    world.ask(primary, abort(commit)).unwrap();
     let id = world.id(5);
     assert!(is_prepared(world.ask(primary, read_lock(id, id, &["a"]))));
     world.pass(800);
     assert!(is_prepared(lock(&mut world, 6, 0)));
+}
+
+/// Sends the prepare of a caller that may only read here, and that claims to be older than all before it. Returns its
+/// id if it gets its lock on the key `a`.
+fn limited_commit(world: &mut World, primary: NodeId, number: u64) -> Option<TransactionId> {
+    let id = world.id(number);
+    let request = changed(prepare(id, part(&["a"], &[])), |request| {
+        request.priority = Priority(TransactionId::new(0, 1, u64::MAX - number));
+        request.is_limited = true;
+    });
+    is_prepared(world.ask(primary, request)).then_some(id)
+}
+
+/// Keeps the key `a` locked with overlapping limited commits, as far as the primary admits them.
+struct GreedyReader {
+    primary: NodeId,
+    number: u64,
+    held: Option<TransactionId>,
+}
+
+impl GreedyReader {
+    /// Takes a new lock, releases the previous one, and lets 20 ms pass.
+    fn step(&mut self, world: &mut World) {
+        self.number += 1;
+        let next = limited_commit(world, self.primary, self.number);
+        if let Some(previous) = std::mem::replace(&mut self.held, next) {
+            world.ask(self.primary, abort(previous)).unwrap();
+        }
+        world.pass(20);
+    }
+}
+
+#[test]
+fn limited_commits_of_any_age_delay_a_plain_write_only_briefly() {
+    let (mut world, primary) = World::settled();
+    let mut reader = GreedyReader { primary, number: 100, held: None };
+    for _ in 0..50 {
+        reader.step(&mut world);
+        assert!(reader.held.is_some(), "a commit that blocks no writer must be admitted");
+    }
+
+    let writer = world.begin(primary, write(vec![put("a", "1")]));
+    (0..15).for_each(|_| reader.step(&mut world));
+    assert!(matches!(world.reply(writer), Some(Ok(_))), "the write was starved by the reader");
+}
+
+#[test]
+fn limited_commits_of_any_age_do_not_abort_a_writer_forever() {
+    let (mut world, primary) = World::settled();
+    let mut reader = GreedyReader { primary, number: 100, held: None };
+    let first_attempt = world.id(0);
+    let committed_at = (1..10).find(|attempt| {
+        (0..5).for_each(|_| reader.step(&mut world));
+        let request = commit_here(world.id(*attempt), part(&[], &[("a", "1")]));
+        is_committed(world.ask(primary, changed(request, |request| request.priority = Priority(first_attempt))))
+    });
+    assert!(committed_at.is_some_and(|attempt| attempt > 1), "{committed_at:?}");
+}
+
+#[test]
+fn a_slow_limited_commit_leaves_as_much_time_to_writers() {
+    let (mut world, primary) = World::settled();
+    let slow = limited_commit(&mut world, primary, 1).unwrap();
+    let writer = world.begin(primary, write(vec![put("a", "1")]));
+    world.pass(560);
+    world.inbox.push_back((primary, Event::Cancel { id: RequestId(writer) }));
+    world.ask(primary, abort(slow)).unwrap();
+
+    // Meanwhile, only the commits of readers give way.
+    world.pass(260);
+    assert_eq!(limited_commit(&mut world, primary, 2), None);
+    let owner = world.id(3);
+    assert!(is_prepared(world.ask(primary, prepare(owner, part(&["c"], &[])))));
+    world.pass(200);
+    assert!(limited_commit(&mut world, primary, 4).is_some());
 }
 
 #[test]
