@@ -42,7 +42,7 @@ use args::{Cli, Command, Global, Output};
 use context::{CommandResult, Context, note};
 use exit::{CliError, Exit, OrFail};
 use fulcrum_server::telemetry::{self, TelemetryConfig};
-use render::{Paint, json_line};
+use render::{Paint, json_line, visible_lines};
 use std::process::ExitCode;
 
 /// Runs the command line of this process.
@@ -73,7 +73,10 @@ pub fn main() -> ExitCode {
 fn report(global: &Global, failure: &CliError) {
     match global.output {
         Output::Json => note(json_line(&failure.to_json())),
-        Output::Table => note(format!("{} {failure}", Paint::for_stderr().red("error:"))),
+        Output::Table => {
+            let message = visible_lines(failure.to_string().as_bytes());
+            note(format!("{} {message}", Paint::for_stderr().red("error:")));
+        }
     }
 }
 
