@@ -1,8 +1,8 @@
 //! Ensures that an internal call reaches only its recipient: one node of one cluster instance.
 //!
 //! An address can pass from a dead node to any other process. Every internal call therefore names its recipient in
-//! headers ([`CallHeaders`]), and a shard-node rejects the calls for others ([`RecipientCheck`]). The caller then treats
-//! its node as down. A stream is checked when it opens, because it cannot outlive its process.
+//! headers ([`CallHeaders`]), and a shard-node rejects the calls for others ([`RecipientCheck`]). The caller then
+//! treats its node as down. A stream is checked when it opens, because it cannot outlive its process.
 //!
 //! The check detects mistakes. It does not authenticate, so it accepts a call that names no recipient.
 

@@ -13,7 +13,7 @@
 //! One node of the cluster acts at a time, selected by a lease in the metadata store. It repeatedly reads a
 //! [`ClusterState`]: nodes with their leases and groups with their configurations, at one revision. Each reading is the
 //! input of a [`Placement::step`]. The effects are compare-and-swaps against the state that was read, and requests to
-//! transfer the primary role.
+//! transfer the primary role. A node that is isolated from its peers counts as one without a lease.
 //!
 //! 1. *Add first.* A node is **leaving** if it has had no lease for `rebuild_after`, or if it is draining. A group with
 //!    a replica on a leaving node gets a learner on another node. The group's primary brings the learner up to date and

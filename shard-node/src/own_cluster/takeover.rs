@@ -1,8 +1,8 @@
 //! Decides how long a process waits before it takes a node's claim from a process without a lease.
 //!
 //! An expired lease does not prove that the previous process is gone. It can be paused, cut off from etcd, or
-//! restarting. A clone that displaced it would lack its writes. A node that has only moved shows none of the signs below,
-//! and does not wait.
+//! restarting. A clone that displaced it would lack its writes. A node that has only moved shows none of the signs
+//! below, and does not wait.
 
 use fulcrum_metadata::{Metadata, Occupant};
 use std::time::Duration;

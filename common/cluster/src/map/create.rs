@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Nodes that should get no replicas of new groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unfit {
-    /// Nodes without a lease. They get replicas only if there are too few other nodes.
+    /// Nodes that have no lease, or are isolated. They get replicas only if there are too few other nodes.
     pub dead: BTreeSet<NodeId>,
     /// Nodes that are being drained. They get no replicas.
     pub drained: BTreeSet<NodeId>,

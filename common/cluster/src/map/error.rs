@@ -92,13 +92,13 @@ pub enum MapError {
     },
     /// Too few nodes are running for the new groups of a scale.
     #[error(
-        "each new group needs {replication_factor} nodes on different machines, but only {nodes} are running and not \
-         drained; nothing was changed; start more nodes (see `fulcrum status`)"
+        "each new group needs {replication_factor} nodes on different machines, but only {nodes} are running, \
+         reachable and not drained; nothing was changed; start more nodes (see `fulcrum status`)"
     )]
     TooFewLiveNodes {
         /// The number of replicas per group.
         replication_factor: u32,
-        /// The number of machines with nodes that have a lease and are not drained.
+        /// The number of machines with nodes that have a lease, and are neither isolated nor drained.
         nodes: usize,
     },
     /// A scale is in progress.

@@ -67,7 +67,7 @@ pub struct NodeEntry {
     pub zone: Option<String>,
     /// The machine, if the node names one.
     pub machine: Option<String>,
-    /// Whether the node's lease in the metadata store is valid.
+    /// Whether the node's lease in the metadata store is valid. The caller clears it for an isolated node.
     pub alive: bool,
     /// Whether an operator is draining the node.
     pub draining: bool,

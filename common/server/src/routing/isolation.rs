@@ -4,8 +4,8 @@
 //! can still keep it from replicating. A process that places replicas therefore checks the nodes first:
 //!
 //! 1. It probes each node. The first 5 that answer, on different machines, are the **observers**.
-//! 2. It tests both directions between each observer and each node, by probes that one [relays](super::Relay) to the other.
-//! 3. The observer that is connected with the most observers counts, together with those. A broken one therefore does not.
+//! 2. It tests both directions between each observer and each node, by [relayed](super::Relay) probes.
+//! 3. The observer that is connected with the most observers counts, together with those. A broken one does not.
 //! 4. A node is isolated if it has no connection with more than half of the observers that count.
 //!
 //! The result is stored nowhere, so it adds nothing to the metadata store, and ends with its cause.
@@ -33,7 +33,7 @@ pub type IsolatedNodes = BTreeMap<NodeId, String>;
 
 /// Returns the isolated ones among the `live` nodes of `map`. Takes two round trips if all nodes are healthy.
 ///
-/// Returns `None` if this process may be the broken one: it reaches no node, or all but one of at least 3 seem isolated.
+/// Returns `None` if this process may be the broken one: it reaches no node, or only one of 3 or more seems to work.
 pub async fn isolated_nodes(
     backends: &Backends,
     map: &ClusterMap,

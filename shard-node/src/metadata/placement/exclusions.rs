@@ -46,8 +46,8 @@ impl Exclusions {
         !self.passed.contains(&node) && !self.suspected.contains(&node)
     }
 
-    /// Whether `own` may run placement. It may not if it is isolated, or if the nodes that seem isolated to it hold most
-    /// replicas. For example, several new nodes can share an outdated secret.
+    /// Whether `own` may run placement. It may not if it is isolated, or if the nodes that seem isolated to it hold
+    /// most replicas. For example, several new nodes can share an outdated secret.
     pub(super) fn may_lead(&self, own: NodeId, cluster_state: &ClusterState) -> bool {
         let groups = cluster_state.groups.values();
         let replicas = groups.flat_map(|group| &group.placed).filter(|node| self.checked.contains_key(node));
