@@ -379,7 +379,7 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
 fn awaited_members(group: &GroupStatus) -> Option<String> {
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= LONG_SILENCE_MS);
     let awaited: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
-    (mode(group.mode) == Some(Mode::Sync) && !awaited.is_empty()).then(|| names('n', &awaited))
+    (group.mode() == v1::Mode::Sync && !awaited.is_empty()).then(|| names('n', &awaited))
 }
 
 /// Says why a replica does not take part in its group.
