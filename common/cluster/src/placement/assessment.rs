@@ -101,14 +101,16 @@ pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -
     members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
 }
 
-/// Replicas that are not in sync, on nodes with a valid lease.
+/// Replicas that are not in sync, on nodes with a valid lease. A group that is not founded yet has none, because its
+/// replicas receive no data. They must not hold up rebuilds.
 pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
     let configuration = &group.configuration;
+    let is_founded = !group.is_unfounded();
     configuration
         .replicas
         .iter()
         .copied()
-        .filter(|node| !configuration.is_in_sync(*node) && cluster_state.is_alive(*node))
+        .filter(move |node| is_founded && !configuration.is_in_sync(*node) && cluster_state.is_alive(*node))
 }
 
 /// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has

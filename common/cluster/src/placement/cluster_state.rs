@@ -184,6 +184,11 @@ impl GroupEntry {
         self.write_quorum.is_some()
     }
 
+    /// Whether the group still waits for its first primary.
+    pub(crate) fn is_unfounded(&self) -> bool {
+        self.configuration.primary.is_none() && !self.is_leaderless()
+    }
+
     /// Whether the group changes its in-sync set by votes (`raft`, `paxos`). The set then lists the voters, and a dead
     /// voter stays in it until its node leaves `replicas`.
     pub(crate) fn is_voting(&self) -> bool {

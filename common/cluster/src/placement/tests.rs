@@ -38,6 +38,23 @@ fn a_dead_member_that_min_in_sync_keeps_is_replaced() {
 }
 
 #[test]
+fn a_group_that_needs_another_replica_to_elect_a_primary_gets_one() {
+    for is_founded in [false, true] {
+        let mut world = World::new(3, 0, 1, 2);
+        let configuration = &mut world.cluster_state.groups.get_mut(&GroupId(1)).unwrap().configuration;
+        let lost = configuration.replicas[0];
+        if !is_founded {
+            configuration.primary = None;
+            configuration.in_sync.clear();
+        }
+        world.elects = false;
+        world.set_alive(lost.0, false);
+        world.run_for(60);
+        assert_eq!(world.cluster_state.groups[&GroupId(1)].configuration.replicas.len(), 3, "founded: {is_founded}");
+    }
+}
+
+#[test]
 fn replicas_of_a_dead_node_are_rebuilt_in_its_zone_a_few_at_a_time() {
     KINDS.into_iter().for_each(rebuild_a_dead_node);
 }

@@ -221,6 +221,9 @@ impl<'a> Turn<'a> {
     /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
     /// `raft` and `paxos`, the primary also needs a live majority. In a leaderless group, the live members must have
     /// all writes.
+    ///
+    /// Two kinds of groups need the new replica to elect a primary: one that too few replicas could found, and one
+    /// whose only live member stays below `min_in_sync`.
     fn needs_replica(&self, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
         let members: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
@@ -231,7 +234,9 @@ impl<'a> Turn<'a> {
             can_commit && configuration.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
         let members_have_all_writes =
             group.is_leaderless() && !members.is_empty() && self.irreplaceable_dead_members(group).is_empty();
-        let has_source = has_working_primary || members_have_all_writes;
+        let has_live_member = living_members(self.cluster_state, group).next().is_some();
+        let could_elect = group.is_unfounded() || (has_live_member && !group.is_voting() && !group.is_leaderless());
+        let has_source = has_working_primary || members_have_all_writes || could_elect;
 
         // Replicas that share a machine count as one.
         has_source && self.cluster_state.machines(self.staying_replicas(group)) < group.wanted

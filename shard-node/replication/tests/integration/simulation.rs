@@ -532,7 +532,7 @@ const IN_CHANGE_TO_SYNC: [&str; 4] =
 /// Planted bugs that need a node that never returns, or an undetected old disk. Their own searches find them.
 #[cfg(planted)]
 fn has_own_search(bug: &str) -> bool {
-    lost_node::BUGS.iter().any(|(name, _)| *name == bug) || undetected_faults::BUGS.contains(&bug)
+    lost_node::BUGS.iter().any(|(name, ..)| *name == bug) || undetected_faults::BUGS.contains(&bug)
 }
 
 /// Seeds that have found rare bugs. The search tries them first.

@@ -1,9 +1,10 @@
 //! Groups that have lost too many replicas: how requests fail, and how an operator starts such a group from a remaining
 //! replica.
 
+use crate::in_process::alter::alter;
 use crate::in_process::support::{TIMEOUT, connect, create};
 use fulcrum_client::v1::Role;
-use fulcrum_client::{Client, Error, GroupPrimary, GroupStatus, Level};
+use fulcrum_client::{Client, Error, GroupPrimary, GroupStatus, KeyspaceSpec, Level};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
@@ -38,6 +39,13 @@ async fn start(mode: Mode, node_lease: Duration) -> (LocalCluster, Client) {
     (cluster, client)
 }
 
+/// Like [`start`], with a `sync` group whose in-sync set can shrink to the primary.
+async fn start_without_minimum(node_lease: Duration) -> (LocalCluster, Client) {
+    let (cluster, client) = start(Mode::Sync, node_lease).await;
+    alter(&client, "users", KeyspaceSpec { min_in_sync: Some(1), ..KeyspaceSpec::default() }).await;
+    (cluster, client)
+}
+
 /// Repeats a forced start from `node` until the result is as expected. Returns that result.
 async fn force_until(
     client: &Client,
@@ -68,7 +76,7 @@ fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -
 
 #[tokio::test]
 async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
-    let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(3)).await;
+    let (mut cluster, client) = start_without_minimum(Duration::from_secs(3)).await;
     let users = client.keyspace("users");
     let primary = NodeId(group(&client).await.primary.unwrap());
     let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();
@@ -98,9 +106,28 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
 }
 
 #[tokio::test]
+async fn a_lone_survivor_serves_weak_reads_and_all_reads_after_a_forced_start() {
+    let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(3)).await;
+    let users = client.keyspace("users");
+    let left = NodeId(group(&client).await.primary.unwrap());
+    for node in cluster.nodes().filter(|node| *node != left).collect::<Vec<_>>() {
+        cluster.crash_node(node).await;
+    }
+
+    let lacks_replicas = |error: Error| error.code() == "NOT_ENOUGH_REPLICAS";
+    eventually!("a write names the reason", users.put("other", "1").await.is_err_and(lacks_replicas));
+    assert!(group(&client).await.in_sync.len() >= 2);
+    assert!(users.clone().at(Level::Eventual).get("k").await.unwrap().value.is_some());
+
+    force_until(&client, left, Result::is_ok).await.unwrap();
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
-    let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(8)).await;
+    let (mut cluster, client) = start_without_minimum(Duration::from_secs(8)).await;
     let users = client.keyspace("users");
     let primary = NodeId(group(&client).await.primary.unwrap());
     let others: Vec<NodeId> = cluster.nodes().filter(|node| *node != primary).collect();

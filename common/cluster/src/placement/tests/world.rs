@@ -12,6 +12,8 @@ pub struct World {
     pub second: u64,
     /// Time that a learner needs to catch up, in seconds.
     pub catch_up: u64,
+    /// Whether `sync` groups replace a dead primary.
+    pub elects: bool,
     learning: BTreeMap<(GroupId, NodeId), u64>,
     pub hand_overs: usize,
     pub rebuilds: usize,
@@ -69,6 +71,7 @@ impl World {
             placement: Placement::new(Duration::from_secs(5)),
             second: 0,
             catch_up: 5,
+            elects: true,
             learning: BTreeMap::new(),
             hand_overs: 0,
             rebuilds: 0,
@@ -190,7 +193,7 @@ impl World {
                 }
                 c.in_sync.sort_unstable();
             } else if !c.primary.is_some_and(|p| alive.contains(&p)) {
-                let Some(next) = c.in_sync.iter().map(|m| m.node).find(|n| alive.contains(n)) else {
+                let Some(next) = c.in_sync.iter().map(|m| m.node).find(|n| alive.contains(n) && self.elects) else {
                     continue;
                 };
                 c.primary = Some(next);

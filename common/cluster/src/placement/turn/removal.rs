@@ -61,8 +61,7 @@ impl Turn<'_> {
     /// [may have the only copies](Self::irreplaceable_dead_members) never qualify.
     fn surplus_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let configuration = &group.configuration;
-        let lacks_primary = configuration.primary.is_none() && !group.is_leaderless();
-        if configuration.replicas.len() <= group.wanted || lacks_primary {
+        if configuration.replicas.len() <= group.wanted || group.is_unfounded() {
             return None;
         }
 

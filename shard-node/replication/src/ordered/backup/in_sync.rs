@@ -116,12 +116,12 @@ impl Backup {
                 self.propose_self(local, now, reason, effects);
             }
             CampaignStep::Defer { reached, deferrals } => {
+                if reached.is_some() && deferrals > 0 && !self.may_replace_primary_alone(local) {
+                    self.read_lease_of_primary(local, now.mono, effects);
+                }
                 self.end_probe(reached);
                 self.campaign.failover.deferrals = deferrals;
                 self.campaign.is_triggered_by_peer = false;
-                if deferrals > MAX_DEFERRALS {
-                    self.read_lease_of_primary(local, now.mono, effects);
-                }
                 self.promises.set_election_timeout(now.mono + local.options().retry_after * TURN_RETRIES);
             }
         }
@@ -189,10 +189,7 @@ impl Backup {
             return CampaignStep::Defer { reached, deferrals: deferrals + 1 };
         }
 
-        // A primary that answers lacks the same members as this replica.
-        let has_primary_answered = local.configuration().primary.is_some_and(|node| probe.followers().contains(&node));
-        let is_futile = (has_primary_answered && local.in_sync_floor() > 1) || !self.may_replace_primary_alone(local);
-        if !reaches_enough && is_futile {
+        if !reaches_enough && !self.may_replace_primary_alone(local) {
             return CampaignStep::Defer { reached, deferrals: deferrals.saturating_add(1) };
         }
         CampaignStep::ProposeAfterProbe { reached }
@@ -201,10 +198,10 @@ impl Backup {
     /// Whether this replica may take over although it reaches too few peers. It could then serve nothing, but it would
     /// tell clients why, and bring new replicas up to date.
     ///
-    /// The old primary stays a member. Two members that cannot reach each other must not depose each other forever, so
-    /// a replica replaces only a primary that it has followed, or that is gone.
+    /// The old primary must be gone. Otherwise this replica may be the isolated one, and two members that cannot reach
+    /// each other would depose each other forever.
     fn may_replace_primary_alone(&self, local: &LocalState) -> bool {
-        local.in_sync_floor() == 1 || self.promises.heartbeat_ack().is_some() || self.is_primary_gone(local)
+        local.in_sync_floor() == 1 || self.is_primary_gone(local)
     }
 
     fn end_probe(&mut self, reached: Option<BTreeSet<NodeId>>) {

@@ -155,7 +155,7 @@ impl Primary {
         if wanted.len() < local.options().min_in_sync {
             wanted = self.members_within(local, now, Tolerance { keeps_slow: true, ..usual });
         }
-        if self.count_confirmed(local, &wanted) < local.in_sync_floor() {
+        if self.count_dependable(local, now, &wanted) < local.in_sync_floor() {
             return self.members_within(local, now, Tolerance::UNLIMITED);
         }
         if wanted.len() < local.options().enough_members() {
@@ -164,10 +164,19 @@ impl Primary {
         wanted
     }
 
-    /// Number of members that have confirmed their logs. Another member could not take over without this primary.
-    fn count_confirmed(&self, local: &LocalState, members: &[Member]) -> usize {
-        let is_confirmed = |member: &&Member| self.progress_of(**member).is_some_and(|peer| peer.is_log_confirmed);
-        members.iter().filter(|member| **member == local.me() || is_confirmed(member)).count()
+    /// Number of these members on which the group can rely for `min_in_sync`. Nodes often fail or stop together, and the
+    /// in-sync set must then stay whole, so that any two members can restart the group.
+    fn count_dependable(&self, local: &LocalState, now: Mono, members: &[Member]) -> usize {
+        let silent = self.backups(local).filter(|peer| !peer.is_responsive(now, local.options()));
+        let last_sign_of_silent = silent.map(PeerProgress::newest_heartbeat).max();
+
+        // A peer must have outlived the silent members. It can take over alone only with a confirmed log.
+        let is_dependable =
+            |peer: &&PeerProgress| peer.is_log_confirmed && Some(peer.newest_heartbeat()) > last_sign_of_silent;
+        let peers = members.iter().filter_map(|member| self.progress_of(*member)).filter(is_dependable).count();
+
+        // A primary that is about to stop counts only without such peers, because a floor of 1 never keeps a member.
+        if local.is_leaving() { peers.max(1) } else { peers + 1 }
     }
 
     /// The members that do not answer, if they stay in the in-sync set because too few others would remain.

@@ -271,6 +271,11 @@ impl PeerProgress {
         self.pace.cancel_sample();
     }
 
+    /// When the primary sent the newest heartbeat that the peer has acknowledged.
+    pub(super) fn newest_heartbeat(&self) -> Mono {
+        self.liveness.newest_heartbeat
+    }
+
     pub(super) fn last_heard(&self) -> Mono {
         self.liveness.last_heard
     }

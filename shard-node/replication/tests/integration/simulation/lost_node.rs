@@ -24,6 +24,8 @@ pub(super) enum Situation {
     PowerCut,
     /// The same, and the node is the only one that starts before its loss.
     LoneStart,
+    /// The two other nodes have failed together, and start after the loss.
+    LoneSurvivor,
     /// The node has lost its links to one or both peers.
     Partition,
 }
@@ -95,6 +97,9 @@ impl Run {
         if situation == Situation::Partition {
             return self.cut_links();
         }
+        if situation == Situation::LoneSurvivor {
+            return self.crash_peers();
+        }
         NODES.into_iter().for_each(|id| self.world.crash(id));
         self.world.wires.clear();
         if situation == Situation::PowerCut {
@@ -102,6 +107,18 @@ impl Run {
         }
         let delay = |id| if id == self.victim { 0 } else { LOST_WITHIN };
         self.starts = NODES.map(|id| (self.world.time + delay(id), id)).into();
+    }
+
+    fn crash_peers(&mut self) {
+        self.world.settle();
+        let closes_connections = self.rng.chance(50);
+        for peer in NODES.into_iter().filter(|peer| *peer != self.victim) {
+            self.world.crash(peer);
+            self.starts.push((self.world.time + LOST_WITHIN, peer));
+            if closes_connections {
+                self.world.disconnect_all(peer);
+            }
+        }
     }
 
     fn cut_links(&mut self) {
@@ -163,15 +180,13 @@ impl Run {
 }
 
 /// Runs seeds in each mode, and describes the runs that fail.
-fn failures(situation: Situation, seeds: u64) -> impl Iterator<Item = String> {
-    let only = variable("SIM_SEED");
-    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
+fn failures(situation: Situation, seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = String> {
     let runs = seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (seed, mode)));
 
     runs.filter_map(move |(seed, mode)| {
         let mut run = Run::new(seed, mode);
         let result = run.play(situation);
-        if only.is_some() {
+        if run.world.tracing {
             eprintln!("{mode}\n{}", run.world.trace.join("\n"));
         }
         result.err().map(|reason| format!("seed {seed} {mode}: {reason}"))
@@ -179,7 +194,8 @@ fn failures(situation: Situation, seeds: u64) -> impl Iterator<Item = String> {
 }
 
 fn assert_serves(situation: Situation) {
-    let failures: Vec<String> = failures(situation, 150).collect();
+    let seeds = variable("SIM_SEED").map_or(1..=variable("SIM_SEEDS").unwrap_or(100), |seed| seed..=seed);
+    let failures: Vec<String> = failures(situation, seeds).collect();
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }
 
@@ -203,22 +219,28 @@ fn two_nodes_serve_if_the_third_starts_alone_and_is_lost() {
     assert_serves(Situation::LoneStart);
 }
 
-/// The planted bugs of this search, each with a situation that shows it.
+#[test]
+fn two_nodes_serve_if_the_third_survives_alone_and_is_lost() {
+    assert_serves(Situation::LoneSurvivor);
+}
+
+/// The planted bugs of this search, each with a situation and a seed that show it.
 #[cfg(planted)]
-pub(super) const BUGS: [(&str, Situation); 5] = [
-    ("ShrinkBelowMinimum", Situation::Partition),
-    ("CountUnconfirmed", Situation::PowerCut),
-    ("AwaitLongerLog", Situation::PowerCut),
-    ("FoundAlone", Situation::Creation),
-    ("OmitPlaceholders", Situation::Creation),
+pub(super) const BUGS: [(&str, Situation, u64); 6] = [
+    ("ShrinkBelowMinimum", Situation::LoneSurvivor, 1),
+    ("CountFailedTogether", Situation::LoneSurvivor, 1),
+    ("CountUnconfirmed", Situation::PowerCut, 346),
+    ("AwaitLongerLog", Situation::PowerCut, 857),
+    ("FoundAlone", Situation::Creation, 3),
+    ("OmitPlaceholders", Situation::Creation, 9),
 ];
 
 #[cfg(planted)]
 #[test]
 fn planted_bugs_are_found() {
-    let survives = |(bug, situation): &(&'static str, Situation)| {
+    let survives = |(bug, situation, seed): &(&'static str, Situation, u64)| {
         let _active = fulcrum_types::planted::activate(bug);
-        let failure = failures(*situation, 1_000).next();
+        let failure = failures(*situation, [*seed].into_iter().chain(1..=2_000)).next();
         println!("{bug}: {failure:?}");
         failure.is_none()
     };

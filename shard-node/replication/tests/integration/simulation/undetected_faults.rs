@@ -165,7 +165,7 @@ fn one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
 
 /// The planted bugs of this search.
 #[cfg(planted)]
-pub(super) const BUGS: [&str; 2] = ["TrustLoneLog", "ShrinkBelowMinimum"];
+pub(super) const BUGS: [&str; 1] = ["TrustLoneLog"];
 
 #[cfg(planted)]
 #[test]
