@@ -228,7 +228,7 @@ fn two_nodes_serve_if_the_third_survives_alone_and_is_lost() {
 #[cfg(planted)]
 pub(super) const BUGS: [(&str, Situation, u64); 6] = [
     ("ShrinkBelowMinimum", Situation::LoneSurvivor, 1),
-    ("CountFailedTogether", Situation::LoneSurvivor, 1),
+    ("CountFailedTogether", Situation::LoneSurvivor, 6),
     ("CountUnconfirmed", Situation::PowerCut, 346),
     ("AwaitLongerLog", Situation::PowerCut, 857),
     ("FoundAlone", Situation::Creation, 3),
