@@ -495,7 +495,7 @@ impl Simulation {
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
 /// the protocol core. The simulation of whole nodes or a golden script finds them.
 #[cfg(planted)]
-const TOO_RARE: [&str; 22] = [
+const TOO_RARE: [&str; 23] = [
     "CompleteLostSnapshot",
     "StallEndsSnapshot",
     "BackupForgetsAbsentPeer",
@@ -522,6 +522,8 @@ const TOO_RARE: [&str; 22] = [
     "TrustOldCopy",
     // The simulation of whole nodes finds this bug at once, because it checks each vote against the disk.
     "RequestBeforeDurable",
+    // The simulation of whole nodes checks each commit of a new primary, and finds this bug at once.
+    "CommitInherited",
 ];
 
 /// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
@@ -537,7 +539,7 @@ fn has_own_search(bug: &str) -> bool {
 
 /// Seeds that have found rare bugs. The search tries them first.
 #[cfg(planted)]
-const FIRST_SEEDS: [u64; 10] = [39, 56, 98, 140, 155, 166, 266, 430, 559, 2113];
+const FIRST_SEEDS: [u64; 10] = [39, 56, 98, 140, 155, 166, 266, 432, 711, 2113];
 
 #[cfg(planted)]
 #[test]

@@ -97,20 +97,26 @@ impl KeyHistory {
     }
 
     /// Checks that versions increase, that each removal removes the current value, and that no expiry is missing.
-    fn check_order(&self) -> Result<(), String> {
+    fn check_order(&self, replays: &BTreeMap<GroupId, Replay>) -> Result<(), String> {
         let (mut current, mut newest): (Option<&VersionedValue>, _) = (None, Version::default());
-        for (_, change) in &self.changes {
+        let mut written_in = 0;
+        for (tenure, change) in &self.changes {
             let fits = match &change.kind {
                 ChangeKind::Put(value) => value.version > newest,
                 ChangeKind::Delete { version } => *version > newest && current.is_some(),
                 ChangeKind::Expire { version } => {
-                    current.is_some_and(|value| value.version == *version && has_expired(value, change.time))
+                    // Each later owner has converted the expiry to its own time.
+                    let importers = &self.tenures[written_in + 1..=*tenure];
+                    let advance_ms: u64 = importers.iter().map(|owner| replays[&owner.group].advance_ms).sum();
+                    let writers_time = ReplicatedTime(change.time.0 + advance_ms);
+                    current.is_some_and(|value| value.version == *version && has_expired(value, writers_time))
                 }
             };
             if !fits {
                 return Err(format!("{change:?} follows {current:?} with the last version {newest:?}"));
             }
             (current, newest) = (value_of(change), version_of(change).unwrap_or(newest));
+            written_in = *tenure;
         }
         match current.filter(|value| value.expires_at_ms != 0) {
             None => Ok(()),
@@ -234,7 +240,7 @@ impl World {
         let replays = self.replay_all(disks).map_err(|why| broken("moves (replay)", why))?;
         let joined = self.join(replays).map_err(|why| broken("moves (one owner)", why))?;
         for history in joined.keys.values() {
-            history.check_order().map_err(|why| broken("moves (history of a key)", why))?;
+            history.check_order(&joined.replays).map_err(|why| broken("moves (history of a key)", why))?;
             for tenure in 1..history.tenures.len() {
                 let count = history.changes.partition_point(|(number, _)| *number < tenure);
                 if history.visible_after(count, ReplicatedTime::default()).is_some() {

@@ -9,14 +9,14 @@ use crate::sim::time::{MS, Time, WALL_ORIGIN_MS};
 use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
-use fulcrum_node::state_machine::{StateMachine, changes_of, ownership_change_of};
+use fulcrum_node::state_machine::{Command, StateMachine, changes_of, ownership_change_of};
 use fulcrum_replication::{Effect, Idle, Input, LogChange, Replica, Status};
 use fulcrum_storage::{
     AnnotatedEntry, Generation, MemoryDisk, Reader, Space, StateKind, Store, annotations, state_range,
 };
 use fulcrum_types::{
-    Change, Entry, GroupId, Index, KeyspaceId, LogPosition, MapVersion, Mono, Now, OwnershipChange, Payload,
-    ReplicatedTime, Slot, SlotSet, VersionedValue,
+    Change, Entry, GroupId, Index, KeyspaceId, LogPosition, MapVersion, Mono, MoveRequest, MoveStep, Now,
+    OwnershipChange, Payload, ReplicatedTime, Slot, SlotSet, VersionedValue,
 };
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -136,6 +136,8 @@ pub(super) struct Replay {
     /// The changes in the log, and then the expiries of the next 20 s.
     pub(super) changes: Vec<Change>,
     ownership: BTreeMap<Index, OwnershipChange>,
+    /// The most that an import has subtracted from expiry times, because this group's time was behind the source's.
+    pub(super) advance_ms: u64,
     /// The keys that have a value or a tombstone at the end, each with its visible value.
     pub(super) stored: BTreeMap<Bytes, Option<VersionedValue>>,
     /// The slots that the group serves at the end. `None` if it has never taken part in a move.
@@ -153,6 +155,13 @@ impl Replay {
         let index = entry.position.index;
         machine.apply_next(store, &entry)?;
         self.times.push(entry.time);
+        if let Payload::Command(command) = &entry.payload
+            && let Ok(Command::Move(operation)) = Command::decode(command)
+            && let MoveRequest::Step(MoveStep::Import { page, .. }) = operation.request
+        {
+            self.advance_ms = self.advance_ms.max(page.shift_ms.min(0).unsigned_abs());
+        }
+
         let annotation = annotations(store, self.group, index, index)?.remove(&index);
         let noted = AnnotatedEntry { entry, annotation };
         self.changes.extend(changes_of(&noted, machine.version_bases())?);
