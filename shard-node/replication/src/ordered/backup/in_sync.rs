@@ -32,7 +32,7 @@ const RESTART_ANSWER_GRACES: u32 = 2;
 pub(super) struct Failover {
     /// How often the candidate has let other members campaign first.
     deferrals: u32,
-    /// Set in a new group, and if too few peers answered the probe. Contains the peers that did answer and reported a working disk.
+    /// Set in a new group, and if too few peers answered the probe. Contains those that answered with a working disk.
     reached: Option<BTreeSet<NodeId>>,
     /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
     /// lease at the metadata store.

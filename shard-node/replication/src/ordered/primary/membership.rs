@@ -50,9 +50,9 @@ impl Tolerance {
     ///
     /// - If the primary can accept writes without the silent members, it removes them after `silent_after` plus one
     ///   `grace`.
-    /// - Otherwise the mode is `async`, and removing them would only restore reads. So the primary waits `silent_after` plus two `grace`
-    ///   periods. It does not remove them at all during the pause after a recent failover, because they cannot take
-    ///   over during that pause.
+    /// - Otherwise the mode is `async`, and removing them would only restore reads. The primary then waits
+    ///   `silent_after` plus two `grace` periods. It does not remove them at all during the pause after a recent
+    ///   failover, because they cannot take over during that pause.
     fn with_few_members(local: &LocalState, now: Mono, remaining: usize) -> Self {
         let options = local.options();
         let writes_stop = remaining < options.min_in_sync;
