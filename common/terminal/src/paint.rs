@@ -98,9 +98,13 @@ impl Paint {
     /// from outside can then at most change a colour.
     #[must_use]
     pub fn harmless(self, text: &str) -> String {
+        if !self.has_colours {
+            return visible_lines(text.as_bytes());
+        }
+
         let mut harmless = String::with_capacity(text.len());
         let mut copied = 0;
-        for (start, _) in text.match_indices('\x1b').filter(|_| self.has_colours) {
+        for (start, _) in text.match_indices('\x1b') {
             if let Some(style) = STYLES.iter().find(|style| text[start..].starts_with(**style)) {
                 harmless += &visible_lines(&text.as_bytes()[copied..start]);
                 harmless += style;
