@@ -130,9 +130,9 @@ jobs:
           - name: go-ycsb
             tools: etcd
             command: |
-              for module in clients/go tests/porcupine tests/ycsb; do go -C "$module" vet ./...; done
+              for module in clients/go tests/chaos/porcupine tests/bench/ycsb; do go -C "$module" vet ./...; done
               cargo programs
-              tests/ycsb/run.sh target/release >>"$GITHUB_STEP_SUMMARY"
+              tests/bench/ycsb/run.sh target/release >>"$GITHUB_STEP_SUMMARY"
           - name: Django, LangGraph, nginx and protobuf 5
             # The runner has nginx.
             command: |

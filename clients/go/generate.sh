@@ -8,7 +8,7 @@ trap 'rm -rf "$out"' EXIT
 
 buf=buf
 command -v buf >/dev/null ||
-  buf="npx --yes @bufbuild/buf@$(sed -n 's/.*"@bufbuild\/buf": "\(.*\)".*/\1/p' ../../tests/interop/package.json)"
+  buf="npx --yes @bufbuild/buf@$(sed -n 's/.*"@bufbuild\/buf": "\(.*\)".*/\1/p' ../../tests/end-to-end/interop/package.json)"
 
 go build -o "$out/plugin" google.golang.org/protobuf/cmd/protoc-gen-go
 plugin='{"local": "'$out'/plugin", "out": ".", "opt": "module=fulcrum.example/fulcrum"}'

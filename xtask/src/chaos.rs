@@ -10,7 +10,7 @@ use anyhow::Result;
 use crate::workspace::{self, root};
 use crate::{etcd, go, k8s, process};
 
-pub(crate) const PORCUPINE: &str = "tests/porcupine";
+pub(crate) const PORCUPINE: &str = "tests/chaos/porcupine";
 const RELEASE: &str = "--release";
 /// Flags that only print something and need no cluster.
 const PRINT_ONLY: [&str; 3] = ["--list", "--help", "-h"];

@@ -30,7 +30,7 @@ pub(crate) const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
 const GO: &str = "clients/go";
-const INTEROP: &str = "tests/interop";
+const INTEROP: &str = "tests/end-to-end/interop";
 /// All Go commands have these flags, so each dependency is compiled once. Without optimisation, that takes less time.
 const GO_FLAGS: &str = "-race -vet=off -buildvcs=false -tags=grpcnotrace '-gcflags=all=-N -l -dwarf=false' -ldflags=-w";
 
@@ -257,7 +257,7 @@ fn builds(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
 fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
     let has = |part| args.has_any(&[part]);
     let lints = ["ruff check . ../../examples/python", "ruff format --check . ../../examples/python", "mypy"];
-    let go_lints = ["test -z \"$(gofmt -l . ../../tests/porcupine ../../tests/ycsb)\"", "./generate.sh --check"];
+    let go_lints = ["test -z \"$(gofmt -l . ../../tests/chaos/porcupine ../../tests/bench/ycsb)\"", "./generate.sh --check"];
     let go_tests = ["\"$OUT/go.test\" -test.parallel 8 -test.timeout 10m"];
     let breaking = args.against.as_ref().map_or_else(String::new, |revision| {
         format!("buf breaking common/proto --against '.git#ref={revision},subdir=common/proto'")

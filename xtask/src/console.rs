@@ -1,6 +1,6 @@
 //! `cargo xtask console test`: tests the web console in a headless Chromium.
 //!
-//! The tests are in `tests/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd themselves. This
+//! The tests are in `tests/end-to-end/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd themselves. This
 //! module finds the browser, installs the packages that drive it, and builds the programs.
 
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 pub(crate) const HELP: &str = "\
 Examples:
   cargo xtask console test                 run all tests, and write screenshots to target/console/pictures
-  cargo xtask console test lab operations  run only these files of tests/console
+  cargo xtask console test lab operations  run only these files of tests/end-to-end/console
 
 Needs Node.js (20 or newer) with npm, etcd, and Chromium. Set FULCRUM_CHROMIUM to the path of a
 browser that is not on the path. npm installs packages only into target/console.
@@ -55,7 +55,7 @@ enum ConsoleCommand {
 /// A test file does not exist, a folder cannot be written, or the programs cannot be built.
 pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
     let ConsoleCommand::Test { names, programs } = &args.command;
-    let (tests, folder) = (root().join("tests/console"), root().join("target/console"));
+    let (tests, folder) = (root().join("tests/end-to-end/console"), root().join("target/console"));
     let files = if names.is_empty() {
         npm::test_files(&tests)?
     } else {

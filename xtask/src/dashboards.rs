@@ -4,7 +4,7 @@
 //! without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
-//! node ([`scenario`]), and stops the cluster. The tests in `tests/dashboards` then display the recorded data with
+//! node ([`scenario`]), and stops the cluster. The tests in `tests/end-to-end/dashboards` then display the recorded data with
 //! Grafana's library. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
 //!
 //! Prometheus comes from the system. If it is missing, apt-get downloads Debian's package into `target/prometheus`.
@@ -96,9 +96,9 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     Ok(report.finish())
 }
 
-/// Installs the packages of `tests/dashboards` into `folder`, and returns the command that runs the tests.
+/// Installs the packages of `tests/end-to-end/dashboards` into `folder`, and returns the command that runs the tests.
 fn test_command(args: &CheckArgs, folder: &Path) -> Result<Command> {
-    let tests = root().join("tests/dashboards");
+    let tests = root().join("tests/end-to-end/dashboards");
     if let Some(missing) = npm::ensure(&tests, folder)? {
         bail!("{missing}");
     }

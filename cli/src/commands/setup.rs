@@ -6,7 +6,7 @@
 //! | `client` | a certificate, the root token, and the variables for the command line |
 //! | `authority` | what `add` and `renew` need: the authorities' keys, the secrets, and the list of machines |
 //!
-//! `docs/guides/setup.md` shows the steps, and `tests/setup` follows them.
+//! `docs/guides/setup.md` shows the steps, and `tests/end-to-end/setup` follows them.
 
 mod folder;
 mod inventory;

@@ -33,14 +33,14 @@ pub fn lists(history: &TransactionHistory) -> Check {
     check
 }
 
-/// Formats a history with one operation per line. `tests/porcupine` parses this text.
+/// Formats a history with one operation per line. `tests/chaos/porcupine` parses this text.
 #[must_use]
 pub fn text_of(history: &History) -> String {
     let lines = history.operations().iter().map(|one| format!("{} {one}", one.key.escape_ascii()));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Checks with the program from `tests/porcupine` that a history is linearizable.
+/// Checks with the program from `tests/chaos/porcupine` that a history is linearizable.
 ///
 /// # Errors
 /// The program cannot be started, or has not checked the history.

@@ -8,7 +8,7 @@ import time
 import unittest
 from pathlib import Path
 
-PROJECT = Path(__file__).resolve().parents[2]
+PROJECT = Path(__file__).resolve().parents[3]
 PAGE = (PROJECT / "docs/guides/setup.md").read_text()
 TIMEOUT = 60
 

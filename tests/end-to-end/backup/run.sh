@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Tests backups with real processes and real S3 servers. Exits with 3 if a tool cannot be installed.
 #
-#   tests/backup/run.sh target/debug           loses a cluster, and restores it by the runbook; tries other servers
-#   tests/backup/run.sh target/debug Faults    kills processes during backups, and damages objects
-#   tests/backup/run.sh target/release Rates   measures backup and restore; SCALE=10 uses ten times the data
+#   tests/end-to-end/backup/run.sh target/debug           loses a cluster, and restores it by the runbook; tries other servers
+#   tests/end-to-end/backup/run.sh target/debug Faults    kills processes during backups, and damages objects
+#   tests/end-to-end/backup/run.sh target/release Rates   measures backup and restore; SCALE=10 uses ten times the data
 #
 # The first argument is the folder with the programs. The others select tests of test_backup.py.
 set -euo pipefail
 PROGRAMS=$(cd "${1:?name the folder with the programs}" && pwd)
 shift
 cd "$(dirname "${BASH_SOURCE[0]}")"
-target=$(cd ../.. && pwd)/target
+target=$(cd ../../.. && pwd)/target
 export PROGRAMS PATH="$PATH:$target/s3-servers/bin:$target/etcd/usr/bin"
 
 skip() {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Starts 3 shard-nodes with a router, and 3 etcd members. Runs go-ycsb against both, and prints a Markdown table.
 #
-#   tests/ycsb/run.sh PROGRAMS [-duration 12s] [-records 20000] [-threads 64]
+#   tests/bench/ycsb/run.sh PROGRAMS [-duration 12s] [-records 20000] [-threads 64]
 #
 # PROGRAMS is the folder of Fulcrum's programs, such as target/release. Needs Go, and etcd on the PATH or in
 # FULCRUM_ETCD. The data is in TMPDIR, which must be on a real disk. The processes use the 40 ports from PORT on

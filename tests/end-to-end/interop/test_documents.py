@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 TIMEOUT = 60
 # `cargo xtask clients` has built and installed everything in its own way.
 INSTALLS = ("cargo install ", "python3 -m venv ", ".venv/bin/pip install ", "source .venv/")

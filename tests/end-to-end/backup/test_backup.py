@@ -15,7 +15,7 @@ from pathlib import Path
 
 from processes import BUCKET, Cluster, ObjectStorage, http, until
 
-RUNBOOK = Path(__file__).parents[2] / "docs/guides/lost-cluster.md"
+RUNBOOK = Path(__file__).parents[3] / "docs/guides/lost-cluster.md"
 VERIFIED = "fulcrum_router_last_verified_backup_timestamp_seconds"
 MIB = 1024 * 1024
 

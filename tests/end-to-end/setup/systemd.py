@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follows docs/guides/setup.md on four containers with systemd, SSH and apt, and then operates the services.
 
-Usage: tests/setup/systemd.py target/packages/fulcrum_*.deb
+Usage: tests/end-to-end/setup/systemd.py target/packages/fulcrum_*.deb
 
 Needs root, and Debian's packages `mmdebstrap`, `systemd-container`, `iproute2` and `openssh-client`. The first run
 downloads Debian 12 to `target/setup`. The test has its own namespaces, so its containers, mounts and addresses end

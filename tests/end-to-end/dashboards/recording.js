@@ -4,7 +4,7 @@ const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const path = require("node:path");
 
-const DEPLOY = path.join(__dirname, "../../deploy");
+const DEPLOY = path.join(__dirname, "../../../deploy");
 const FOLDER = path.join(DEPLOY, "helm/fulcrum/dashboards");
 const dashboards = fs.readdirSync(FOLDER).map((name) => JSON.parse(fs.readFileSync(path.join(FOLDER, name))));
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Follows docs/guides/setup.md with real processes. Usage: tests/setup/run.py target/debug
+"""Follows docs/guides/setup.md with real processes. Usage: tests/end-to-end/setup/run.py target/debug
 
 Each machine is a folder and a loopback address. `commands.sh` replaces SSH, apt and systemd.
 Exits with 3 if the test cannot run here.
@@ -35,7 +35,7 @@ class Page(PageTest):
         tools = self.folder / "bin"
         tools.mkdir()
         for name in ("scp", "ssh", "systemctl", "apt-get"):
-            (tools / name).symlink_to(PROJECT / "tests/setup/commands.sh")
+            (tools / name).symlink_to(PROJECT / "tests/end-to-end/setup/commands.sh")
         (tools / "etcd").symlink_to(Path(ETCD).resolve())
         (self.folder / "fulcrum.deb").touch()
         self.env = {"PATH": f"{tools}:{PROGRAMS}:{os.environ['PATH']}", "MACHINES": str(self.machines)}

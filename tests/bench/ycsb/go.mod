@@ -33,4 +33,4 @@ require (
 	google.golang.org/protobuf v1.36.12 // indirect
 )
 
-replace fulcrum.example/fulcrum => ../../clients/go
+replace fulcrum.example/fulcrum => ../../../clients/go
