@@ -493,9 +493,12 @@ mod tests {
             "1-2-3",
         ];
         let mut rng = Rng::with_seed(5);
+        let mut command = <Cli as clap::CommandFactory>::command();
         for _ in 0..3_000 {
             let words = (0..rng.u64(..9)).map(|_| WORDS[rng.usize(..26)]).collect::<Vec<_>>();
-            let _ = Cli::try_parse_from(std::iter::once("fulcrum").chain(words));
+            if let Ok(matches) = command.try_get_matches_from_mut(std::iter::once("fulcrum").chain(words)) {
+                let _ = <Cli as clap::FromArgMatches>::from_arg_matches(&matches);
+            }
         }
     }
 }

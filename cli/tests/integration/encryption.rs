@@ -6,12 +6,14 @@ use fulcrum_client::{Client, Config, KeyspaceSpec, Tls};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::metrics::Metrics;
 use fulcrum_server::tls::{ClientCertificates, Tls as Encryption, TlsConfig};
+use fulcrum_test_support::process::Process;
+use fulcrum_test_support::wait::TIMEOUT;
 use serde_json::Value;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -28,9 +30,10 @@ fn cert_dev(dir: &Path, more: &[&str]) -> Output {
 
 /// A `fulcrum dev` process with certificates. Dropping it kills the process.
 struct DevProcess {
-    child: Child,
+    _process: Process,
     router: String,
     dir: PathBuf,
+    _logs: tempfile::TempDir,
 }
 
 impl DevProcess {
@@ -38,12 +41,17 @@ impl DevProcess {
         let dir_flag = dir.display().to_string();
         let flags = ["dev", "--listen", "127.0.0.1:0", "-o", "json", "--tls", &dir_flag];
         let mut command = Command::new(FULCRUM);
-        let mut child = command.args(flags).stdout(Stdio::piped()).spawn().unwrap();
-        let mut line = String::new();
-        let output = child.stdout.take().unwrap();
-        BufReader::new(output).read_line(&mut line).unwrap();
+        command.args(flags);
+        let logs = tempfile::tempdir().unwrap();
+        let process = Process::start(command, &logs.path().join("dev.log")).unwrap();
+        let line = process.announcement(TIMEOUT).expect("the cluster starts in time");
         let reported: Value = serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        Self { child, router: reported["router"].as_str().unwrap().to_owned(), dir: dir.to_owned() }
+        Self {
+            _process: process,
+            router: reported["router"].as_str().unwrap().to_owned(),
+            dir: dir.to_owned(),
+            _logs: logs,
+        }
     }
 
     fn file(&self, name: &str) -> String {
@@ -70,13 +78,6 @@ impl DevProcess {
         for word in words {
             assert!(said.contains(word), "{flags:?}: '{word}' is not in: {said}");
         }
-    }
-}
-
-impl Drop for DevProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

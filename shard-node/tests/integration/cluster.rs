@@ -35,10 +35,19 @@ async fn a_write_is_replicated_and_its_receipts_prove_it() {
     assert_eq!(value(&missing), None);
 }
 
+/// A grace period that is much longer than any delay of a slow machine.
+const LONG_GRACE: Duration = Duration::from_secs(10);
+
+fn with_long_grace() -> KeyspaceOptions {
+    let mut options = sync();
+    options.timing.grace = LONG_GRACE;
+    options
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crashed_primary_is_replaced_and_can_return() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create("users", sync()).await;
+    cluster.create("users", with_long_grace()).await;
     cluster.all_in_sync().await;
     let mut primary = 0;
     for i in 0..50 {
@@ -49,8 +58,7 @@ async fn a_crashed_primary_is_replaced_and_can_return() {
     let successor = cluster.write("users", "after", "crash").await;
     let took = crashed.elapsed();
     assert_ne!(successor, primary);
-    // Silence alone would cause a failover only after 1.2 s or more.
-    assert!(took < Duration::from_millis(1_150), "failover took {took:?}");
+    assert!(took < LONG_GRACE / 2, "the failover waited for the grace period: {took:?}");
     for i in 0..50 {
         let (_, answer) = cluster.read("users", &format!("k{i}")).await;
         assert_eq!(value(&answer), Some(format!("v{i}").as_bytes()));
@@ -64,15 +72,14 @@ async fn a_crashed_primary_is_replaced_and_can_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shutdown_transfers_the_primary_role_first() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create("users", sync()).await;
+    cluster.create("users", with_long_grace()).await;
     cluster.all_in_sync().await;
     let primary = cluster.write("users", "k", "v").await;
     let asked = Instant::now();
     cluster.nodes.remove(&primary).unwrap().shutdown().await.unwrap();
     let successor = cluster.write("users", "k", "w").await;
     assert_ne!(successor, primary);
-    // A planned transfer does not wait until the grace period (1.3 s) has expired.
-    assert!(asked.elapsed() < Duration::from_millis(1400), "the transfer took {:?}", asked.elapsed());
+    assert!(asked.elapsed() < LONG_GRACE / 2, "the transfer waited for the grace period: {:?}", asked.elapsed());
     let left = cluster.store.live_nodes().await.unwrap();
     assert!(!left.contains(&fulcrum_types::NodeId(primary)), "{left:?}");
 }

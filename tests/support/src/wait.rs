@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 /// Time limit of [`eventually`](crate::eventually). It is long, because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause after a number of failed checks. It grows from 2 ms to 50 ms, so that long waits cost little CPU time.
+/// The pause after a number of failed checks. It grows from 2 ms to 100 ms, so that long waits cost little CPU time.
 pub fn pause(checks: u32) -> Duration {
-    Duration::from_millis(2) * checks.min(25)
+    Duration::from_millis(2) * checks.min(50)
 }
 
 /// The result of one check: a `bool`, or an `Option` with the value that the caller waits for.

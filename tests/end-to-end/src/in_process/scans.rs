@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 async fn fill(keyspace: &Keyspace, keys: &[String]) {
-    for keys in keys.chunks(1_000) {
+    for keys in keys.chunks(250) {
         let puts: Vec<_> = keys.iter().map(|key| WriteOp::new(key.clone(), Mutation::put("value"))).collect();
         assert!(keyspace.batch_write(puts).await.unwrap().items.iter().all(Result::is_ok));
     }

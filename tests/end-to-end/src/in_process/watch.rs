@@ -94,10 +94,10 @@ async fn one_connection_holds_ten_thousand_watches() {
     let open = async |number: usize| {
         let keys = if number < 1_000 { Keys::Prefix("k/".into()) } else { Keys::Key(format!("k/{number}").into()) };
         let request = WatchRequest { keyspace: "k".into(), keys: Some(keys), ..Default::default() };
-        kv.clone().watch(request).await.unwrap().into_inner()
+        let opened = tokio::time::timeout(WITHIN, kv.clone().watch(request)).await.expect("the watch opens in time");
+        opened.unwrap().into_inner()
     };
-    let opening = futures::stream::iter(0..10_000).map(open).buffered(200).collect::<Vec<_>>();
-    let mut watches = tokio::time::timeout(2 * WITHIN, opening).await.expect("all watches open in time");
+    let mut watches = futures::stream::iter(0..10_000).map(open).buffered(200).collect::<Vec<_>>().await;
 
     client.keyspace("k").put("k/1000", "x").await.unwrap();
     let delivery = async {

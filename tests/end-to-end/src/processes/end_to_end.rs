@@ -23,7 +23,8 @@ const OUTAGE: Duration = Duration::from_secs(4);
 /// Maximum time that a transaction stays in doubt after its coordinator was killed.
 const DOUBT: Duration = Duration::from_secs(5);
 
-#[tokio::test]
+// The commands block this thread. Other threads must keep the connections of the test alive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_processes_survives_failures_and_restarts() {
     let Some(mut world) = World::new() else { return };
     starts_without_etcd_and_waits_for_it(&mut world).await;
