@@ -19,6 +19,7 @@ use fulcrum_os::Clock;
 use fulcrum_server::lifecycle::ServiceThread;
 use fulcrum_server::routing::GroupClient;
 use fulcrum_types::NodeId;
+use futures::future::BoxFuture;
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,21 +60,25 @@ impl ShardNode {
     ///
     /// # Errors
     /// As [`ShardNode::start`].
-    pub async fn start_asking(
+    pub fn start_asking(
         network: Network,
         config: ShardNodeConfig,
         metadata: Arc<dyn Metadata>,
         clock: Arc<dyn Clock>,
         groups: Option<Arc<dyn GroupClient>>,
-    ) -> Result<RunningShardNode, StartError> {
-        config.validate()?;
-        let node = config.node();
-        let signals = StopSignals::default();
-        let thread_signals = signals.clone();
-        let open = move || startup::start(config, metadata, clock, network, groups, thread_signals);
-        // The thread does not wait for blocking tasks, because a disk probe may hang.
-        let (endpoints, thread) = ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
-        Ok(RunningShardNode { node, endpoints, signals, thread })
+    ) -> BoxFuture<'static, Result<RunningShardNode, StartError>> {
+        // Without the box, each crate that starts a node would compile the whole event loop again.
+        Box::pin(async move {
+            config.validate()?;
+            let node = config.node();
+            let signals = StopSignals::default();
+            let thread_signals = signals.clone();
+            let open = move || startup::start(config, metadata, clock, network, groups, thread_signals);
+            // The thread does not wait for blocking tasks, because a disk probe may hang.
+            let (endpoints, thread) =
+                ServiceThread::start(format!("shard-node-{}", node.0), Duration::ZERO, open).await?;
+            Ok(RunningShardNode { node, endpoints, signals, thread })
+        })
     }
 }
 

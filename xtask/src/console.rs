@@ -1,7 +1,7 @@
 //! `cargo xtask console test`: tests the web console in a headless Chromium.
 //!
-//! The tests are in `tests/end-to-end/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd themselves. This
-//! module finds the browser, installs the packages that drive it, and builds the programs.
+//! The tests are in `tests/end-to-end/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd
+//! themselves. This module finds the browser, installs the packages that drive it, and builds the programs.
 
 use std::path::PathBuf;
 use std::process::Command;

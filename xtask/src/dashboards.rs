@@ -4,8 +4,8 @@
 //! without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
-//! node ([`scenario`]), and stops the cluster. The tests in `tests/end-to-end/dashboards` then display the recorded data with
-//! Grafana's library. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
+//! node ([`scenario`]), and stops the cluster. The tests in `tests/end-to-end/dashboards` then display the recorded
+//! data with Grafana's library. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
 //!
 //! Prometheus comes from the system. If it is missing, apt-get downloads Debian's package into `target/prometheus`.
 

@@ -7,8 +7,8 @@
 //! Reading order: [`tasks`] implements the most common commands, [`report`] prints their steps, [`dependencies`] and
 //! [`tidy`] contain the checks of the repository.
 
-mod suite;
 mod tasks;
+mod test;
 
 mod dependencies;
 mod mutants;
@@ -49,8 +49,8 @@ use clap::{Args, Parser, Subcommand};
 #[command(
     name = "cargo xtask",
     bin_name = "cargo xtask",
-    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both, and `site`.\n\
-                  `.ci/run` also runs `k8s test`, `deploy check` and `clients` if their tools are available.\n\
+    after_help = "A change is ready when `cargo xtask test --all` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
+                  It also runs `site`, `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
 struct Cli {
@@ -60,14 +60,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests: unit tests, end-to-end tests, the simulations, and the planted bugs. The simulations cover all
-    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 100 seeds each, ranges and
-    /// locks with 200, and slot moves with 1,000
+    /// Run the unit, integration and end-to-end tests, the recorded seeds, and a short simulation of each kind
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
     )]
-    Test(TestArgs),
+    Test(test::TestArgs),
     /// Check format, clippy, rustdoc, dependencies, links, planted bugs and tidiness. Changes no file
     #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.\n\
                       Needs cargo-deny and lychee, or micromamba to download them.")]
@@ -178,13 +176,6 @@ enum Command {
 }
 
 #[derive(Args)]
-struct TestArgs {
-    /// Number of seeds of each simulation. Ranges and locks get twice as many, and slot moves ten times as many
-    #[arg(long, default_value_t = 100, value_name = "N")]
-    seeds: u64,
-}
-
-#[derive(Args)]
 struct PassThrough {
     /// Flags for the program
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
@@ -215,7 +206,7 @@ fn main() -> ExitCode {
 
 fn dispatch(command: Command) -> anyhow::Result<u8> {
     match command {
-        Command::Test(args) => tasks::test(args.seeds),
+        Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
         Command::Tidy => tasks::tidy(),
         Command::Dependencies => dependencies::check(),
@@ -224,8 +215,8 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Audit(args) => dependencies::audit(&args.flags),
         Command::Workflows => tasks::workflows(),
         Command::Fix => tasks::fix(),
-        Command::Sim(args) => tasks::sim(args.flags),
-        Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
+        Command::Sim(args) => tasks::simulate("sim", &args.flags),
+        Command::Conformance(args) => tasks::simulate("conformance", &args.flags),
         Command::Mutants(args) => tasks::mutants(&args.flags),
         Command::Bench(args) => bench::run(&args.flags),
         Command::Cost(args) => bench::cost(&args.flags),

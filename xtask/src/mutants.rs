@@ -9,20 +9,16 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::tidy::listed;
-use crate::workspace::{self, entries_of, root, target};
+use crate::workspace::{self, OPTIMISED, entries_of, root, target};
 
 const FOLDER: &str = "tests/mutants";
 /// The files of [`FOLDER`] that the copy compiles, and their paths in the copy.
 const ADDED: [(&str, &str); 2] =
     [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
-/// The copy inherits all other settings, because it lies inside the workspace. Incremental compilation would make its
-/// first build slower and several gigabytes larger. `CARGO_INCREMENTAL=1` enables it.
-/// Planted expressions are always in parentheses. The wrapper allows that, but rustdoc does not run through it.
+/// The copy inherits all other settings, because it lies inside the workspace.
 const CARGO_CONFIG: &str = r#"[build]
 target-dir = ".."
-incremental = false
 rustc-workspace-wrapper = "tests/mutants/rustc"
-rustdocflags = ["--allow", "unused_parens"]
 "#;
 
 /// A planted bug. The copy has a struct with the same fields, and compiles the `Debug` output of this one.
@@ -165,7 +161,8 @@ pub(crate) fn plant() -> Result<PathBuf> {
     let types = "common/types/src/lib.rs";
     changed.insert(types.into(), fs::read_to_string(root().join(types))? + "pub mod planted;\n");
     changed.insert("common/types/src/planted_bugs.rs".into(), format!("{:#?}", mutants.bugs));
-    changed.insert(".cargo/config.toml".into(), CARGO_CONFIG.into());
+    let optimised = fs::read_to_string(root().join(OPTIMISED))?;
+    changed.insert(".cargo/config.toml".into(), CARGO_CONFIG.to_owned() + &optimised);
 
     let copy = root().join("target/planted");
     let mut paths: BTreeSet<String> = listed(root())?.into_iter().filter(|path| root().join(path).is_file()).collect();

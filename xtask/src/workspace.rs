@@ -12,6 +12,12 @@ use crate::process;
 /// The version of Fulcrum.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// Cargo flags that select the features of the tests, so that a build of programs shares its libraries with them.
+pub(crate) const TEST_FEATURES: [&str; 2] = ["--features", "fulcrum-test-features/tests,fulcrum-storage/simulation"];
+
+/// The cargo configuration that optimises the simulations.
+pub(crate) const OPTIMISED: &str = ".cargo/optimised.toml";
+
 /// The folder of the root manifest.
 pub(crate) fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();

@@ -86,7 +86,8 @@ pub struct Options {
     /// Path of the etcd program
     #[arg(long, value_name = "FILE")]
     pub etcd: Option<PathBuf>,
-    /// Path of the program from tests/chaos/porcupine, which then also checks linearizability. `cargo xtask chaos` builds it
+    /// Path of the program from tests/chaos/porcupine, which then also checks linearizability.
+    /// `cargo xtask chaos` builds it
     /// if Go is installed
     #[arg(long, value_name = "FILE")]
     pub porcupine: Option<PathBuf>,

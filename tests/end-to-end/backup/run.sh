@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests backups with real processes and real S3 servers. Exits with 3 if a tool cannot be installed.
 #
-#   tests/end-to-end/backup/run.sh target/debug           loses a cluster, and restores it by the runbook; tries other servers
+#   tests/end-to-end/backup/run.sh target/debug           restores a lost cluster by the runbook; tries other servers
 #   tests/end-to-end/backup/run.sh target/debug Faults    kills processes during backups, and damages objects
 #   tests/end-to-end/backup/run.sh target/release Rates   measures backup and restore; SCALE=10 uses ten times the data
 #

@@ -35,13 +35,18 @@ pub fn find() -> Option<PathBuf> {
     named.or_else(|| on_path("etcd")).or_else(|| fetched.is_file().then_some(fetched))
 }
 
-/// The path of etcd for a test, or `None` if the test must be skipped.
+/// The path of etcd for a test, or `None` if the test is skipped. The function reports the skip.
 ///
 /// # Panics
 /// etcd is missing.
 pub fn for_tests() -> Option<PathBuf> {
     let advice = "this test needs etcd; run `cargo xtask test`, which downloads it, or set FULCRUM_ETCD to its path";
-    Some(find().expect(advice)).filter(|program| program != Path::new(WITHOUT))
+    let program = find().expect(advice);
+    if program == Path::new(WITHOUT) {
+        crate::skip::report("the test needs etcd");
+        return None;
+    }
+    Some(program)
 }
 
 /// A private etcd. The process is killed when this value is dropped.

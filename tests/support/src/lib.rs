@@ -18,6 +18,7 @@ pub mod process;
 #[cfg(feature = "proxies")]
 pub mod proxies;
 mod rng;
+pub mod skip;
 pub mod wait;
 
 pub use rng::Rng;

@@ -95,7 +95,7 @@ fn go_doc(folder: &Path) -> Result<Option<String>> {
 }
 
 fn rustdoc(folder: &Path) -> Result<Option<String>> {
-    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--lib", "--no-deps", "--locked"]);
+    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--all-features", "--lib", "--no-deps", "--locked"]);
     doc.env("RUSTDOC", root().join("xtask/src/site/rustdoc.sh")).env("FULCRUM_REFERENCE", folder);
     succeeds(&mut doc)?;
     Ok(None)

@@ -25,9 +25,7 @@ impl Xtask {
         let calls = folder.path().join("calls");
         let programs = folder.path().join("debug");
         std::fs::create_dir(&programs).unwrap();
-        for program in ["sim", "conformance", "mutants"] {
-            std::os::unix::fs::symlink(FAKE_CARGO, programs.join(program)).unwrap();
-        }
+        std::os::unix::fs::symlink(FAKE_CARGO, programs.join("sim")).unwrap();
         let release = folder.path().join("release");
         std::fs::create_dir(&release).unwrap();
         std::os::unix::fs::symlink(FAKE_CARGO, release.join("fulcrum-bench")).unwrap();
@@ -63,7 +61,8 @@ fn signal(child: &Child, signal: Signal) {
 fn flags_and_exit_codes_pass_through() {
     let mut xtask = Xtask::new(&["sim", "--seeds", "5", "--start", "7"]).env("FAKE_CARGO_EXIT", "7");
     assert_eq!(xtask.output().status.code(), Some(7));
-    assert_eq!(xtask.calls(), ["run --locked --package fulcrum-sim --bin sim -- --seeds 5 --start 7"]);
+    let [call] = &xtask.calls()[..] else { panic!("{:?}", xtask.calls()) };
+    assert!(call.starts_with("run --locked --bin sim ") && call.ends_with(" -- --seeds 5 --start 7"), "{call}");
 }
 
 #[test]
@@ -77,33 +76,20 @@ fn benchmarks_run_after_one_release_build_with_the_services() {
 
 #[test]
 fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
-    let result = "test result: FAILED. 3 passed; 1 failed; 2 ignored; 0 measured; 0 filtered out; finished in 0.00s";
+    let result = "SKIPPED a: no etcd\ntest result: FAILED. 3 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out";
     let mut xtask = Xtask::new(&["test"]).env("FAKE_CARGO_EXIT", "101").env("FAKE_CARGO_OUTPUT", result);
     let output = xtask.output();
     assert_eq!(output.status.code(), Some(101));
-    // The simulations run beside each other and beside the other tests, so the order of the calls varies.
+
+    // The simulation runs beside the other tests, so the order of the calls varies.
     let calls = xtask.calls();
-    let (tests, mut simulations): (Vec<_>, Vec<_>) =
-        calls[1..].iter().partition(|call| call.contains("--test-threads") || call.ends_with("--doc"));
-    assert_eq!(tests.len(), 2, "{calls:?}");
-    let mut programs = [
-        "--seeds 100",
-        "--mode raft --seeds 100",
-        "--mode paxos --seeds 100",
-        "--transactions --seeds 100",
-        "--moves --seeds 1000",
-        "--applications --seeds 200",
-        "--mode leaderless --seeds 100",
-        "--seeds 10",
-        "--quick",
-    ];
-    simulations.sort_unstable();
-    programs.sort_unstable();
-    assert_eq!(simulations, programs);
+    for flag in ["--test-threads", "--doc", "--all-kinds --seeds 2"] {
+        assert_eq!(calls.iter().filter(|call| call.contains(flag)).count(), 1, "{flag}: {calls:?}");
+    }
+
+    // Each of the three programs has printed the same result.
     let shown = String::from_utf8_lossy(&output.stdout);
-    assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
-    // Each of the 11 programs has printed the same result.
-    assert_eq!(shown.lines().last(), Some("33 passed, 11 failed, 22 ignored"), "{shown}");
+    assert!(shown.contains("skipped a: no etcd\n8 passed, 3 failed, 1 skipped, 0 ignored\n"), "{shown}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ struct Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(planted), ignore = "needs the copy of the workspace; run `cargo xtask test`")]
+#[cfg_attr(not(planted), ignore = "needs the copy of the workspace; run `cargo xtask test --all`")]
 async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
     let Some(world) = World::new() else { return };
     let mut cluster = Cluster::start(world).await;

@@ -439,13 +439,14 @@ fn replacement_loses_a_write(world: World) -> bool {
 
 #[test]
 fn quorums_intersect_across_a_replacement() {
-    let world = || World::new(1, options(Conflicts::Siblings, MAJORITIES));
-    assert!(!replacement_loses_a_write(world()));
-    #[cfg(planted)]
-    {
-        let _active = fulcrum_types::planted::activate("SmallQuorumInChange");
-        assert!(replacement_loses_a_write(world()));
-    }
+    assert!(!replacement_loses_a_write(World::new(1, options(Conflicts::Siblings, MAJORITIES))));
+}
+
+#[cfg(planted)]
+#[test]
+fn a_small_quorum_loses_a_write_across_a_replacement() {
+    let _active = fulcrum_types::planted::activate("SmallQuorumInChange");
+    assert!(replacement_loses_a_write(World::new(1, options(Conflicts::Siblings, MAJORITIES))));
 }
 
 #[test]

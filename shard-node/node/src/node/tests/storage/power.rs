@@ -151,7 +151,7 @@ fn a_power_loss_at_any_fsync_loses_no_acknowledged_write() {
     }
     // The test tells files apart by their inodes, and only this file system never reuses them.
     let (Ok(disk), tools) = (tempfile::tempdir_in("/dev/shm"), tempfile::tempdir().unwrap()) else {
-        return eprintln!("skipped: the test needs Linux");
+        return fulcrum_test_support::skip::report("the test needs Linux");
     };
     fs::write(tools.path().join("stop.c"), LIBRARY).unwrap();
     let compiled =
