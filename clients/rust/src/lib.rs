@@ -29,15 +29,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Path of a request
-//!
-//! - `get` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
-//! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
-//!   `client_id`.
-//! - `routers` chooses the `link` to a router, whose connection `transport` implements.
-//! - `rpc` defines the methods. `calls` has the streams that gets, puts, deletes and transactions share. `pages`
-//!   handles the streams of scans and cuts.
-//! - `answer` defines the responses.
+//! # Retries, connections and memory
 //!
 //! A write is never applied twice. [`Error::action`] tells what to do about an error. After [`Error::Unknown`],
 //! [`Client::outcome`] tells whether the write was applied. After [`Error::UnknownTransaction`],
@@ -50,86 +42,58 @@
 
 #![warn(clippy::missing_errors_doc)]
 
-// Keys and values.
-mod codec;
-mod into_bytes;
-mod tuple_key;
-mod typed;
+// The modules form layers. Each uses only the earlier ones, and `timers`. A layer can add methods to the types of
+// earlier layers, such as `Keyspace::lock`.
+//
+// Throughout the crate, `deadline` is a time limit, and `until` is the instant at which it ends.
+mod timers;
 
-// Requests.
-mod batch_write;
-mod delete_range;
-mod get;
-mod keyspace;
-mod lease;
-mod lock;
-mod options;
-mod pages;
-mod pipeline;
-mod scan;
-mod transaction;
-mod update;
-mod watch;
-mod write;
+// 1. Keys, values, responses and errors.
+mod values;
 
-// Attempts and retries.
-mod backoff;
-mod calls;
-mod causal;
-mod client;
-mod client_id;
-mod repeats;
-mod retry;
+// 2. Single attempts at a router.
+mod connection;
 
-// Connections.
-mod link;
-mod routers;
-mod rpc;
-mod transport;
+// 3. Retries.
+mod dispatch;
 
-// Responses.
-mod answer;
-mod session;
+// 4. `Client` and `Keyspace`.
+mod handles;
 
-// Operators, settings and errors.
-mod admin;
-mod backup;
-mod config;
-#[cfg(feature = "tracing-opentelemetry")]
-mod current_span;
-mod error;
-mod token;
-mod tokens;
+// 5. Gets, writes, scans and pipelines.
+mod requests;
 
-pub use admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, LostEntry};
-pub use answer::{
-    BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, SiblingsResult, WriteResult,
-};
-pub use backup::{Cut, CutGroup, CutPages};
-pub use batch_write::BatchWrite;
-pub use client::Client;
-pub use codec::{Codec, CodecError, Json, Text};
-pub use config::{Config, Tls};
-pub use delete_range::{DeleteProgress, DeleteRange};
-pub use error::{Error, UnfinishedWrite};
-pub use get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
-pub use into_bytes::IntoBytes;
-pub use keyspace::Keyspace;
-pub use lease::Lease;
-pub use lock::{Lock, LockRequest};
-pub use pipeline::{PendingResponse, Pipeline};
-pub use scan::{Page, Range, Row, Scan};
-pub use session::Session;
-pub use token::Token;
-pub use tokens::NewToken;
-pub use transaction::{
+// 6. Transactions, locks, watches, typed values and the calls for operators.
+mod features;
+
+pub use connection::config::{Config, Tls};
+pub use connection::token::Token;
+pub use features::admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, LostEntry, NewToken};
+pub use features::backup::{Cut, CutGroup, CutPages};
+pub use features::lease::Lease;
+pub use features::lock::{Lock, LockRequest};
+pub use features::transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
-    TransactionScan, Transactions, TypedTransaction, UnfinishedTransaction,
+    TransactionScan, Transactions, TypedTransaction,
 };
-pub use tuple_key::{KeyPart, Part, Partition, TupleKey};
-pub use typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
-pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
-pub use write::Write;
+pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
+pub use features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
+pub use handles::client::Client;
+pub use handles::keyspace::Keyspace;
+pub use requests::batch_write::BatchWrite;
+pub use requests::delete_range::{DeleteProgress, DeleteRange};
+pub use requests::get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
+pub use requests::pipeline::{PendingResponse, Pipeline};
+pub use requests::scan::{Page, Range, Row, Scan};
+pub use requests::write::Write;
+pub use values::answer::{BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, WriteResult};
+pub use values::codec::{Codec, CodecError, Json, Text};
+pub use values::error::Error;
+pub use values::into_bytes::IntoBytes;
+pub use values::session::Session;
+pub use values::siblings::SiblingsResult;
+pub use values::tuple_key::{KeyPart, Part, Partition, TupleKey};
+pub use values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 
 pub use bytes::Bytes;
 pub use fulcrum_api::wire::v1::list_moves_response::{Move as MoveInfo, Report as ScaleReport};

@@ -1,0 +1,87 @@
+//! The gRPC calls of the client, and the meaning of their failures.
+
+use crate::connection::transport::Transport;
+use fulcrum_api::error::AttemptError;
+use fulcrum_api::wire::status;
+use fulcrum_api::wire::v1::admin_client::AdminClient;
+use fulcrum_api::wire::v1::backup_client::BackupClient;
+use fulcrum_api::wire::v1::kv_client::KvClient;
+use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
+use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_types::RequestError;
+use std::error::Error as _;
+use std::future::Future;
+use std::time::Duration;
+use tonic::{Response, Status};
+
+pub(crate) fn kv(transport: Transport) -> KvClient<Transport> {
+    KvClient::new(transport).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+pub(crate) fn admin(transport: Transport) -> AdminClient<Transport> {
+    AdminClient::new(transport).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+pub(crate) fn backup(transport: Transport) -> BackupClient<Transport> {
+    BackupClient::new(transport).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+pub(crate) fn transactions(transport: Transport) -> TransactionsClient<Transport> {
+    TransactionsClient::new(transport).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// Converts the status of a failed attempt. The status comes from the server or from tonic.
+pub(crate) fn call_failure(status: &Status) -> AttemptError {
+    if is_connect_error(status) {
+        return AttemptError::NotSent(status.message().to_owned());
+    }
+    match status::error_from_status(status) {
+        RequestError::Unknown { reason } => AttemptError::Lost(reason),
+        error => AttemptError::Rejected(error),
+    }
+}
+
+/// Waits up to `limit` until the server accepts a stream, and returns the stream of its responses.
+pub(crate) async fn wait_until_accepted<T>(
+    limit: Duration,
+    opening: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, AttemptError> {
+    match tokio::time::timeout(limit, opening).await {
+        Ok(opened) => opened.map(Response::into_inner).map_err(|status| opening_failure(&status)),
+        Err(_) => {
+            Err(AttemptError::NotSent(format!("the server did not accept the stream within {} s", limit.as_secs())))
+        }
+    }
+}
+
+/// Converts the status of a stream that could not be opened. Nothing was sent on it. An authentication error is final,
+/// because every router rejects the same token. After any other error, another router may accept the stream.
+fn opening_failure(status: &Status) -> AttemptError {
+    match status::error_from_status(status) {
+        error @ RequestError::Unauthenticated => AttemptError::Rejected(error),
+        _ => AttemptError::NotSent(status.message().to_owned()),
+    }
+}
+
+/// Converts the gRPC status of a broken stream to an `AttemptError`. If the token has expired or was revoked, returns
+/// `Lost` instead of `Rejected`, because requests already sent on the stream may have been applied.
+pub(crate) fn stream_failure(status: &Status) -> AttemptError {
+    match call_failure(status) {
+        AttemptError::Rejected(RequestError::Unauthenticated) => {
+            AttemptError::Lost("the token was revoked or has expired".into())
+        }
+        other => other,
+    }
+}
+
+/// Whether the attempt failed because no connection could be made.
+fn is_connect_error(status: &Status) -> bool {
+    let mut source = status.source();
+    while let Some(error) = source {
+        if error.is::<tonic::ConnectError>() {
+            return true;
+        }
+        source = error.source();
+    }
+    false
+}

@@ -1,0 +1,196 @@
+//! Batches of writes. In a leaderless keyspace, the client first reads their [causal contexts](super::causal).
+//!
+//! Two puts of one key with the same context would become siblings, so the client sends only the last one. The caller
+//! still gets one result for each write:
+//!
+//! | Caller's write | Sent as | [`ResultSource`] |
+//! | --- | --- | --- |
+//! | 0: put `a` | | `ReplacedBy(2)` |
+//! | 1: put `b` | 0 | `Sent(0)` |
+//! | 2: put `a` | 1 | `Sent(1)` |
+
+use crate::handles::keyspace::Keyspace;
+use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
+use crate::requests::causal::{check_ordered, context_read_options};
+use crate::values::answer::{BatchSiblingsResult, BatchWriteResult};
+use crate::values::error::Error;
+use crate::values::ttl::check_ttl_of;
+use bytes::Bytes;
+use fulcrum_api::wire::v1;
+use fulcrum_types::{Condition, RequestError, WriteOp, WriteOutcome};
+use futures::future::BoxFuture;
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A batch of writes. Await it to send it.
+///
+/// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
+/// these writes have the same key, it sends only the last one, and reports its result for all of them.
+///
+/// The keys and values of a batch have at most 8 MiB. A batch can also extend expiries, with [`WriteOp::renew`].
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::{Mutation, WriteOp};
+///
+/// let deletes = ["order:1", "order:2"].map(|key| WriteOp::new(key, Mutation::Delete));
+/// let failed = orders.batch_write(deletes).await?.items.iter().filter(|item| item.is_err()).count();
+/// # Ok(()) }
+/// ```
+#[must_use = "a request is sent when awaited"]
+pub struct BatchWrite<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    ops: Vec<WriteOp>,
+    is_blind: bool,
+}
+
+impl<'a> BatchWrite<'a> {
+    deadline_method!();
+    write_quorum_method!();
+
+    pub(crate) fn new(keyspace: &'a Keyspace, ops: Vec<WriteOp>) -> Self {
+        Self { keyspace, options: keyspace.options.clone(), ops, is_blind: false }
+    }
+
+    /// Sends the writes as they are, without reading contexts first. See [`Write::blind`](crate::Write::blind).
+    pub fn blind(mut self) -> Self {
+        self.is_blind = true;
+        self
+    }
+
+    /// Sends the batch. Only a leaderless keyspace needs the contexts first.
+    async fn send(self) -> Result<BatchWriteResult, Error> {
+        self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
+        let until = self.keyspace.client.inner.until(self.options.deadline);
+        let is_leaderless = self.keyspace.is_leaderless(until).await?;
+        let lacks_contexts = self.ops.iter().any(|op| self.needs_context(op));
+        if is_leaderless && lacks_contexts {
+            return self.send_with_contexts(until).await;
+        }
+
+        let written = self.send_ops(&self.ops, until).await?;
+        if lacks_contexts {
+            // The keyspace may have been dropped and created again as leaderless.
+            written.receipts.iter().try_for_each(check_ordered)?;
+        }
+        Ok(written)
+    }
+
+    /// Whether the client must supply the context of this write in a leaderless keyspace.
+    fn needs_context(&self, op: &WriteOp) -> bool {
+        !self.is_blind && op.context.is_empty() && op.condition == Condition::None && !op.is_increment()
+    }
+
+    /// Reads the missing contexts, and sends the writes whose context could be read.
+    async fn send_with_contexts(&self, until: Instant) -> Result<BatchWriteResult, Error> {
+        // Each key is read once, however often the batch writes it.
+        let mut last_positions = HashMap::new();
+        for (position, op) in self.ops.iter().enumerate() {
+            if self.needs_context(op) {
+                last_positions.insert(&op.key, position);
+            }
+        }
+        let keys: Vec<Bytes> = last_positions.keys().copied().cloned().collect();
+        let read = self.read_contexts(&keys, until).await?;
+        let mut reads_by_key: HashMap<&Bytes, _> = keys.iter().zip(read.items).collect();
+
+        // The read can reveal that the keyspace was created again as ordered. No write is skipped then, because each
+        // has its own result, and a condition can depend on an earlier write.
+        let skips_replaced = read.receipts.iter().any(|receipt| !receipt.mode.is_ordered());
+        let mut to_send = Vec::new();
+        let mut sources = Vec::with_capacity(self.ops.len());
+        for (position, op) in self.ops.iter().enumerate() {
+            let mut op = op.clone();
+            if self.needs_context(&op) {
+                let last_position = last_positions[&op.key];
+                if skips_replaced && position < last_position {
+                    sources.push(ResultSource::ReplacedBy(last_position));
+                    continue;
+                }
+                match reads_by_key.remove(&op.key) {
+                    Some(Ok(siblings)) => op.context = siblings.context,
+                    Some(Err(error)) => {
+                        sources.push(ResultSource::FailedRead(error));
+                        continue;
+                    }
+                    // The keyspace is ordered, and an earlier write of the key has used the read.
+                    None => {}
+                }
+            }
+            sources.push(ResultSource::Sent(to_send.len()));
+            to_send.push(op);
+        }
+
+        // Send the remaining writes, and map their results back to the caller's positions.
+        let sent =
+            if to_send.is_empty() { BatchWriteResult::default() } else { self.send_ops(&to_send, until).await? };
+        let items = sources.iter().map(|source| source.result(&sources, &sent)).collect();
+        Ok(BatchWriteResult { items, ..sent })
+    }
+
+    /// Reads the siblings and the causal context of each key.
+    async fn read_contexts(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {
+        if keys.is_empty() {
+            return Ok(BatchSiblingsResult::default());
+        }
+
+        let request = v1::BatchGetRequest {
+            keyspace: self.keyspace.name.clone(),
+            keys: keys.to_vec(),
+            options: Some(context_read_options(self.options.session_token())),
+        };
+        let answer = self.keyspace.client.inner.call(&request, until).await?;
+        BatchSiblingsResult::from_wire(answer, keys.len())
+    }
+
+    /// Sends writes as one request under a new idempotency key, and records the receipts in the session.
+    async fn send_ops(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
+        let inner = &self.keyspace.client.inner;
+        let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
+
+        // The writes make the known contexts obsolete, even if the response is lost.
+        for key in &keys {
+            self.options.contexts.take(key);
+        }
+
+        let first_key = keys.first().cloned().unwrap_or_default();
+        let send = |idempotency| {
+            let request = v1::BatchWriteRequest {
+                keyspace: self.keyspace.name.clone(),
+                writes: ops.iter().cloned().map(Into::into).collect(),
+                idempotency: Some(idempotency),
+                session: self.options.session_token(),
+                write_quorum: self.options.write_quorum,
+            };
+            async move { inner.call(&request, until).await }
+        };
+        let (answer, key_guard) = self.keyspace.send_write(&first_key, until, send).await?;
+
+        let written = BatchWriteResult::from_wire(answer, &self.keyspace.name, keys, key_guard)?;
+        self.options.observe_all(&written.receipts);
+        Ok(written)
+    }
+}
+into_future!(BatchWrite -> BatchWriteResult);
+
+/// Where the result of a caller's write comes from.
+enum ResultSource {
+    /// The write at this position of the batch that is sent.
+    Sent(usize),
+    /// The caller's write at this later position, which has the same key.
+    ReplacedBy(usize),
+    /// The write is not sent, because its context could not be read.
+    FailedRead(RequestError),
+}
+
+impl ResultSource {
+    fn result(&self, sources: &[Self], sent: &BatchWriteResult) -> Result<WriteOutcome, RequestError> {
+        match self {
+            Self::Sent(position) => sent.items[*position].clone(),
+            Self::ReplacedBy(position) => sources[*position].result(sources, sent),
+            Self::FailedRead(error) => Err(error.clone()),
+        }
+    }
+}

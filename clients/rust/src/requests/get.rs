@@ -1,0 +1,204 @@
+//! Requests that read keys by name: gets and batches of gets. Each has a variant that returns all siblings.
+
+use crate::dispatch::retry::FinalError;
+use crate::handles::keyspace::Keyspace;
+use crate::handles::options::{RequestOptions, deadline_method, into_future, level_methods};
+use crate::requests::causal::ContextPlan;
+use crate::requests::pipeline::{PendingResponse, Pipeline};
+use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult};
+use crate::values::error::Error;
+use crate::values::siblings::SiblingsResult;
+use bytes::Bytes;
+use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
+use fulcrum_types::Level;
+use futures::future::BoxFuture;
+use std::time::Duration;
+
+/// A get request. Await it to send it.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::Level;
+/// use std::time::Duration;
+///
+/// let got = orders.get("order:1").at(Level::Bounded(Duration::from_millis(500))).or_at(Level::Eventual).await?;
+/// println!("{:?}, with the receipt {:?}", got.value, got.receipt);
+/// # Ok(()) }
+/// ```
+#[must_use = "a request is sent when awaited"]
+pub struct Get<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    key: Bytes,
+}
+
+impl<'a> Get<'a> {
+    level_methods!();
+    deadline_method!();
+
+    pub(crate) fn new(keyspace: &'a Keyspace, key: Bytes) -> Self {
+        Self { keyspace, options: keyspace.options.clone(), key }
+    }
+
+    /// Returns all values of the key instead of [`Error::Conflict`]. In an ordered keyspace, a key has at most one.
+    pub fn siblings(self) -> GetSiblings<'a> {
+        GetSiblings(self)
+    }
+
+    fn request(&self) -> v1::GetRequest {
+        v1::GetRequest {
+            keyspace: self.keyspace.name.clone(),
+            key: self.key.clone(),
+            options: self.options.read_options(),
+        }
+    }
+
+    /// Sends the request. Same as awaiting it, but without boxing the future.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if the key has siblings. [`Error::Request`] if the keyspace does not exist, or if no replica
+    /// can prove an accepted level before the deadline.
+    pub async fn send(self) -> Result<GetResult, Error> {
+        let inner = &self.keyspace.client.inner;
+        let until = inner.until(self.options.deadline);
+        let answer = inner.call(&self.request(), until).await?;
+        self.options.finish_get(&self.key, answer)
+    }
+
+    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
+    /// response.
+    ///
+    /// # Errors
+    /// The pipeline stays full until the deadline.
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
+        self.submit_as(pipeline, |result| result).await
+    }
+
+    /// Submits the request. `convert` gives the result its type.
+    async fn submit_as<T: Send + 'static>(
+        self,
+        pipeline: &Pipeline,
+        convert: impl FnOnce(Result<GetResult, Error>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<PendingResponse<T>, Error> {
+        let until = self.keyspace.client.inner.until(self.options.deadline);
+        let op = Op::Get(self.request());
+
+        let Self { options, key, .. } = self;
+        let finish = move |result: Result<Answer, FinalError>| match result? {
+            Answer::Get(response) => convert(options.finish_get(&key, response)),
+            _ => Err(Malformed("unexpected response type for a get".into()).into()),
+        };
+        pipeline.submit(op, ContextPlan::Unneeded, until, finish).await
+    }
+}
+into_future!(Get -> GetResult);
+
+/// A get request that returns all values of the key. Await it to send it.
+///
+/// ```no_run
+/// # async fn example(carts: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// let read = carts.get("alice").siblings().await?;
+/// carts.put("alice", "apples, pears").replacing(&read).await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "a request is sent when awaited"]
+pub struct GetSiblings<'a>(Get<'a>);
+
+impl GetSiblings<'_> {
+    /// Sends the request. Same as awaiting it, but without boxing the future.
+    ///
+    /// # Errors
+    /// As for [`Get::send`], except for [`Error::Conflict`].
+    pub async fn send(self) -> Result<SiblingsResult, Error> {
+        SiblingsResult::from_get(self.0.send().await)
+    }
+
+    /// Submits the request to a pipeline. See [`Get::submit`].
+    ///
+    /// # Errors
+    /// The pipeline stays full until the deadline.
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
+        self.0.submit_as(pipeline, SiblingsResult::from_get).await
+    }
+}
+into_future!(GetSiblings -> SiblingsResult);
+
+/// A batch of gets. Await it to send it.
+///
+/// The response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
+/// them in another batch.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// for item in orders.batch_get(["order:1", "order:2"]).await?.items {
+///     println!("{item:?}");
+/// }
+/// # Ok(()) }
+/// ```
+#[must_use = "a request is sent when awaited"]
+pub struct BatchGet<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    keys: Vec<Bytes>,
+}
+
+impl<'a> BatchGet<'a> {
+    level_methods!();
+    deadline_method!();
+
+    pub(crate) fn new(keyspace: &'a Keyspace, keys: Vec<Bytes>) -> Self {
+        Self { keyspace, options: keyspace.options.clone(), keys }
+    }
+
+    pub(crate) fn keys(&self) -> &[Bytes] {
+        &self.keys
+    }
+
+    /// Returns all values of each key. Otherwise the whole batch fails with [`Error::Conflict`] if a key has siblings.
+    pub fn siblings(self) -> BatchGetSiblings<'a> {
+        BatchGetSiblings(self)
+    }
+
+    async fn send(self) -> Result<BatchGetResult, Error> {
+        let answer = self.fetch().await?;
+        let result = BatchGetResult::from_wire(answer, &self.keys);
+
+        match &result {
+            Ok(batch) => self.options.observe_all(&batch.receipts),
+            Err(Error::Conflict(conflict)) => self.options.observe(&conflict.receipt),
+            Err(_) => {}
+        }
+        result
+    }
+
+    async fn fetch(&self) -> Result<v1::BatchGetResponse, Error> {
+        let inner = &self.keyspace.client.inner;
+        let request = v1::BatchGetRequest {
+            keyspace: self.keyspace.name.clone(),
+            keys: self.keys.clone(),
+            options: self.options.read_options(),
+        };
+        let answer = inner.call(&request, inner.until(self.options.deadline)).await?;
+
+        // A known context is outdated if the read has seen another one.
+        for (key, item) in self.keys.iter().zip(&answer.items) {
+            self.options.contexts.forget_if_different(key, &item.context);
+        }
+        Ok(answer)
+    }
+}
+into_future!(BatchGet -> BatchGetResult);
+
+/// A batch of gets that returns all values of each key. Await it to send it.
+#[must_use = "a request is sent when awaited"]
+pub struct BatchGetSiblings<'a>(BatchGet<'a>);
+
+impl BatchGetSiblings<'_> {
+    async fn send(self) -> Result<BatchSiblingsResult, Error> {
+        let result = BatchSiblingsResult::from_wire(self.0.fetch().await?, self.0.keys.len())?;
+        self.0.options.observe_all(&result.receipts);
+        Ok(result)
+    }
+}
+into_future!(BatchGetSiblings -> BatchSiblingsResult);

@@ -1,0 +1,352 @@
+//! Scans: read the keys of a keyspace in order, across all its groups, page by page.
+//!
+//! Each page carries a resume token, which is valid at any router and at any time. If a stream breaks, the client
+//! resumes the scan with it. A caller can also store the token and resume in another process.
+//!
+//! Each group is read at the requested consistency level. A scan is not a snapshot.
+
+use crate::connection::rpc;
+use crate::dispatch::pages::Pages;
+use crate::handles::keyspace::Keyspace;
+use crate::handles::options::{RequestOptions, deadline_method, level_methods};
+use crate::values::answer::receipts;
+use crate::values::error::Error;
+use crate::values::into_bytes::IntoBytes;
+use crate::values::tuple_key::TupleKey;
+use bytes::Bytes;
+use fulcrum_api::trace::Span;
+use fulcrum_api::wire::trace::into_metadata;
+use fulcrum_api::wire::{Malformed, v1};
+use fulcrum_types::{Level, Receipt, VersionedValue};
+use futures::stream::{self, Stream, TryStreamExt};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Request;
+
+/// A scan of at most this many rows asks for its first page on the shared stream. That page is usually the only one.
+const SHORT_ROWS: u64 = 256;
+
+/// A range of keys. A prefix with a whole partition key, such as `order/{1001}/`, needs only one group.
+///
+/// ```
+/// use fulcrum_client::{Partition, Range};
+///
+/// let recent = Range::prefix(("order", Partition(1001))).starting_at(("order", Partition(1001), 2026));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Range {
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) prefix: Bytes,
+    /// Whether the caller has passed an empty prefix or bound. It limits nothing, so a range delete rejects it.
+    pub(crate) has_empty_bound: bool,
+}
+
+impl Range {
+    /// All keys.
+    #[must_use]
+    pub fn all() -> Self {
+        Self::default()
+    }
+
+    /// All keys from `start` on.
+    #[must_use]
+    pub fn from(start: impl IntoBytes) -> Self {
+        Self::all().starting_at(start)
+    }
+
+    /// All keys from `start` (inclusive) to `end` (exclusive).
+    #[must_use]
+    pub fn between(start: impl IntoBytes, end: impl IntoBytes) -> Self {
+        Self::from(start).ending_before(end)
+    }
+
+    /// All keys with this prefix.
+    #[must_use]
+    pub fn prefix(prefix: impl IntoBytes) -> Self {
+        let prefix = prefix.into_bytes();
+        Self { has_empty_bound: prefix.is_empty(), prefix, ..Self::default() }
+    }
+
+    /// Leaves out the keys below `start`.
+    #[must_use]
+    pub fn starting_at(self, start: impl IntoBytes) -> Self {
+        let start = start.into_bytes();
+        Self { has_empty_bound: self.has_empty_bound || start.is_empty(), start, ..self }
+    }
+
+    /// Leaves out `end` and the keys above it.
+    #[must_use]
+    pub fn ending_before(self, end: impl IntoBytes) -> Self {
+        let end = end.into_bytes();
+        Self { has_empty_bound: self.has_empty_bound || end.is_empty(), end, ..self }
+    }
+}
+
+/// A key and its value. A key with siblings has one row for each of them, consecutively and on one page.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The key.
+    pub key: Bytes,
+    /// The value.
+    pub value: VersionedValue,
+    /// Number of rows with this key. It exceeds 1 only in a leaderless keyspace.
+    pub siblings: u32,
+    /// The causal context that covers all siblings of the key. Empty in an ordered keyspace.
+    pub context: Bytes,
+}
+
+impl Row {
+    /// The parts of the key. `None` if it is not a tuple key.
+    #[must_use]
+    pub fn parts(&self) -> Option<TupleKey> {
+        TupleKey::decode(&self.key)
+    }
+
+    pub(crate) fn from_wire(key: Bytes, value: Option<v1::Value>) -> Result<Self, Malformed> {
+        let value = value.ok_or_else(|| Malformed::missing("row.value"))?.into();
+        Ok(Self { key, value, siblings: 1, context: Bytes::new() })
+    }
+}
+
+/// A page of rows, with a token to resume after it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The rows, in the order of the scan.
+    pub rows: Vec<Row>,
+    /// Number of keys in the page.
+    pub keys: u64,
+    /// Token for [`Scan::after`], to continue after this page. `None` at the end of the range.
+    pub resume: Option<Bytes>,
+    /// One receipt per group.
+    pub receipts: Vec<Receipt>,
+}
+
+impl Page {
+    fn from_wire(wire: v1::ScanPage) -> Result<Self, Malformed> {
+        // On the wire, a key with siblings is one row. Here each sibling becomes a row of its own.
+        let mut rows = Vec::with_capacity(wire.rows.len());
+        for row in wire.rows {
+            let siblings = u32::try_from(row.siblings.len()).unwrap_or(u32::MAX);
+            if siblings == 0 {
+                let context = row.context;
+                rows.push(Row { context, ..Row::from_wire(row.key, row.value)? });
+                continue;
+            }
+
+            rows.extend(row.siblings.into_iter().map(|value| Row {
+                key: row.key.clone(),
+                value: value.into(),
+                siblings,
+                context: row.context.clone(),
+            }));
+        }
+
+        Ok(Self {
+            rows,
+            keys: wire.count,
+            resume: Some(wire.resume_token).filter(|token| !token.is_empty()),
+            receipts: receipts(wire.receipts)?,
+        })
+    }
+}
+
+/// A scan. Read it with [`rows`](Scan::rows), [`pages`](Scan::pages) or [`count`](Scan::count).
+///
+/// ```no_run
+/// use fulcrum_client::{Client, Config, Range};
+/// use futures::TryStreamExt;
+///
+/// # async fn example(client: Client) -> Result<(), fulcrum_client::Error> {
+/// let orders = client.keyspace("orders").scan(Range::prefix("order/{alice}/"));
+/// println!("{} orders, and the last 20 are:", orders.clone().count().await?);
+/// let mut rows = std::pin::pin!(orders.reverse().limit(20).rows());
+/// while let Some(row) = rows.try_next().await? {
+///     println!("{:?} = {:?}", row.key, row.value.value);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "call `rows` or `pages` to read it"]
+pub struct Scan {
+    keyspace: Keyspace,
+    range: Range,
+    options: RequestOptions,
+    limit: Option<u64>,
+    /// The token of the last page. Empty at the start of the range.
+    resume: Bytes,
+    reverse: bool,
+    keys_only: bool,
+    count_only: bool,
+}
+
+impl Scan {
+    level_methods!();
+    deadline_method!();
+
+    pub(crate) fn new(keyspace: Keyspace, range: Range) -> Self {
+        Self {
+            options: keyspace.options.clone(),
+            keyspace,
+            range,
+            limit: None,
+            resume: Bytes::new(),
+            reverse: false,
+            keys_only: false,
+            count_only: false,
+        }
+    }
+
+    /// Returns the keys in descending order.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Returns empty values, which saves their transfer. The rows keep their versions, expiries and contexts.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    /// Returns the rows of at most this many keys.
+    pub fn limit(mut self, rows: u64) -> Self {
+        self.limit = Some(rows);
+        self
+    }
+
+    /// Continues after an earlier page of the same range. `resume` is [`Page::resume`].
+    pub fn after(mut self, resume: Bytes) -> Self {
+        self.resume = resume;
+        self
+    }
+
+    /// Counts the keys, up to the [`limit`](Scan::limit). The count is not a snapshot. The deadline applies to each
+    /// page.
+    ///
+    /// # Errors
+    /// [`Error::Request`] if the keyspace does not exist, or if a group does not answer before the deadline.
+    pub async fn count(mut self) -> Result<u64, Error> {
+        self.count_only = true;
+        self.pages().try_fold(0, |keys, page| std::future::ready(Ok(keys + page.keys))).await
+    }
+
+    /// Returns the rows in order. The deadline applies to each page, not to the whole scan.
+    ///
+    /// # Errors
+    /// As for [`Scan::pages`].
+    pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
+        self.pages().map_ok(|page| stream::iter(page.rows.into_iter().map(Ok))).try_flatten()
+    }
+
+    /// Returns the pages, with their receipts and resume tokens. The deadline applies to each page, not to the whole
+    /// scan.
+    ///
+    /// # Errors
+    /// As for [`Scan::count`]. [`RequestError::HistoryLost`](crate::RequestError::HistoryLost) if the resume token
+    /// belongs to another cluster or keyspace. An error ends the stream.
+    pub fn pages(self) -> impl Stream<Item = Result<Page, Error>> + Send + 'static {
+        let inner = &self.keyspace.client.inner;
+        let span = match self.limit {
+            Some(0) => Span::none(),
+            _ => inner.start_span("fulcrum.v1.Kv/Scan"),
+        };
+        let cursor = ScanCursor {
+            keys_left: self.limit,
+            tries_shared_stream: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
+            is_finished: self.limit == Some(0),
+            pages: Pages::new(inner.until(self.options.deadline)).with_span(span),
+            scan: self,
+        };
+
+        stream::try_unfold(cursor, |mut cursor| async move {
+            let page = cursor.next().await?;
+            Ok(page.map(|page| (page, cursor)))
+        })
+    }
+}
+
+/// A running scan. `scan.resume` is its position.
+struct ScanCursor {
+    scan: Scan,
+    /// What remains of the limit.
+    keys_left: Option<u64>,
+    /// Whether the next page is the first one of a short scan.
+    tries_shared_stream: bool,
+    is_finished: bool,
+    pages: Pages<v1::ScanPage>,
+}
+
+impl ScanCursor {
+    /// Fetches the next page. Returns `None` at the end of the range or of the limit.
+    async fn next(&mut self) -> Result<Option<Page>, Error> {
+        if self.is_finished {
+            return Ok(None);
+        }
+        let scan = &self.scan;
+        let request = self.request();
+
+        if self.tries_shared_stream {
+            self.tries_shared_stream = false;
+            if let Some(wire) = self.pages.try_shared_stream(&scan.keyspace.client.inner, &request).await? {
+                return self.advance(wire).map(Some);
+            }
+        }
+
+        // Other pages arrive on a stream of their own. `Pages` calls `open` whenever it needs a new one.
+        let trace = self.pages.trace_context();
+        let open = |router, until: Instant| {
+            let mut request = Request::new(request.clone());
+            into_metadata(trace, request.metadata_mut());
+            request.set_timeout(until.saturating_duration_since(Instant::now()));
+            async move { rpc::kv(router).scan(request).await }
+        };
+        let wire = self.pages.next(&scan.keyspace.client.inner, open).await?;
+        self.advance(wire).map(Some)
+    }
+
+    /// The request for all remaining rows.
+    fn request(&self) -> v1::ScanRequest {
+        let scan = &self.scan;
+        v1::ScanRequest {
+            keyspace: scan.keyspace.name.clone(),
+            start: scan.range.start.clone(),
+            end: scan.range.end.clone(),
+            prefix: scan.range.prefix.clone(),
+            limit: self.keys_left.unwrap_or(0),
+            resume_token: scan.resume.clone(),
+            options: scan.options.read_options(),
+            reverse: scan.reverse,
+            keys_only: scan.keys_only,
+            count_only: scan.count_only,
+        }
+    }
+
+    /// Moves the cursor behind a page that has arrived.
+    fn advance(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
+        // A cached causal context is outdated if the scan has seen another one.
+        for row in &wire.rows {
+            self.scan.options.contexts.forget_if_different(&row.key, &row.context);
+        }
+        let page = Page::from_wire(wire)?;
+        self.scan.options.observe_all(&page.receipts);
+
+        // The scan ends with the range or with the limit.
+        if let Some(keys_left) = &mut self.keys_left {
+            *keys_left = keys_left.saturating_sub(page.keys);
+        }
+        match &page.resume {
+            Some(token) => self.scan.resume = token.clone(),
+            None => self.is_finished = true,
+        }
+        self.is_finished |= self.keys_left == Some(0);
+        if self.is_finished {
+            self.pages.end_span();
+        }
+
+        // The next page gets the whole deadline again.
+        let deadline = self.scan.options.deadline;
+        self.pages.begin_page(self.scan.keyspace.client.inner.until(deadline));
+        Ok(page)
+    }
+}

@@ -1,0 +1,219 @@
+//! Requests that change one key: puts, deletes and increments.
+//!
+//! A write passes these steps:
+//!
+//! 1. The methods of [`Write`] collect its options. The first option that does not fit fails the write.
+//! 2. The write gets a [`ContextPlan`]. In a leaderless keyspace, its causal context names the values that it replaces.
+//! 3. The client sends the write, with one idempotency key for all attempts. [`wire`] builds the message.
+//! 4. A [`SentWrite`] converts the response, and records it in the session and the known contexts.
+
+mod sent;
+mod wire;
+
+use crate::handles::keyspace::Keyspace;
+use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
+use crate::requests::causal::ContextPlan;
+use crate::requests::pipeline::{PendingResponse, Pipeline};
+use crate::values::answer::WriteResult;
+use crate::values::error::Error;
+use crate::values::siblings::SiblingsResult;
+use crate::values::ttl::check_ttl_of;
+use bytes::Bytes;
+use fulcrum_types::{Condition, Mutation, WriteOp};
+use futures::future::BoxFuture;
+use sent::SentWrite;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A put, delete or increment. Await it to send it.
+///
+/// In a leaderless keyspace, a put or delete replaces the values that its causal context covers. By default, that is
+/// the last context that this client has seen for the key. If the client knows none, it reads the key first, which
+/// needs the read right. Such a write can replace a value that the caller has never seen. [`Keyspace::update`] and
+/// [`Write::context`] never do that.
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::Condition;
+/// use std::time::Duration;
+///
+/// let written = orders.put("lock", "alice").only_if(Condition::Absent).expires_in(Duration::from_secs(30)).await?;
+/// println!("took the lock: {}", written.applied());
+/// # Ok(()) }
+/// ```
+#[must_use = "a request is sent when awaited"]
+pub struct Write<'a> {
+    keyspace: &'a Keyspace,
+    options: RequestOptions,
+    op: WriteOp,
+    /// Whether the caller has chosen `op.context`, which may be empty.
+    has_chosen_context: bool,
+    /// The first mistake in the arguments. The write then fails without being sent.
+    mistake: Option<Box<Error>>,
+}
+
+impl<'a> Write<'a> {
+    deadline_method!();
+    write_quorum_method!();
+
+    pub(crate) fn new(keyspace: &'a Keyspace, op: WriteOp) -> Self {
+        Self { keyspace, options: keyspace.options.clone(), op, has_chosen_context: false, mistake: None }
+    }
+
+    /// Records a mistake in the arguments, so that the methods of the builder need not return errors.
+    pub(crate) fn failing_with(mut self, error: Error) -> Self {
+        self.mistake.get_or_insert(Box::new(error));
+        self
+    }
+
+    /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
+    /// Leaderless keyspaces have no conditions, and increments have only [`Write::at_least`].
+    pub fn only_if(mut self, condition: Condition) -> Self {
+        self.op.condition = condition;
+        self
+    }
+
+    /// Replaces only the values that this causal context covers. Other values of the leaderless key remain as siblings.
+    pub fn context(mut self, context: Bytes) -> Self {
+        self.op.context = context;
+        self.has_chosen_context = true;
+        self
+    }
+
+    /// Sends the write without a context, and without reading the key first. In a leaderless keyspace, a put then adds
+    /// a sibling, and a delete removes nothing.
+    pub fn blind(self) -> Self {
+        self.context(Bytes::new())
+    }
+
+    /// Replaces the values of an earlier read, and no others. A leaderless keyspace keeps newer values as siblings. An
+    /// ordered keyspace does not apply the write if the key has changed.
+    pub fn replacing(self, read: &SiblingsResult) -> Self {
+        if !read.receipt.mode.is_ordered() {
+            return self.context(read.context.clone());
+        }
+        match read.version {
+            Some(version) => self.only_if(Condition::VersionIs(version)),
+            None => self.only_if(Condition::Absent),
+        }
+    }
+
+    /// Lets the value expire after this time, measured by the group's replicated time. Leaderless groups use their wall
+    /// clocks. For an increment, the time applies only if it creates the key, and the keyspace must be ordered. A
+    /// time of 0 is invalid, and so is an expiry of a delete.
+    pub fn expires_in(mut self, after: Duration) -> Self {
+        let (Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. }) = &mut self.op.mutation else {
+            let reason = "`expires_in` fits no delete and no put with `expires_at_ms`; nothing was written; omit it";
+            return self.failing_with(Error::invalid(reason));
+        };
+        *ttl = Some(after);
+        self
+    }
+
+    /// Applies an increment only if the counter then has at least this value. [`WriteResult::applied`] tells whether it
+    /// was applied. The keyspace must be ordered. A put or delete with a bound is invalid.
+    pub fn at_least(mut self, bound: i64) -> Self {
+        let Mutation::Increment { at_least, .. } = &mut self.op.mutation else {
+            let reason = "only an increment has `at_least`; nothing was written; use `only_if`";
+            return self.failing_with(Error::invalid(reason));
+        };
+        *at_least = Some(bound);
+        self
+    }
+
+    /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. 0 means never, as in the
+    /// result of a read. It is valid only for a put without [`Write::expires_in`].
+    ///
+    /// A time in the past replaces the key's value with an expired one. The router rejects a time in seconds.
+    pub fn expires_at_ms(mut self, expires_at_ms: u64) -> Self {
+        let Mutation::Put { value, ttl: None } = &self.op.mutation else {
+            let reason =
+                "`expires_at_ms` fits only a put without another expiry; nothing was written; use `expires_in`";
+            return self.failing_with(Error::invalid(reason));
+        };
+        if expires_at_ms > 0 {
+            self.op.mutation = Mutation::PutUntil { value: value.clone(), expires_at_ms };
+        }
+        self
+    }
+
+    /// Sends the request. Same as awaiting it, but without boxing the future.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] if the write may have been applied. [`Error::Request`] if the cluster rejects it, for example
+    /// because too few replicas are in sync, or if an option does not fit. A condition that does not hold is no error.
+    pub async fn send(mut self) -> Result<WriteResult, Error> {
+        self.check_options()?;
+        let client = &self.keyspace.client.inner;
+        let until = client.until(self.options.deadline);
+        let plan = self.plan_context(until).await?;
+
+        let send = |idempotency| client.write_as_planned(self.to_wire(idempotency), plan, until);
+        let (response, key_guard) = self.keyspace.send_write(&self.op.key, until, send).await?;
+        SentWrite::new(self.options, self.op, plan).finish(response, key_guard.key)
+    }
+
+    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
+    /// response. In a leaderless keyspace, unanswered writes of one key are concurrent and can become siblings.
+    ///
+    /// # Errors
+    /// The pipeline stays full until the deadline, or no router issues a client id.
+    pub async fn submit(mut self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
+        self.check_options()?;
+        let client = &self.keyspace.client.inner;
+        let until = client.until(self.options.deadline);
+        let plan = self.plan_context(until).await?;
+
+        let key_guard = client.next_key(until).await?;
+        let op = self.to_wire(key_guard.key.into());
+
+        // The closure keeps the idempotency key unfinished, even if the caller drops the `PendingResponse`.
+        let keyspace = self.keyspace.name.clone();
+        let sent = SentWrite::new(self.options, self.op, plan);
+        let finish = move |result| sent.finish_pipelined(result, keyspace, key_guard);
+        pipeline.submit(op, plan, until, finish).await
+    }
+
+    /// Rejects options that do not fit the write.
+    fn check_options(&mut self) -> Result<(), Error> {
+        if let Some(mistake) = self.mistake.take() {
+            return Err(*mistake);
+        }
+        check_ttl_of(&self.op.mutation)?;
+
+        let has_context = !self.op.context.is_empty();
+        if self.op.is_increment() && (self.has_condition() || has_context) {
+            let reason = "an increment has no context, and no condition except `at_least`; it was not sent; omit them";
+            return Err(Error::Config { reason: reason.into() });
+        }
+        Ok(())
+    }
+
+    fn has_condition(&self) -> bool {
+        self.op.condition != Condition::None
+    }
+
+    /// Decides how the write gets its causal context, and moves a cached one into the write.
+    async fn plan_context(&mut self, until: Instant) -> Result<ContextPlan, Error> {
+        // Every write makes the known context obsolete, even one that does not use it.
+        let known_context = self.options.contexts.take(&self.op.key);
+
+        // Only ordered keyspaces have conditions.
+        if self.has_condition() {
+            return Ok(ContextPlan::Unneeded);
+        }
+
+        // All other writes learn the mode. It decides whether the caller can look up an unknown outcome.
+        let is_leaderless = self.keyspace.is_leaderless(until).await?;
+        if self.op.is_increment() || self.has_chosen_context {
+            return Ok(ContextPlan::Unneeded);
+        }
+
+        if let Some(context) = known_context {
+            self.op.context = context;
+            return Ok(ContextPlan::Cached);
+        }
+        Ok(if is_leaderless { ContextPlan::ReadFirst } else { ContextPlan::AssumeOrdered })
+    }
+}
+into_future!(Write -> WriteResult);

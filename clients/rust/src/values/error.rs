@@ -1,0 +1,150 @@
+//! Client errors, and what the caller should do about them.
+
+use crate::values::siblings::SiblingsResult;
+use crate::values::tuple_key::TupleKey;
+use crate::values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
+use bytes::Bytes;
+use fulcrum_api::wire::Malformed;
+use fulcrum_types::{ErrorAction, RequestError};
+use thiserror::Error;
+
+/// Why a request failed. [`Error::action`] says what to do.
+///
+/// The client has already repeated every attempt that was safe to repeat, until the deadline. Every request can fail
+/// with [`Error::Request`], [`Error::Unreachable`] or [`Error::Answer`].
+///
+/// ```no_run
+/// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
+/// use fulcrum_client::ErrorAction;
+///
+/// match orders.put("order:1", "paid").await {
+///     Ok(written) => println!("version {:?}", written.version()),
+///     Err(error) if error.action() == ErrorAction::CheckOutcome => println!("may have been applied: {error}"),
+///     Err(error) => return Err(error),
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Error)]
+pub enum Error {
+    /// A server or the client rejected the request. Nothing was applied, unless the error is [`RequestError::Unknown`].
+    #[error("{0}")]
+    Request(RequestError),
+    /// A get found siblings: several values that were written concurrently to a key of a leaderless keyspace.
+    #[error("the key has {} siblings; merge them with `update`, or write one value with their context", .0.values.len())]
+    Conflict(Box<SiblingsResult>),
+    /// The outcome of a write is unknown. Look it up with [`crate::Client::outcome`], or read the key if the keyspace
+    /// is leaderless.
+    #[error("the write may have been applied ({reason}); {} before you retry it", .write.advice())]
+    Unknown {
+        /// Reason of the last failure.
+        reason: String,
+        /// Identifies the write when the caller looks up its outcome.
+        write: UnfinishedWrite,
+    },
+    /// The deadline passed and the outcome of a transaction is unknown. Look it up with
+    /// [`crate::Client::transaction_outcome`].
+    #[error("no complete response for transaction {} ({reason}); it may have committed, so look up its outcome before you run it again", .transaction.id())]
+    UnknownTransaction {
+        /// Reason of the last failure.
+        reason: String,
+        /// Identifies the transaction when the caller looks up its outcome.
+        transaction: UnfinishedTransaction,
+    },
+    /// Every attempt of a transaction was aborted, and the deadline or the attempt limit was reached. Nothing was
+    /// applied.
+    #[error(
+        "gave up at attempt {attempts} ({last}); the transaction was not applied; retry it later or with a longer deadline"
+    )]
+    GaveUp {
+        /// Number of attempts.
+        attempts: u32,
+        /// Error of the last attempt.
+        last: RequestError,
+    },
+    /// No router answered.
+    #[error(
+        "no router responded ({reason}); the request was not applied; check the router address, or start a local cluster with `fulcrum dev`"
+    )]
+    Unreachable {
+        /// The routers that were tried, and why they failed.
+        reason: String,
+    },
+    /// The client is configured or used incorrectly.
+    #[error("{reason}")]
+    Config {
+        /// What is wrong and how to fix it.
+        reason: String,
+    },
+    /// The [`Codec`](crate::Codec) cannot decode a stored value, or cannot encode a new one. Nothing was written.
+    #[error("the codec rejects the value of {} ({reason}); nothing was written; check the value and the codec", show_key(.key))]
+    Codec {
+        /// The key of the value.
+        key: Bytes,
+        /// The message of the codec.
+        reason: String,
+    },
+    /// The client cannot decode the server's response. The server has another version, or is not a Fulcrum server.
+    #[error("cannot decode the server's response ({0}); check that client and server versions match")]
+    Answer(#[from] Malformed),
+}
+
+fn show_key(key: &[u8]) -> String {
+    TupleKey::decode(key).map_or_else(|| format!("'{}'", key.escape_ascii()), |tuple| tuple.to_string())
+}
+
+impl Error {
+    /// The error for a wrong argument, which the client rejects before it sends anything.
+    pub(crate) fn invalid(reason: &str) -> Self {
+        Error::Request(RequestError::Invalid { reason: reason.into() })
+    }
+
+    /// What the caller should do about this error.
+    #[must_use]
+    pub fn action(&self) -> ErrorAction {
+        match self {
+            Error::Request(error) => error.action(),
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
+            Error::GaveUp { .. } => ErrorAction::RestartTransaction,
+            Error::Unreachable { .. } => ErrorAction::Retry,
+            Error::Config { .. } | Error::Codec { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
+            Error::Answer(_) => ErrorAction::Operator,
+        }
+    }
+
+    /// Short stable name for scripts and metrics, as used in the wire protocol.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        match self {
+            Error::Request(error) | Error::GaveUp { last: error, .. } => error.code(),
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } => "UNKNOWN",
+            Error::Unreachable { .. } => "UNREACHABLE",
+            Error::Conflict(_) => "CONFLICT",
+            Error::Config { .. } => "CONFIG",
+            Error::Codec { .. } => "CODEC",
+            Error::Answer(_) => "ANSWER",
+        }
+    }
+
+    /// The typed error of the server, if there is one.
+    #[must_use]
+    pub fn request_error(&self) -> Option<&RequestError> {
+        match self {
+            Error::Request(error) | Error::GaveUp { last: error, .. } => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Whether it is certain that nothing was applied.
+    #[must_use]
+    pub fn nothing_applied(&self) -> bool {
+        match self {
+            Error::Request(error) => error.action() != ErrorAction::CheckOutcome,
+            Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
+            Error::GaveUp { .. }
+            | Error::Unreachable { .. }
+            | Error::Config { .. }
+            | Error::Codec { .. }
+            | Error::Conflict(_) => true,
+        }
+    }
+}
