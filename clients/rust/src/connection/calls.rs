@@ -30,8 +30,8 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum number of unanswered calls on a stream. A router stops reading a stream at the same number.
 pub(crate) const UNANSWERED_MAX: usize = 4096;
 
-/// The result of one attempt on a stream.
-pub(crate) type CallResult<K> = Result<<K as StreamKind>::Answer, AttemptError>;
+/// The result of one attempt on a stream. The response has hundreds of bytes and passes many functions, so it is boxed.
+pub(crate) type CallResult<K> = Result<Box<<K as StreamKind>::Response>, AttemptError>;
 
 /// A call, as the driver sees it. It must hold a permit from a [`Capacity`], because the driver's queue has no limit.
 pub(crate) trait QueuedCall<K: StreamKind>: Send {
@@ -66,11 +66,11 @@ impl Capacity {
     pub(crate) async fn reserve(&self, calls: usize, until: Instant) -> Result<OwnedSemaphorePermit, RequestError> {
         let calls = calls.min(UNANSWERED_MAX) as u32;
 
-        // The usual case needs no timer.
+        // The usual case needs no timer. The box keeps its future small.
         if let Ok(permit) = self.0.clone().try_acquire_many_owned(calls) {
             return Ok(permit);
         }
-        match timeout_at(until, self.0.clone().acquire_many_owned(calls)).await {
+        match Box::pin(timeout_at(until, self.0.clone().acquire_many_owned(calls))).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(RequestError::DeadlineExceeded),
         }

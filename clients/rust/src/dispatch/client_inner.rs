@@ -90,7 +90,9 @@ impl ClientInner {
                 return Ok(issued);
             }
         }
-        self.renew_client_id(until).await
+
+        // The box keeps the futures of all writes small.
+        Box::pin(self.renew_client_id(until)).await
     }
 
     /// Asks a router for a new client id, unless another task has just done so.
@@ -239,10 +241,11 @@ impl ActiveCall {
     }
 
     /// Ends the span of the call.
-    pub(crate) fn end_span<T>(self, result: &Result<T, FinalError>) {
+    pub(crate) fn end_span<T>(&mut self, result: &Result<T, FinalError>) {
+        let span = std::mem::take(&mut self.span);
         match result {
-            Ok(_) => self.span.end(None),
-            Err(error) => error.end_span(self.span),
+            Ok(_) => span.end(None),
+            Err(error) => error.end_span(span),
         }
     }
 }

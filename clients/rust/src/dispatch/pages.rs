@@ -154,8 +154,10 @@ impl Pages<v1::ScanPage> {
         }
 
         let failure = match link.key_stream().attempt(Op::Scan(request.clone()), self.until, None).await {
-            Ok(Answer::Scan(page)) => return Ok(Some(page)),
-            Ok(_) => unexpected_response(),
+            Ok(response) => match response.answer {
+                Some(Answer::Scan(page)) => return Ok(Some(page)),
+                _ => unexpected_response(),
+            },
             Err(failure) => failure,
         };
 

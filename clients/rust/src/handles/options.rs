@@ -60,17 +60,11 @@ impl RequestOptions {
     }
 
     /// Converts the response to a get. Records its receipt and its context, even if the key has siblings.
-    pub(crate) fn finish_get(&self, key: &Bytes, response: v1::GetResponse) -> Result<GetResult, Error> {
-        let result = GetResult::from_wire(key, response);
-        let (context, receipt) = match &result {
-            Ok(found) => (&found.context, &found.receipt),
-            Err(Error::Conflict(conflict)) => (&conflict.context, &conflict.receipt),
-            Err(_) => return result,
-        };
-
-        self.observe(receipt);
-        self.contexts.observe_read(key, context, receipt);
-        result
+    pub(crate) fn finish_get(&self, key: Bytes, response: v1::GetResponse) -> Result<GetResult, Error> {
+        GetResult::from_wire(key, response, |key, context, receipt| {
+            self.observe(receipt);
+            self.contexts.observe_read(key, context, receipt);
+        })
     }
 
     pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, written: &WriteResult) {

@@ -1,10 +1,9 @@
 //! Requests that read keys by name: gets and batches of gets. Each has a variant that returns all siblings.
 
-use crate::dispatch::retry::FinalError;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, level_methods};
 use crate::requests::causal::ContextPlan;
-use crate::requests::pipeline::{PendingResponse, Pipeline};
+use crate::requests::pipeline::{PendingResponse, Pipeline, PipelineResult, Reservation};
 use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult};
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -63,7 +62,7 @@ impl<'a> Get<'a> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
         let answer = inner.call(&self.request(), until).await?;
-        self.options.finish_get(&self.key, answer)
+        self.options.finish_get(self.key, answer)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -72,24 +71,27 @@ impl<'a> Get<'a> {
     /// # Errors
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
-        self.submit_as(pipeline, |result| result).await
+        let reservation = self.reserve(pipeline).await?;
+        Ok(self.submit_as(reservation, |result| result))
+    }
+
+    fn reserve<'p>(&self, pipeline: &'p Pipeline) -> impl Future<Output = Result<Reservation<'p>, Error>> {
+        pipeline.reserve(self.key.len(), self.keyspace.client.inner.until(self.options.deadline))
     }
 
     /// Submits the request. `convert` gives the result its type.
-    async fn submit_as<T: Send + 'static>(
+    fn submit_as<T: Send + 'static>(
         self,
-        pipeline: &Pipeline,
+        reservation: Reservation<'_>,
         convert: impl FnOnce(Result<GetResult, Error>) -> Result<T, Error> + Send + 'static,
-    ) -> Result<PendingResponse<T>, Error> {
-        let until = self.keyspace.client.inner.until(self.options.deadline);
+    ) -> PendingResponse<T> {
         let op = Op::Get(self.request());
-
         let Self { options, key, .. } = self;
-        let finish = move |result: Result<Answer, FinalError>| match result? {
-            Answer::Get(response) => convert(options.finish_get(&key, response)),
+        let finish = move |result: PipelineResult| match result?.answer {
+            Some(Answer::Get(response)) => convert(options.finish_get(key, response)),
             _ => Err(Malformed("unexpected response type for a get".into()).into()),
         };
-        pipeline.submit(op, ContextPlan::Unneeded, until, finish).await
+        reservation.submit(op, ContextPlan::Unneeded, finish)
     }
 }
 into_future!(Get -> GetResult);
@@ -119,7 +121,8 @@ impl GetSiblings<'_> {
     /// # Errors
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
-        self.0.submit_as(pipeline, SiblingsResult::from_get).await
+        let reservation = self.0.reserve(pipeline).await?;
+        Ok(self.0.submit_as(reservation, SiblingsResult::from_get))
     }
 }
 into_future!(GetSiblings -> SiblingsResult);

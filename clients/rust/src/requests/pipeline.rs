@@ -17,7 +17,7 @@ use crate::handles::client::Client;
 use crate::requests::causal::ContextPlan;
 use crate::values::error::Error;
 use fulcrum_api::error::AttemptError;
-use fulcrum_api::wire::batch::{BatchBuilder, payload_bytes};
+use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::RequestError;
 use order::{SendOrder, Turn};
@@ -134,49 +134,68 @@ impl Pipeline {
         }
     }
 
-    /// Waits for room, and starts a get or a write of one key. `convert` turns its result into that of the caller.
-    pub(crate) async fn submit<T: Send + 'static>(
-        &self,
-        op: Op,
-        context_plan: ContextPlan,
-        until: Instant,
-        convert: impl FnOnce(Result<Answer, FinalError>) -> Result<T, Error> + Send + 'static,
-    ) -> Result<PendingResponse<T>, Error> {
-        let calls = 1 + payload_bytes(&op) / BYTES_PER_CALL;
+    /// Waits until the pipeline can take a request whose keys and values have this size.
+    ///
+    /// This future does not hold the request. Each `await` copies its future, which would then have kilobytes.
+    pub(crate) async fn reserve(&self, payload_bytes: usize, until: Instant) -> Result<Reservation<'_>, Error> {
+        let calls = 1 + payload_bytes / BYTES_PER_CALL;
         let permit = self.inner.capacity.reserve(calls, until).await.map_err(Error::Request)?;
 
         // A new request must not overtake those of a broken stream, which wait for their retry.
         let order = &self.inner.order;
         let position = order.next_position();
         if order.has_waiting() {
-            order.reserve(position).wait(until).await;
+            Box::pin(order.reserve(position).wait(until)).await;
         }
+        Ok(Reservation { pipeline: &self.inner, permit, position, until })
+    }
+}
 
-        // Build the request. Its id and deadline stay 0 until the stream encodes an attempt.
-        let client = &self.inner.client;
+/// Room for one request in a pipeline. Use it before the next `await`, because later requests do not wait for it.
+pub(crate) struct Reservation<'a> {
+    pipeline: &'a Arc<PipelineInner>,
+    permit: OwnedSemaphorePermit,
+    position: u64,
+    until: Instant,
+}
+
+/// The final result of a pipelined request.
+pub(crate) type PipelineResult = Result<Box<v1::PipelineAnswer>, FinalError>;
+
+impl Reservation<'_> {
+    /// Starts a get or a write of one key. `convert` turns its result into that of the caller.
+    pub(crate) fn submit<T: Send + 'static>(
+        self,
+        op: Op,
+        context_plan: ContextPlan,
+        convert: impl FnOnce(PipelineResult) -> Result<T, Error> + Send + 'static,
+    ) -> PendingResponse<T> {
+        let Self { pipeline, permit, position, until } = self;
         let is_write = !matches!(op, Op::Get(_));
         let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
-        let span = client.start_span("fulcrum.v1.Kv/Pipeline");
+        let span = pipeline.client.start_span("fulcrum.v1.Kv/Pipeline");
         let (caller, response) = oneshot::channel();
+
+        // The id and the deadline stay 0 until the stream encodes an attempt.
         let request = Box::new(SubmittedRequest {
-            pipeline: self.inner.clone(),
+            pipeline: pipeline.clone(),
             wire: KeyCalls::request(0, op, 0, span.context()),
             position,
             context_plan,
             call: ActiveCall::new(until, retries, span),
-            order_token: Some(self.inner.order_token.clone()),
-            router: self.inner.choose_router(),
+            order_token: Some(pipeline.order_token.clone()),
+            router: pipeline.choose_router(),
             // The send fails if the caller has dropped its `PendingResponse`.
-            respond: move |result| drop(caller.send(convert(result))),
+            respond: move |result| drop(caller.send(Box::new(convert(result)))),
             _permit: permit,
         });
 
         if context_plan == ContextPlan::ReadFirst {
             tokio::spawn(request.write_with_fresh_context());
         } else {
-            self.inner.stream(request.router).enqueue(request);
+            pipeline.stream(request.router).enqueue(request);
         }
-        Ok(PendingResponse { response, is_write })
+        PendingResponse { response, is_write }
     }
 }
 
@@ -199,7 +218,7 @@ struct SubmittedRequest<F> {
     _permit: OwnedSemaphorePermit,
 }
 
-impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F> {
+impl<F: FnOnce(PipelineResult) + Send + 'static> SubmittedRequest<F> {
     /// Sends the request again after a pause, unless the failure is final. `turn` holds back later requests meanwhile.
     async fn retry(mut self: Box<Self>, failure: AttemptError, turn: Option<Turn>) {
         let pipeline = self.pipeline.clone();
@@ -238,16 +257,18 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> SubmittedRequest<F>
     async fn write_with_fresh_context(mut self: Box<Self>) {
         let Some(op) = self.wire.op.take() else { return };
         let result = self.pipeline.client.write_with_fresh_context(op, self.call.until()).await;
-        self.answer_caller(result.map(Answer::Write));
+        let as_answer = |response| Box::new(v1::PipelineAnswer { id: 0, answer: Some(Answer::Write(response)) });
+        self.answer_caller(result.map(as_answer));
     }
 
-    fn answer_caller(self, result: Result<Answer, FinalError>) {
+    #[expect(clippy::boxed_local, reason = "the request would be copied out of its box")]
+    fn answer_caller(mut self: Box<Self>, result: PipelineResult) {
         self.call.end_span(&result);
         (self.respond)(result);
     }
 }
 
-impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls> for SubmittedRequest<F> {
+impl<F: FnOnce(PipelineResult) + Send + 'static> QueuedCall<KeyCalls> for SubmittedRequest<F> {
     fn until(&self) -> Instant {
         self.call.until()
     }
@@ -285,7 +306,8 @@ impl<F: FnOnce(Result<Answer, FinalError>) + Send + 'static> QueuedCall<KeyCalls
 /// The response to a pipelined request. Await it. If it is dropped, the request is still executed.
 #[must_use = "await it to get the response"]
 pub struct PendingResponse<T> {
-    response: oneshot::Receiver<Result<T, Error>>,
+    /// The channel would copy an unboxed result several times.
+    response: oneshot::Receiver<Box<Result<T, Error>>>,
     is_write: bool,
 }
 
@@ -294,7 +316,7 @@ impl<T> Future for PendingResponse<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Ok(result) = ready!(Pin::new(&mut self.response).poll(context)) {
-            return Poll::Ready(result);
+            return Poll::Ready(*result);
         }
 
         // The request was dropped without a result, so a write may have been applied.
@@ -305,5 +327,31 @@ impl<T> Future for PendingResponse<T> {
             Error::Unreachable { reason }
         };
         Poll::Ready(Err(error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::config::Config;
+
+    /// The compiler moves a larger value with a call of `memmove`.
+    const INLINE_COPY_BYTES: usize = 128;
+
+    #[test]
+    fn the_values_that_each_request_moves_are_small() {
+        assert!(size_of::<CallResult<KeyCalls>>() <= INLINE_COPY_BYTES);
+        assert!(size_of::<PipelineResult>() <= INLINE_COPY_BYTES);
+
+        let client = Client::new(Config::new("127.0.0.1:1")).unwrap();
+        let pipeline = client.pipeline();
+        let keyspace = client.keyspace("orders");
+        let futures = [
+            ("pipelined get", size_of_val(&keyspace.get("k").submit(&pipeline)), 512),
+            ("pipelined put", size_of_val(&keyspace.put("k", "v").submit(&pipeline)), 1024),
+            ("get", size_of_val(&keyspace.get("k").send()), 3072),
+            ("put", size_of_val(&keyspace.put("k", "v").send()), 4096),
+        ];
+        assert!(futures.iter().all(|(_, bytes, bytes_max)| bytes <= bytes_max), "{futures:?}");
     }
 }

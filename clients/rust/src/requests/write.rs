@@ -165,13 +165,14 @@ impl<'a> Write<'a> {
         let plan = self.plan_context(until).await?;
 
         let key_guard = client.next_key(until).await?;
+        let reservation = pipeline.reserve(self.payload_bytes(), until).await?;
         let op = self.to_wire(key_guard.key.into());
 
         // The closure keeps the idempotency key unfinished, even if the caller drops the `PendingResponse`.
         let keyspace = self.keyspace.name.clone();
         let sent = SentWrite::new(self.options, self.op, plan);
         let finish = move |result| sent.finish_pipelined(result, keyspace, key_guard);
-        pipeline.submit(op, plan, until, finish).await
+        Ok(reservation.submit(op, plan, finish))
     }
 
     /// Rejects options that do not fit the write.
@@ -187,6 +188,11 @@ impl<'a> Write<'a> {
             return Err(Error::Config { reason: reason.into() });
         }
         Ok(())
+    }
+
+    fn payload_bytes(&self) -> usize {
+        let value_bytes = self.op.mutation.value().map_or(0, Bytes::len);
+        self.op.key.len() + value_bytes + self.op.context.len()
     }
 
     fn has_condition(&self) -> bool {

@@ -28,13 +28,20 @@ pub struct GetResult {
 }
 
 impl GetResult {
-    pub(crate) fn from_wire(key: &Bytes, wire: v1::GetResponse) -> Result<Self, Error> {
+    /// Converts a response. It first passes the key, the context and the receipt to `observe`, also before a conflict.
+    pub(crate) fn from_wire(
+        key: Bytes,
+        wire: v1::GetResponse,
+        observe: impl FnOnce(&[u8], &[u8], &Receipt),
+    ) -> Result<Self, Error> {
         let receipt = receipt(wire.receipt)?;
+        observe(&key, &wire.context, &receipt);
         if !wire.siblings.is_empty() {
-            return Err(conflict(key, wire.siblings, wire.context, receipt));
+            return Err(conflict(&key, wire.siblings, wire.context, receipt));
         }
+
         Ok(Self {
-            key: key.clone(),
+            key,
             written_at_ms: wire.value.as_ref().map_or(0, |value| value.written_at_ms),
             value: wire.value.map(Into::into),
             context: wire.context,

@@ -19,6 +19,7 @@ use fulcrum_api::wire::batch::{Batch, BatchBuilder};
 use fulcrum_api::wire::{Malformed, status};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::RequestError;
+use prost::Message;
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -266,8 +267,13 @@ impl<K: StreamKind> Driver<K> {
 
     /// Completes the calls that a message answers.
     fn deliver(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
-        for response in message.items() {
-            let (id, result) = K::result(response?);
+        let mut items = message.items();
+        while let Some(encoded) = items.next_encoded() {
+            // Decoding into the box saves copies of the response.
+            let mut response = Box::<K::Response>::default();
+            response.merge(encoded?).map_err(|error| Malformed(error.to_string()))?;
+
+            let (id, result) = K::result(response);
             // The call is missing if it has expired.
             if let Some(call) = self.in_flight.remove(id) {
                 call.complete(result);

@@ -23,8 +23,6 @@ type OpenResult<K> = Result<Response<Responses<K>>, Status>;
 pub(crate) trait StreamKind: Sized + 'static {
     /// What a caller sends.
     type Call: Send;
-    /// What a caller receives.
-    type Answer: Send;
     /// A call with its id.
     type Request: Message + Default;
     /// An answer with the id of its call.
@@ -40,7 +38,7 @@ pub(crate) trait StreamKind: Sized + 'static {
     fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request;
 
     /// Returns the id of the call that a response belongs to, and its result.
-    fn result(response: Self::Response) -> (u64, CallResult<Self>);
+    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>);
 }
 
 /// Gets, puts, deletes, increments and short scans.
@@ -49,7 +47,6 @@ pub(crate) struct KeyCalls;
 
 impl StreamKind for KeyCalls {
     type Call = pipeline_op::Op;
-    type Answer = pipeline_answer::Answer;
     type Request = v1::PipelineOp;
     type Response = v1::PipelineAnswer;
 
@@ -65,13 +62,14 @@ impl StreamKind for KeyCalls {
         v1::PipelineOp { id, op: Some(call), deadline_ms, trace: trace::to_wire(trace) }
     }
 
-    fn result(response: Self::Response) -> (u64, CallResult<Self>) {
+    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>) {
+        let id = response.id;
         let result = match response.answer {
             Some(pipeline_answer::Answer::Error(error)) => Err(rejection(*error)),
-            Some(answer) => Ok(answer),
+            Some(_) => Ok(response),
             None => Err(empty_response()),
         };
-        (response.id, result)
+        (id, result)
     }
 }
 
@@ -81,7 +79,6 @@ pub(crate) struct TransactionCalls;
 
 impl StreamKind for TransactionCalls {
     type Call = transaction_call::Call;
-    type Answer = transaction_answer::Answer;
     type Request = v1::TransactionCall;
     type Response = v1::TransactionAnswer;
 
@@ -97,13 +94,14 @@ impl StreamKind for TransactionCalls {
         v1::TransactionCall { id, call: Some(call), deadline_ms, trace: trace::to_wire(trace) }
     }
 
-    fn result(response: Self::Response) -> (u64, CallResult<Self>) {
+    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>) {
+        let id = response.id;
         let result = match response.answer {
             Some(transaction_answer::Answer::Error(error)) => Err(rejection(*error)),
-            Some(answer) => Ok(answer),
+            Some(_) => Ok(response),
             None => Err(empty_response()),
         };
-        (response.id, result)
+        (id, result)
     }
 }
 

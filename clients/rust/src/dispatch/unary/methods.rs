@@ -34,10 +34,11 @@ macro_rules! on_key_stream {
     ($op:ident -> $answer:ident) => {
         async fn attempt(self, link: &Link, until: Instant, trace: Option<TraceContext>) -> AttemptResult<Self> {
             if needs_own_call(&self, link, trace) {
-                return attempt_own_call(self, link, until, trace).await;
+                // The box keeps the future of all other calls small.
+                return Box::pin(attempt_own_call(self, link, until, trace)).await;
             }
-            match link.key_stream().attempt(v1::pipeline_op::Op::$op(self), until, trace).await? {
-                v1::pipeline_answer::Answer::$answer(answer) => Ok(answer),
+            match link.key_stream().attempt(v1::pipeline_op::Op::$op(self), until, trace).await?.answer {
+                Some(v1::pipeline_answer::Answer::$answer(answer)) => Ok(answer),
                 _ => Err(unexpected_response()),
             }
         }
@@ -48,8 +49,8 @@ macro_rules! on_key_stream {
 macro_rules! on_transaction_stream {
     ($variant:ident) => {
         async fn attempt(self, link: &Link, until: Instant, trace: Option<TraceContext>) -> AttemptResult<Self> {
-            match link.transactions.attempt(v1::transaction_call::Call::$variant(self), until, trace).await? {
-                v1::transaction_answer::Answer::$variant(answer) => Ok(answer),
+            match link.transactions.attempt(v1::transaction_call::Call::$variant(self), until, trace).await?.answer {
+                Some(v1::transaction_answer::Answer::$variant(answer)) => Ok(answer),
                 _ => Err(unexpected_response()),
             }
         }

@@ -3,6 +3,7 @@
 use crate::dispatch::retry::FinalError;
 use crate::handles::options::RequestOptions;
 use crate::requests::causal::{ContextPlan, check_ordered};
+use crate::requests::pipeline::PipelineResult;
 use crate::values::answer::WriteResult;
 use crate::values::client_id::IdempotencyKeyGuard;
 use crate::values::error::Error;
@@ -43,13 +44,15 @@ impl SentWrite {
     /// Like [`Self::finish`], for the result from a pipeline. After an unknown outcome, the error keeps `key_guard`.
     pub(super) fn finish_pipelined(
         self,
-        result: Result<Answer, FinalError>,
+        result: PipelineResult,
         keyspace: String,
         key_guard: IdempotencyKeyGuard,
     ) -> Result<WriteResult, Error> {
         let reason = match result {
-            Ok(Answer::Write(response)) => return self.finish(response, key_guard.key),
-            Ok(_) => "unexpected response type for a write".into(),
+            Ok(response) => match response.answer {
+                Some(Answer::Write(response)) => return self.finish(response, key_guard.key),
+                _ => "unexpected response type for a write".into(),
+            },
             Err(FinalError::Unknown(reason)) => reason,
             Err(error) => return Err(error.into()),
         };
