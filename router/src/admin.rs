@@ -34,7 +34,7 @@ use fulcrum_os::Clock;
 use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::Guard;
 use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::routing::{AttemptError, NodeClient, RoutingView};
+use fulcrum_server::routing::{NodeClient, RoutingView};
 use fulcrum_types::{GroupId, NodeId, RequestError};
 use losses::LossLedger;
 use std::sync::Arc;
@@ -87,11 +87,7 @@ impl AdminService {
     }
 
     fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, String> {
-        let address = view.map.address(node).ok_or_else(|| format!("{node} is not in the cluster map"))?;
-        self.dispatch.backends.client(node, address).map_err(|failure| match failure {
-            AttemptError::Rejected(error) => error.to_string(),
-            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => reason,
-        })
+        self.dispatch.backends.client(view, node)
     }
 
     /// Asks a node for its status. The error says why it did not answer.

@@ -6,6 +6,7 @@
 pub(crate) mod memory;
 
 use crate::config::memory::{MEMORY_MIN, MemoryShares, default_memory};
+use crate::timers::{DEFAULT_HAND_OVER, DEFAULT_NODE_LEASE, DEFAULT_SYNC_OVERDUE};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid};
 use fulcrum_cluster::ClusterId;
 use fulcrum_cluster::limits::MAX_LOCATION_BYTES;
@@ -14,6 +15,7 @@ use fulcrum_server::auth::AuthConfig;
 use fulcrum_server::config::check_ports;
 use fulcrum_server::listener::ConnectionsConfig;
 use fulcrum_server::memory::{ByteSize, check_setting};
+use fulcrum_server::timers::DEFAULT_DEADLINE;
 use fulcrum_server::tls::{Detour, TlsConfig};
 use fulcrum_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -190,12 +192,12 @@ impl SlowReplicasConfig {
 impl Default for TimesConfig {
     fn default() -> Self {
         Self {
-            default_deadline: Duration::from_secs(5),
-            sync_overdue: Duration::from_millis(750),
-            node_lease: Duration::from_secs(10),
+            default_deadline: DEFAULT_DEADLINE,
+            sync_overdue: DEFAULT_SYNC_OVERDUE,
+            node_lease: DEFAULT_NODE_LEASE,
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
-            hand_over: Duration::from_secs(3),
+            hand_over: DEFAULT_HAND_OVER,
         }
     }
 }

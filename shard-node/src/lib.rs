@@ -8,6 +8,7 @@
 //! - `runtime` has the event loop, which passes the events to the node and runs its outputs.
 //! - `metadata` registers the node, follows the cluster map, and runs placement and slot moves.
 //! - `telemetry` has the metrics and traces.
+//! - [`timers`] has the timers that depend on each other.
 
 pub mod config;
 mod metadata;
@@ -15,6 +16,7 @@ mod runtime;
 pub mod server;
 mod service;
 mod telemetry;
+pub mod timers;
 mod transport;
 
 pub use config::ShardNodeConfig;

@@ -33,6 +33,7 @@ use crate::metadata::version_file::VersionFile;
 use crate::runtime::StopSignals;
 use crate::runtime::inbox::Inbox;
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
+use crate::timers::{STORE_DEADLINE, STORE_PAUSE_MAX};
 use backon::ExponentialBuilder;
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_metadata::Peers;
@@ -53,13 +54,10 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Deadline of one call to the metadata store.
-const DEADLINE: Duration = Duration::from_secs(2);
 /// The pauses between attempts to open the store, or to register the node.
 const BACKOFF: ExponentialBuilder =
-    ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(LONGEST_PAUSE).without_max_times();
+    ExponentialBuilder::new().with_min_delay(FIRST_PAUSE).with_max_delay(STORE_PAUSE_MAX).without_max_times();
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a call that the store could not take.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -193,9 +191,9 @@ impl MetadataConnection {
 
 /// Limits a call to the deadline. A call that times out has an unknown outcome.
 async fn with_deadline<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
-    match tokio::time::timeout(DEADLINE, call).await {
+    match tokio::time::timeout(STORE_DEADLINE, call).await {
         Ok(result) => result,
-        Err(_) => Err(StoreError::Unknown(format!("no answer within {} ms", DEADLINE.as_millis()))),
+        Err(_) => Err(StoreError::Unknown(format!("no answer within {} ms", STORE_DEADLINE.as_millis()))),
     }
 }
 

@@ -30,6 +30,7 @@ use fulcrum_metadata::{
 use fulcrum_os::durable_file;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_shard_node::StartFacts;
+use fulcrum_shard_node::timers::LEASE_GAP;
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
 use std::fs;
@@ -50,8 +51,6 @@ const DIRECTORY_ID_FILE: &str = "directory";
 const COPIED_MESSAGE: &str = "another running process uses a copy of this data directory; stop one of the two";
 /// Margin for lease expiry, because a lease can expire slightly late.
 const LEASE_SLACK: Duration = Duration::from_secs(2);
-/// A longer time between two checks means that etcd was down. etcd renews all leases when it returns.
-const LEASE_GAP: Duration = Duration::from_secs(3);
 
 /// When this process first and last saw the lease of another process.
 #[derive(Clone, Copy)]

@@ -34,6 +34,7 @@ mod tests;
 
 pub use cost::{answer_cost, reply_cost};
 
+use crate::timers::{LOAD_PERIOD, NODE_TARGET_DELAY};
 use cost::{Class, Work};
 use foldhash::fast::RandomState;
 use fulcrum_types::window::{TARGET_DELAY, WindowPermit};
@@ -49,14 +50,10 @@ use target::Target;
 const LITTLE_WORK: u64 = 100;
 /// A keyspace may also use that reserve if it has at most 1/32 of all unanswered work.
 const LITTLE_SHARE: u64 = 32;
-/// The load of a lane is its highest unanswered work in the current and the previous period.
-const LOAD_PERIOD: Duration = Duration::from_millis(500);
 /// Interval between searches for the lane with the lowest load.
 const CLASSIFY_EVERY: Duration = Duration::from_millis(10);
 /// Longest delay of a request.
 const DELAY_MAX: Duration = Duration::from_secs(5);
-/// The lowest target at a node. It exceeds that of a router, because a second window would split the router's bursts.
-const NODE_TARGET_DELAY: Duration = Duration::from_millis(14);
 
 type LaneId = (KeyspaceId, Class);
 

@@ -9,6 +9,7 @@
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
 //! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
+//! - [`timers`] has the timers that depend on each other.
 
 pub mod audit;
 pub mod auth;
@@ -31,4 +32,5 @@ pub mod routing;
 pub mod server;
 pub mod telemetry;
 pub mod threads;
+pub mod timers;
 pub mod tls;

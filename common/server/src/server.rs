@@ -14,8 +14,9 @@ use crate::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use crate::memory;
 use crate::metrics::{Metrics, RequestMetrics, register_metadata, register_release};
 use crate::metrics_server::{MetricsServer, Readiness};
-use crate::routing::{Backends, ClusterClock, RequestTap, RoutingTable, StreamedGroupClient, follow, probe_nodes};
+use crate::routing::{Backends, ClusterClock, Prober, RequestTap, RoutingTable, StreamedGroupClient, follow};
 use crate::threads::ServingThreads;
+use crate::timers::DRAIN_TIMEOUT;
 use crate::tls::{Dialer, Port, Tls};
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::ClusterMap;
@@ -24,13 +25,8 @@ use fulcrum_os::Clock;
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-
-/// How long calls in flight may continue during a shutdown. Pipelines and watches do not wait for this timeout: they
-/// end themselves when the shutdown begins.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a server provides to its services.
 pub struct ServerContext {
@@ -236,10 +232,9 @@ impl ServerContext {
 
     /// Starts the tasks that every router and coordinator needs. They end with the runtime.
     fn spawn_background_tasks(&self) {
-        tokio::spawn(probe_nodes(self.table.clone(), self.backends.clone()));
+        tokio::spawn(Prober::run(self.table.clone(), self.backends.clone(), Some(self.cluster_clock.clone())));
         tokio::spawn(self.requests.clone().expire_pauses());
         tokio::spawn(self.guard.clone().end_expired());
-        tokio::spawn(self.cluster_clock.clone().follow(self.table.clone(), self.backends.clone()));
     }
 
     /// Loads the certificates, the cluster map and the tokens, and creates everything that depends on them.

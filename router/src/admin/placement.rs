@@ -10,7 +10,8 @@ use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
 use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_metadata::{PlacementView, StoreError};
-use fulcrum_server::routing::{ISOLATION_TIMEOUT, IsolatedNodes, isolated_nodes};
+use fulcrum_server::routing::{IsolatedNodes, isolated_nodes};
+use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use fulcrum_types::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,8 +29,8 @@ impl AdminService {
 
     /// Returns the isolated ones among the nodes with a lease. Returns none if this router cannot tell.
     async fn isolated_among(&self, live: &BTreeSet<NodeId>, time_limit: Duration) -> IsolatedNodes {
-        let map = self.dispatch.table.view().map.clone();
-        isolated_nodes(&self.dispatch.backends, &map, live, time_limit).await.unwrap_or_default()
+        let view = self.dispatch.table.view();
+        isolated_nodes(&self.dispatch.backends, &view, live, time_limit).await.unwrap_or_default()
     }
 
     /// Returns the isolated nodes of a cluster state.

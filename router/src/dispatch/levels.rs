@@ -146,7 +146,7 @@ impl<'a> LevelReads<'a> {
         // Probe the node of the previous read, so that routing learns if it is silent. Reads at the primary cause no
         // such probe, and the weaker read could then wait for the same node.
         if let Some(overdue) = self.asked_nodes.last() {
-            self.dispatch.backends.check_liveness(*overdue);
+            self.dispatch.table.view().check_soon(*overdue);
         }
         let read = &self.reads[position];
         self.asked_nodes.push(read.candidate.path.node);

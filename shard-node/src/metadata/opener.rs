@@ -4,9 +4,10 @@
 //! store reveals that the disk is an older copy. The event loop must therefore learn that number, or that it is
 //! unknown, before the first cluster map starts any replica.
 
-use super::{BACKOFF, LONGEST_PAUSE, with_deadline};
+use super::{BACKOFF, with_deadline};
 use crate::runtime::StopSignals;
 use crate::runtime::inbox::Inbox;
+use crate::timers::STORE_PAUSE_MAX;
 use backon::BackoffBuilder;
 use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::GuardedMetadata;
@@ -50,7 +51,7 @@ impl Opener {
                 self.inbox.event(Event::DiskVersionUnknown);
                 may_start.send_replace(true);
             }
-            tokio::time::sleep(pauses.next().unwrap_or(LONGEST_PAUSE)).await;
+            tokio::time::sleep(pauses.next().unwrap_or(STORE_PAUSE_MAX)).await;
         };
 
         // The event loop must get the disk version before the replicas may start.

@@ -13,15 +13,17 @@
 
 mod exclusions;
 
-use super::{DEADLINE, with_deadline};
+use super::with_deadline;
 use crate::telemetry::metrics::PlacementMetrics;
+use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
 use exclusions::{Addresses, Exclusions};
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
 use fulcrum_os::Clock;
-use fulcrum_server::routing::{Backends, ISOLATION_TIMEOUT, RoutingTable, isolated_nodes};
+use fulcrum_server::routing::{Backends, RoutingTable, isolated_nodes};
+use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +33,6 @@ use tokio::sync::watch;
 /// Placement checks the cluster this many times per node lease, and at least once per [`CHECK_INTERVAL_MAX`].
 const CHECKS_PER_LEASE: u32 = 10;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Placement looks for isolated nodes this many times per node lease.
-const CONNECTION_CHECKS_PER_LEASE: u32 = 2;
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
@@ -101,7 +101,7 @@ impl Placer {
     pub(crate) async fn run(self) {
         // Placement forgets its measurements of absent nodes if its checks are further apart than `gap_max`.
         let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
-        let gap_max = (interval + DEADLINE) * MISSED_CHECKS_MAX;
+        let gap_max = (interval + STORE_DEADLINE) * MISSED_CHECKS_MAX;
         let mut active = None;
         let mut candidacy = Candidacy::default();
         loop {
@@ -178,14 +178,14 @@ impl Placer {
 
     /// Looks for isolated nodes, if that is due.
     async fn check_connections(&self, exclusions: &mut Exclusions, cluster_state: &ClusterState) {
-        let map = self.table.view().map.clone();
-        let live = map.nodes().iter().filter(|(node, _)| cluster_state.is_alive(**node));
+        let view = self.table.view();
+        let live = view.map.nodes().iter().filter(|(node, _)| cluster_state.is_alive(**node));
         let live: Addresses = live.map(|(node, info)| (*node, info.address.clone())).collect();
         if !exclusions.is_due(self.clock.now().mono, self.lease_duration / CONNECTION_CHECKS_PER_LEASE, &live) {
             return;
         }
 
-        let isolated = isolated_nodes(&self.backends, &map, &live.keys().copied().collect(), ISOLATION_TIMEOUT).await;
+        let isolated = isolated_nodes(&self.backends, &view, &live.keys().copied().collect(), ISOLATION_TIMEOUT).await;
         for (node, reason) in isolated.iter().flatten().filter(|(node, _)| exclusions.is_news(**node)) {
             tracing::warn!(%node, reason, "a node is isolated from its peers; it gets no replicas and no primaries");
         }
@@ -211,7 +211,7 @@ impl Placer {
 
     /// Asks a node for its status. Returns `None` after any failure, because the next survey asks again.
     async fn status_of(&self, node: NodeId) -> Option<(NodeId, NodeStatusResponse)> {
-        let mut client = self.backends.client(node, self.table.view().map.address(node)?).ok()?;
+        let mut client = self.backends.client(&self.table.view(), node).ok()?;
         let response = tokio::time::timeout(SURVEY_TIMEOUT, client.node_status(NodeStatusRequest {})).await;
         Some((node, response.ok()?.ok()?.into_inner()))
     }
@@ -266,9 +266,7 @@ impl Placer {
 
     /// Asks the primary on `from` to transfer its role. The error is a reason for the log.
     async fn ask_for_hand_over(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<(), String> {
-        let view = self.table.view();
-        let address = view.map.address(from).ok_or("the primary's node is not in the cluster map")?;
-        let mut client = self.backends.client(from, address).map_err(|failure| format!("{failure:?}"))?;
+        let mut client = self.backends.client(&self.table.view(), from)?;
 
         let mut request = tonic::Request::new(HandOverRequest { group: group.0, to: to.0 });
         request.set_timeout(HAND_OVER_TIMEOUT);

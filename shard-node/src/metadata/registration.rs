@@ -5,6 +5,7 @@
 
 use super::{BACKOFF, RETRY_PAUSE, outcome_of, when_open, with_deadline};
 use crate::telemetry::metrics::NodeMetrics;
+use crate::timers::RENEWALS_PER_LEASE;
 use backon::BackoffBuilder;
 use fulcrum_cluster::NodeInfo;
 use fulcrum_metadata::ClusterStore;
@@ -17,8 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How often an idle node checks that the store still has its disk version. A restored store has an older one.
 const DISK_VERSION_CHECK_EVERY: Duration = Duration::from_secs(10);
-/// The node renews its lease this many times within the lease's duration.
-const RENEWALS_PER_LEASE: u32 = 3;
 
 /// The data with which this node registers in the metadata store.
 pub(crate) struct Membership {

@@ -2,16 +2,14 @@
 
 use crate::runtime::inbox::{Inbox, Notice};
 use crate::runtime::inquiry::Inquiry;
+use crate::timers::{DRAIN_CHECK_EVERY, LEAVE_SETS_WITHIN};
 use fulcrum_node::GroupStatus;
 use fulcrum_node::event::Event;
 use fulcrum_types::{Mode, NodeId, Role};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Timeout for leaving the in-sync sets. Each group needs an acknowledgement and one compare-and-swap.
-const LEAVE_SETS_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// The most important duty that a stopping node still has in any of its groups.
 #[derive(Clone, Copy, PartialEq, Eq)]

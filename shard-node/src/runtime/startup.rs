@@ -18,6 +18,7 @@ use crate::server::StartFacts;
 use crate::service::listen::serve;
 use crate::service::{RequestBudgets, ServiceContext};
 use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
+use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::{ClusterMap, NodeInfo};
@@ -42,9 +43,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The longest interval between two ticks. The node checks deadlines and heartbeats once per tick.
-const TICK_MAX: Duration = Duration::from_millis(25);
-const TICKS_PER_HEARTBEAT: u32 = 4;
 /// Bytes that may wait to be sent to one peer, unless the node has little memory.
 const QUEUED_BYTES_PER_PEER: usize = 32 * 1024 * 1024;
 

@@ -7,10 +7,10 @@
 //! Below 3 ms, it grows by a quarter if it has held a flood back, up to 1 s.
 
 use super::precedence::may_have_precedence;
+use crate::timers::TARGET_DELAY_MAX;
 use fulcrum_types::Mono;
 use std::time::Duration;
 
-const TARGET_MAX: Duration = Duration::from_secs(1);
 /// The target rises while the other requests queue for less than this.
 const HARMLESS: Duration = Duration::from_millis(3);
 /// The target does not rise for this long after a longer delay of a request that may have precedence. Such a request is
@@ -73,7 +73,7 @@ impl Target {
         if worst > HARMFUL {
             self.delay = self.floor.max(self.delay / 2);
         } else if worst < HARMLESS && is_limiting && now >= self.next_rise {
-            self.delay = TARGET_MAX.min(self.delay * 5 / 4);
+            self.delay = TARGET_DELAY_MAX.min(self.delay * 5 / 4);
         }
     }
 }

@@ -1,16 +1,13 @@
 //! Registers a router or coordinator in the metadata store, so that `fulcrum status` and `fulcrum upgrade finalize` know
 //! its release. The process serves without the registration too.
 
+use crate::timers::{REGISTRATION_CALL_TIMEOUT, REGISTRATION_LEASE, REGISTRATION_RENEW_EVERY};
 use fulcrum_metadata::{ClusterStore, NodeLease};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// A killed process stays registered for this long.
-const LEASE: Duration = Duration::from_secs(10);
-const RENEW_EVERY: Duration = Duration::from_secs(2);
-const CALL_WITHIN: Duration = Duration::from_secs(3);
 const END_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Registration {
@@ -34,18 +31,20 @@ impl Registration {
         loop {
             // `false` means that the lease has expired. After an error or a timeout, it may still be valid.
             if let Some(lease) = self.lease
-                && let Ok(Ok(false)) = timeout(CALL_WITHIN, self.store.keep_node_alive(lease)).await
+                && let Ok(Ok(false)) = timeout(REGISTRATION_CALL_TIMEOUT, self.store.keep_node_alive(lease)).await
             {
                 self.lease = None;
             }
 
             if self.lease.is_none() {
-                match timeout(CALL_WITHIN, self.store.register_process(&self.name, LEASE)).await {
+                match timeout(REGISTRATION_CALL_TIMEOUT, self.store.register_process(&self.name, REGISTRATION_LEASE))
+                    .await
+                {
                     Ok(Ok(lease)) => self.lease = Some(lease),
                     failure => tracing::debug!(?failure, "cannot register this process; retrying"),
                 }
             }
-            sleep(RENEW_EVERY).await;
+            sleep(REGISTRATION_RENEW_EVERY).await;
         }
     }
 

@@ -15,9 +15,10 @@
 //! A write with a lost attempt is **in doubt**. If it fails later, the caller gets [`RequestError::Unknown`]. A
 //! **coalesced** request combines several operations of a client.
 
-use super::distance::rotate;
+use super::node_table::rotate;
 use super::request_kind::RequestKind;
 use super::view::{RoutingTable, RoutingView};
+use crate::timers::{IN_SYNC_TIMEOUT, QUORUM_TIMEOUT};
 use fulcrum_api::error::AttemptError;
 use fulcrum_types::{Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError, TransactionOperation};
 use std::time::Duration;
@@ -31,13 +32,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// These pauses last about 0.5 s, which covers the failover after a killed process.
 const FAILOVER_PAUSES: u32 = 25;
-/// How long a request is retried while the group has too few in-sync replicas. The timeout is long enough to wait out a
-/// failover, but not an outage. It counts from the first `NotEnoughReplicas` error, because earlier attempts may have
-/// spent time waiting for a primary.
-const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request is retried while the replicas of a `leaderless` group report `NoQuorum`. It lets replicas that
-/// have just started find each other.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time, a request that meets `NotReady` or `WrongGroup` also asks the other replicas. The node may lack the
 /// cluster map, and the group may have a new primary that the metadata store cannot report.
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
@@ -563,7 +557,7 @@ impl Attempts {
 
         // Requests do not rotate among equally near replicas, so that one replica has the writes of a session.
         let rotation = 0;
-        view.distances.nearest(&view.map, replicas, rotation, |node| {
+        view.nodes.nearest(&view.map, replicas, rotation, |node| {
             self.may_ask(*node) && (trusts_none || self.is_trusted(*node))
         })
     }
@@ -572,7 +566,7 @@ impl Attempts {
     fn choose_reader(&self, view: &RoutingView) -> Option<NodeId> {
         let replicas = view.map.replicas(self.group);
         let is_usable = |node: &NodeId| self.may_ask(*node) && self.is_trusted(*node);
-        let nearest = view.distances.nearest(&view.map, replicas, self.rotation, is_usable);
+        let nearest = view.nodes.nearest(&view.map, replicas, self.rotation, is_usable);
 
         // The primary can prove every level, so it takes over from a replica that has failed.
         let has_failed =

@@ -3,38 +3,36 @@
 //!
 //! The submitting task encodes a request directly into the node's [`outbox`]. The task of the [`stream`] sends
 //! everything that has accumulated there as one message, and passes each response to its [`ResponseHandler`].
-//! [`liveness`] detects nodes that no longer respond. The [`route`] to a node can lead through another node.
+//! The [`route`] to a node can lead through another node.
 
 mod attempt;
-mod liveness;
 mod outbox;
 mod route;
 mod stream;
 mod tap;
 
 pub(super) use attempt::Attempt;
-pub(super) use route::{RelayAddresses, Route};
+pub(super) use route::Route;
 pub use tap::{AttemptEnded, RequestTap};
 
-use super::{AttemptError, NodeContact, RoutedRequest};
+use super::node_table::NodeHealth;
+use super::{AttemptError, NodeContact, RoutedRequest, RoutingView};
 use crate::pools::Allowance;
 use crate::threads::PerThread;
 use crate::tls::Dialer;
+use attempt::OnSilence;
 use foldhash::fast::RandomState;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard;
-use fulcrum_cluster::ClusterMap;
 use fulcrum_types::NodeId;
-use liveness::OnSilence;
 use outbox::Outbox;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
@@ -81,14 +79,13 @@ pub struct Backends {
     credentials: ClusterCredentials,
     tap: Arc<OnceLock<Arc<dyn RequestTap>>>,
     contact: Arc<NodeContact>,
-    relays: watch::Sender<RelayAddresses>,
 }
 
 /// The connection to one node. Dropping it ends its tasks.
 struct Backend {
-    address: String,
     outbox: Arc<Outbox>,
     route: Arc<Route>,
+    _on_silence: AbortOnDropHandle<()>,
 }
 
 impl Drop for Backend {
@@ -118,15 +115,15 @@ impl Backends {
     /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
     pub(super) async fn call(
         &self,
+        view: &RoutingView,
         node: NodeId,
-        address: &str,
         request: &RoutedRequest,
         attempt: Attempt,
         allowance: Option<Allowance>,
     ) -> Outcome {
         let (answer, answered) = oneshot::channel();
         let call = AwaitedAttempt { request: request.clone(), answer };
-        self.submit(node, address, Box::new(call), attempt, allowance);
+        self.submit(view, node, Box::new(call), attempt, allowance);
         answered.await.unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
     }
 
@@ -137,8 +134,8 @@ impl Backends {
     /// here.
     pub(super) fn submit(
         &self,
+        view: &RoutingView,
         node: NodeId,
-        address: &str,
         handler: Box<dyn ResponseHandler>,
         attempt: Attempt,
         allowance: Option<Allowance>,
@@ -148,107 +145,52 @@ impl Backends {
             None => handler,
         };
 
-        // Release the lock first, because the handler of a rejected request may submit another one.
-        let outbox = {
-            let mut nodes = self.nodes.local(Mutex::default).lock();
-            self.get_or_connect(&mut nodes, node, address).map(|backend| backend.outbox.clone())
-        };
-        match outbox {
+        // The handler of a rejected request may submit another one, so it must run without the lock.
+        match self.with_backend(view, node, |backend| backend.outbox.clone()) {
             Ok(outbox) => outbox.submit(handler, attempt, allowance),
-            Err(failure) => handler.answered(Err(failure), Instant::now()),
+            Err(reason) => handler.answered(Err(AttemptError::NotSent(reason)), Instant::now()),
         }
     }
 
-    /// Returns those of `replicas` that seem to be down or unreachable, and has them probed again.
-    #[must_use]
-    pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
-        let nodes = self.nodes.local(Mutex::default).lock();
-        let mut suspects = Vec::new();
-        for node in replicas {
-            if let Some(backend) = nodes.get(node)
-                && backend.outbox.liveness.is_suspected()
-            {
-                backend.outbox.liveness.check_soon();
-                suspects.push(*node);
-            }
-        }
-        suspects
-    }
-
-    /// Has a node probed if its requests stay unanswered.
-    pub fn check_liveness(&self, node: NodeId) {
-        if let Some(backend) = self.nodes.local(Mutex::default).lock().get(&node) {
-            backend.outbox.liveness.check_soon();
-        }
-    }
-
-    /// Returns how many messages all threads have received from all nodes.
-    pub(super) fn responses(&self) -> u64 {
-        let mut total = 0;
-        for nodes in self.nodes.all() {
-            total += nodes.lock().values().map(|backend| backend.outbox.liveness.responses()).sum::<u64>();
-        }
-        total
-    }
-
-    /// Sets the round-trip time to a node, so that a far node is not suspected.
-    pub(super) fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
-        for nodes in self.nodes.all() {
-            if let Some(backend) = nodes.lock().get(&node) {
-                backend.outbox.liveness.set_round_trip(round_trip);
-            }
-        }
+    /// Returns whether any thread waits for a response of the node.
+    pub(super) fn has_unanswered(&self, node: NodeId) -> bool {
+        self.nodes.all().any(|nodes| nodes.lock().get(&node).is_some_and(|backend| backend.outbox.has_unanswered()))
     }
 
     /// Returns a client for the node's unary calls.
     ///
     /// # Errors
-    /// The address is invalid.
-    pub fn client(&self, node: NodeId, address: &str) -> Result<NodeClient, AttemptError> {
+    /// The view has no valid address for the node.
+    pub fn client(&self, view: &RoutingView, node: NodeId) -> Result<NodeClient, String> {
+        Ok(self.route(view, node)?.current().client)
+    }
+
+    /// Returns the route to a node, or the reason why there is none.
+    pub(super) fn route(&self, view: &RoutingView, node: NodeId) -> Result<Arc<Route>, String> {
+        self.with_backend(view, node, |backend| backend.route.clone())
+    }
+
+    /// Reads the connection to a node. Creates a new one if there is none, or if `view` has a newer address.
+    fn with_backend<T>(&self, view: &RoutingView, node: NodeId, read: fn(&Backend) -> T) -> Result<T, String> {
+        let health = view.nodes.get(node).ok_or_else(|| format!("{node} is not in the cluster map"))?;
         let mut nodes = self.nodes.local(Mutex::default).lock();
-        Ok(self.get_or_connect(&mut nodes, node, address)?.route.current().client)
-    }
-
-    /// Returns the route to a node, unless the map has no valid address for it.
-    pub(super) fn route(&self, map: &ClusterMap, node: NodeId) -> Option<Arc<Route>> {
-        let mut nodes = self.nodes.local(Mutex::default).lock();
-        let backend = self.get_or_connect(&mut nodes, node, map.address(node)?).ok()?;
-        Some(backend.route.clone())
-    }
-
-    /// Makes all threads use these relays, and reach all other nodes directly.
-    pub(super) fn set_relays(&self, relays: RelayAddresses) {
-        let has_changed = *self.relays.borrow() != relays;
-        if has_changed {
-            self.relays.send_replace(relays);
+        if let Some(backend) = nodes.get(&node)
+            && (Arc::ptr_eq(&backend.outbox.node, health) || backend.outbox.node.since > health.since)
+        {
+            return Ok(read(backend));
         }
-    }
 
-    /// Returns the connection to a node. Creates a new one if there is none or if the address has changed.
-    fn get_or_connect<'a>(
-        &self,
-        nodes: &'a mut HashMap<NodeId, Backend, RandomState>,
-        node: NodeId,
-        address: &str,
-    ) -> Result<&'a Backend, AttemptError> {
-        match nodes.entry(node) {
-            Entry::Occupied(backend) if backend.get().address == address => Ok(backend.into_mut()),
-            Entry::Occupied(mut backend) => {
-                backend.insert(self.start_backend(node, address)?);
-                Ok(backend.into_mut())
-            }
-            Entry::Vacant(vacant) => Ok(vacant.insert(self.start_backend(node, address)?)),
-        }
+        let backend = self.start_backend(health)?;
+        Ok(read(nodes.entry(node).insert_entry(backend).get()))
     }
 
     /// Starts the tasks of a connection. The first request opens it.
-    fn start_backend(&self, node: NodeId, address: &str) -> Result<Backend, AttemptError> {
-        let route = Route::new(node, address, self.dialer.clone(), self.credentials.clone(), self.relays.subscribe())?;
-        let route = Arc::new(route);
-        let outbox = Arc::new(Outbox::new(node));
+    fn start_backend(&self, node: &Arc<NodeHealth>) -> Result<Backend, String> {
+        let route = Arc::new(Route::new(node.clone(), self.dialer.clone(), self.credentials.clone())?);
+        let outbox = Arc::new(Outbox::new(node.clone()));
 
-        tokio::spawn(liveness::monitor(route.clone(), outbox.clone()));
         tokio::spawn(stream::run(route.clone(), outbox.clone()));
-        Ok(Backend { address: address.to_owned(), outbox, route })
+        let on_silence = tokio::spawn(outbox.clone().release_on_silence());
+        Ok(Backend { outbox, route, _on_silence: AbortOnDropHandle::new(on_silence) })
     }
 }

@@ -2,37 +2,19 @@
 //!
 //! Groups compute the age of a request from their replicated time. Replicated time never goes back, so it stays ahead
 //! after a fast wall clock is corrected. Groups would then reject timestamps from the corrected clock as too old.
-//! [`ClusterClock`] therefore polls the shard-nodes for their groups' time and extrapolates with the monotonic clock.
-//! Until it learns a group's time, it returns the machine's wall clock time.
-//!
-//! The same polls measure the round-trip time to each node.
+//! [`ClusterClock`] therefore takes the groups' time from the [prober](super::prober), and extrapolates with the
+//! monotonic clock. Until it learns a group's time, it returns the machine's wall clock time.
 
-use super::{Backends, RoutingTable};
-use fulcrum_api::wire::internal::ProbeRequest;
+use crate::timers::{READING_MAX_AGE, REFRESH_TIMEOUT};
 use fulcrum_cluster::limits::MAX_GROUP_TIME_SPREAD;
 use fulcrum_os::Clock;
 use fulcrum_types::{Mono, NodeId, Now};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
-
-/// Interval between two rounds of requests to all shard-nodes.
-const ROUND_EVERY: Duration = Duration::from_secs(1);
-/// The first rounds follow each other quickly, because a round-trip time is unknown until it has 4 measurements.
-const FIRST_PAUSES: [Duration; 3] = [Duration::from_millis(20); 3];
-/// Time limit for one shard-node to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a round waits for the remaining shard-nodes, once a majority has answered. Later answers still count.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
-/// Maximum time that [`ClusterClock::refreshed`] waits.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a shard-node's last reported times are still used after the node stops responding.
-const READING_MAX_AGE: Duration = Duration::from_secs(30);
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 /// The lowest and the highest replicated time of one shard-node's groups, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
@@ -77,10 +59,10 @@ pub struct ClusterClock {
     anchor: RwLock<Option<Anchor>>,
     /// The last response of each shard-node.
     readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
-    /// Wakes the polling loop, which then queries the shard-nodes immediately.
-    poll_requested: Notify,
-    /// Number of completed rounds of polling the shard-nodes.
-    rounds: watch::Sender<u64>,
+    /// Asks the prober to probe all shard-nodes at once.
+    pub(super) refresh_requested: Notify,
+    /// The prober notifies this when it has done so.
+    pub(super) refresh_finished: Notify,
 }
 
 impl Clock for ClusterClock {
@@ -93,74 +75,29 @@ impl Clock for ClusterClock {
 }
 
 impl ClusterClock {
-    /// Creates a clock that shows the machine's time until [`Self::follow`] has learned a group's time.
+    /// Creates a clock that shows the machine's time until a node has reported a group's time.
     #[must_use]
     pub fn new(machine: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             machine,
             anchor: RwLock::default(),
             readings: Mutex::default(),
-            poll_requested: Notify::new(),
-            rounds: watch::Sender::new(0),
+            refresh_requested: Notify::new(),
+            refresh_finished: Notify::new(),
         })
     }
 
-    /// Asks all shard-nodes for the time of their groups once per second, forever.
-    pub async fn follow(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends) {
-        for pause in FIRST_PAUSES.into_iter().chain(std::iter::repeat(ROUND_EVERY)) {
-            self.poll_all(&table, &backends).await;
-            // A requested poll ends the pause early.
-            let _ = timeout(pause, self.poll_requested.notified()).await;
-        }
-    }
-
-    /// Requests an immediate poll of the shard-nodes and waits up to 500 ms for a poll to finish. Call this before
-    /// issuing timestamps that clients keep, because a wall clock jump may have advanced the groups' replicated time
-    /// since the last poll.
+    /// Has all shard-nodes probed, and waits up to 500 ms for that. Call this before issuing timestamps that clients
+    /// keep, because a wall clock jump may have advanced the groups' replicated time since the last probes.
     pub async fn refreshed(&self) {
-        let mut rounds = self.rounds.subscribe();
-        let completed = *rounds.borrow();
-        self.poll_requested.notify_one();
-        // After a timeout, the caller uses the time of the previous poll.
-        let _ = timeout(REFRESH_TIMEOUT, rounds.wait_for(|rounds| *rounds > completed)).await;
-    }
-
-    /// Runs one round of polls.
-    async fn poll_all(self: &Arc<Self>, table: &Arc<RoutingTable>, backends: &Backends) {
-        let mut answers = FuturesUnordered::new();
-        for node in table.view().map.nodes().keys() {
-            answers.push(tokio::spawn(self.clone().poll_node(table.clone(), backends.clone(), *node)));
-        }
-
-        let majority = answers.len() / 2 + 1;
-        let mut answered = 0;
-        let mut time_limit = ANSWER_TIMEOUT;
-        while let Ok(Some(answer)) = timeout(time_limit, answers.next()).await {
-            if let Ok(Some(())) = answer {
-                answered += 1;
-            }
-            if answered >= majority {
-                time_limit = STRAGGLER_TIMEOUT;
-            }
-        }
-
-        self.rounds.send_modify(|rounds| *rounds += 1);
-    }
-
-    /// Records the times of a shard-node's groups, and the round-trip time. Returns `None` if the node does not answer.
-    async fn poll_node(self: Arc<Self>, table: Arc<RoutingTable>, backends: Backends, node: NodeId) -> Option<()> {
-        let mut client = backends.client(node, table.view().map.address(node)?).ok()?;
-        let sent_at = Instant::now();
-        let answer = timeout(ANSWER_TIMEOUT, client.probe(ProbeRequest {})).await;
-        let times = answer.ok()?.ok()?.into_inner();
-
-        backends.set_round_trip(node, table.learn_round_trip(node, sent_at.elapsed()));
-        self.record(node, times.oldest_ms, times.newest_ms);
-        Some(())
+        let finished = self.refresh_finished.notified();
+        self.refresh_requested.notify_one();
+        // After a timeout, the caller uses the time of the previous probes.
+        let _ = timeout(REFRESH_TIMEOUT, finished).await;
     }
 
     /// Records the times of a node's groups, and sets the clock. A node that knows no time reports 0.
-    fn record(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
+    pub(super) fn record(&self, node: NodeId, oldest_ms: u64, newest_ms: u64) {
         let now = self.machine.now().mono;
         let mut readings = self.readings.lock();
         readings.retain(|_, reading| now.since(reading.read_at) < READING_MAX_AGE);

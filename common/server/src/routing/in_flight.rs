@@ -6,7 +6,6 @@
 //! [`StreamedGroupClient::run_from`].
 
 use super::backends::{Attempt, Outcome, ResponseHandler};
-use super::retries::not_in_map;
 use super::{AttemptError, Attempts, Next, RoutedRequest, RoutingView, StreamedGroupClient};
 use crate::pools::Account;
 use fulcrum_api::wire::shard::Reply;
@@ -65,14 +64,11 @@ impl StreamedGroupClient {
             let error = in_flight.attempts.out_of_time();
             return in_flight.deliver_result(now, Err(error));
         }
-        let Some(address) = view.map.address(node) else {
-            return in_flight.answered(Err(not_in_map(node)), now);
-        };
 
         // The task of the node's stream completes the request from here on.
         let attempt = Attempt::new(&in_flight.request, &in_flight.attempts, &view.map, now);
         let allowance = in_flight.owner.account().guess_allowance(&in_flight.request.operation);
-        self.backends.submit(node, address, in_flight, attempt, allowance);
+        self.backends.submit(view, node, in_flight, attempt, allowance);
     }
 }
 

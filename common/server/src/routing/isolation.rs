@@ -10,8 +10,8 @@
 //!
 //! The result is stored nowhere, so it adds nothing to the metadata store, and ends with its cause.
 
-use super::{Backends, NodeClient};
-use fulcrum_api::wire::internal::ProbeRequest;
+use super::prober::probe;
+use super::{Backends, NodeClient, RoutingView};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::NodeId;
 use futures::future::join_all;
@@ -19,11 +19,9 @@ use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-/// The usual time limit of the probes of [`isolated_nodes`].
-pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(1);
 const OBSERVERS_MAX: usize = 5;
 /// A probe that fails is repeated after each of these pauses. A relay may not have received a new address yet.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
@@ -31,43 +29,43 @@ const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(20), Duration::from_m
 /// The isolated nodes, each with the reason.
 pub type IsolatedNodes = BTreeMap<NodeId, String>;
 
-/// Returns the isolated ones among the `live` nodes of `map`. Takes two round trips if all nodes are healthy.
+/// Returns the isolated ones among the `live` nodes of `view`. Takes two round trips if all nodes are healthy.
 ///
 /// Returns `None` if this process may be the broken one: it reaches no node, or only one of 3 or more seems to work.
 pub async fn isolated_nodes(
     backends: &Backends,
-    map: &ClusterMap,
+    view: &RoutingView,
     live: &BTreeSet<NodeId>,
     time_limit: Duration,
 ) -> Option<IsolatedNodes> {
-    let nodes: BTreeSet<NodeId> = live.iter().copied().filter(|node| map.nodes().contains_key(node)).collect();
+    let nodes: BTreeSet<NodeId> = live.iter().copied().filter(|node| view.map.nodes().contains_key(node)).collect();
     if nodes.len() < 2 {
         return Some(IsolatedNodes::new());
     }
 
-    let prober = Prober { backends, map, nodes: &nodes, time_limit, results: Mutex::default() };
-    join_all(nodes.iter().map(|node| prober.examine(*node))).await;
-    prober.results.into_inner().isolated(&nodes)
+    let check = IsolationCheck { backends, view, nodes: &nodes, time_limit, results: Mutex::default() };
+    join_all(nodes.iter().map(|node| check.examine(*node))).await;
+    check.results.into_inner().isolated(&nodes)
 }
 
 /// Sends the probes of one check.
-struct Prober<'a> {
+struct IsolationCheck<'a> {
     backends: &'a Backends,
-    map: &'a ClusterMap,
+    view: &'a RoutingView,
     nodes: &'a BTreeSet<NodeId>,
     time_limit: Duration,
     results: Mutex<Connectivity>,
 }
 
-impl Prober<'_> {
+impl IsolationCheck<'_> {
     /// Probes a node. If it becomes an observer, also tests its connections with all other nodes.
     async fn examine(&self, node: NodeId) {
-        let Some(route) = self.backends.route(self.map, node) else { return };
+        let Ok(route) = self.backends.route(self.view, node) else { return };
         if self.probe(route.direct_client()).await.is_err() {
             return;
         }
 
-        let is_observer = self.results.lock().record_answer(self.map, node);
+        let is_observer = self.results.lock().record_answer(&self.view.map, node);
         if is_observer {
             let others = self.nodes.iter().copied().filter(|other| *other != node);
             let directions = others.flat_map(|other| [(node, other), (other, node)]);
@@ -76,18 +74,18 @@ impl Prober<'_> {
     }
 
     async fn test_connection(&self, from: NodeId, to: NodeId) {
-        let Some(route) = self.backends.route(self.map, from) else { return };
+        let Ok(route) = self.backends.route(self.view, from) else { return };
         if let Err(reason) = self.probe(route.relaying_client(to)).await {
             self.results.lock().failures.insert((from, to), reason);
         }
     }
 
     /// Returns the reason if no attempt succeeds within the time limit.
-    async fn probe(&self, mut client: NodeClient) -> Result<(), String> {
+    async fn probe(&self, client: NodeClient) -> Result<(), String> {
         let until = Instant::now() + self.time_limit;
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
-            let reason = match timeout_at(until, client.probe(ProbeRequest {})).await {
+            let reason = match probe(client.clone(), until.saturating_duration_since(Instant::now())).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.code() == Code::Unauthenticated => "their internal secrets differ".to_owned(),
                 Ok(Err(status)) => status.message().to_owned(),

@@ -45,7 +45,7 @@ impl Relay {
         let Some(node) = destination.to_str().ok().and_then(|id| id.parse().ok()).map(NodeId) else {
             return Err(Status::invalid_argument(format!("the header {RELAY_TO_HEADER} contains no node id")));
         };
-        let Some(route) = self.backends.route(&self.table.view().map, node) else {
+        let Ok(route) = self.backends.route(&self.table.view(), node) else {
             return Err(Status::unavailable(format!("the relay has no address of {node}")));
         };
 

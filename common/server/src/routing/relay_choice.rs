@@ -3,7 +3,7 @@
 //! A node gets a relay if it misses two direct probes in a row, but answers through that relay. It keeps the relay until
 //! it has answered 10 direct probes in a row, so that an unstable link does not make the route flap.
 
-use super::distance::rotate;
+use super::node_table::rotate;
 use fulcrum_types::NodeId;
 
 /// Calls return to the direct path after it has worked in this many consecutive rounds.

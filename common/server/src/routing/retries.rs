@@ -15,7 +15,7 @@ impl StreamedGroupClient {
     /// Tells `attempts` which replicas are suspected or too stale now.
     fn avoid_bad_replicas(&self, request: &RoutedRequest, view: &RoutingView, attempts: &mut Attempts) {
         if matches!(request.kind, RequestKind::Read(_)) || view.map.is_leaderless(request.group) {
-            attempts.avoid(self.backends.suspects(view.map.replicas(request.group)));
+            attempts.avoid(view.nodes.suspects(view.map.replicas(request.group)));
             attempts.avoid_stale(&self.table);
         }
     }
@@ -138,9 +138,8 @@ impl StreamedGroupClient {
         allowance: Option<Allowance>,
     ) -> Outcome {
         let view = self.table.view();
-        let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
         let attempt = Attempt::new(request, attempts, &view.map, Instant::now());
-        self.backends.call(node, address, request, attempt, allowance).await
+        self.backends.call(&view, node, request, attempt, allowance).await
     }
 }
 
@@ -155,12 +154,6 @@ async fn allowance(
     };
     let reserved = tokio::time::timeout_at(request.until, account.allowance(&request.operation, bytes)).await;
     reserved.unwrap_or(Err(RequestError::Overloaded))
-}
-
-/// Creates the error for a node that is not in the cluster map. The request was not sent.
-#[must_use]
-pub fn not_in_map(node: NodeId) -> AttemptError {
-    AttemptError::NotSent(format!("{node} is not in the cluster map"))
 }
 
 /// Returns the decoded response.

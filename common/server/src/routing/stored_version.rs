@@ -4,15 +4,12 @@
 //! replaced can name a version that never arrives. Only the metadata store can tell these cases apart. A background
 //! task reads it for all waiting requests together, at most four times per second.
 
+use crate::timers::STORED_VERSION_PAUSE;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_types::MapVersion;
 use std::convert::Infallible;
-use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
-
-/// A request causes a read only after it has waited this long. It is also the pause between two reads.
-const PAUSE: Duration = Duration::from_millis(250);
 
 /// The version of the cluster map in the metadata store, read on demand.
 #[derive(Debug, Default)]
@@ -26,7 +23,7 @@ impl StoredVersion {
     /// Completes only if a read that began after this call finds an older map than `seen`.
     pub(super) async fn proves_unknown(&self, seen: MapVersion) {
         let called = Instant::now();
-        sleep(PAUSE).await;
+        sleep(STORED_VERSION_PAUSE).await;
         self.demand.notify_one();
 
         let mut reads = self.last_read.subscribe();
@@ -42,7 +39,7 @@ impl StoredVersion {
             if let Ok(map) = store.load_map().await {
                 self.last_read.send_replace(Some((began, map.version())));
             }
-            sleep(PAUSE).await;
+            sleep(STORED_VERSION_PAUSE).await;
         }
     }
 }
@@ -62,7 +59,7 @@ mod tests {
                     stored.last_read.send_replace(Some((Instant::now(), MapVersion(version))));
                 }
             };
-            tokio::join!(timeout(4 * PAUSE, stored.proves_unknown(MapVersion(seen))), reader).0.is_ok()
+            tokio::join!(timeout(4 * STORED_VERSION_PAUSE, stored.proves_unknown(MapVersion(seen))), reader).0.is_ok()
         };
         assert!(is_proved(9, Some(8)).await);
         assert!(!is_proved(9, None).await, "the map may have changed since the earlier read");

@@ -4,8 +4,8 @@
 //! the new group. Every other call ends with `WrongGroup` after a move.
 
 use super::{
-    Attempts, Backends, GroupCall, GroupClient, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
-    RoutingTable, home_slot, into_answer, probe_nodes,
+    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
+    RoutingTable, home_slot, into_answer,
 };
 use crate::pools::Account;
 use async_trait::async_trait;
@@ -46,7 +46,7 @@ impl StreamedGroupClient {
         let has_called = client.has_called.clone();
         let probes = tokio::spawn(async move {
             has_called.notified().await;
-            probe_nodes(table, backends).await;
+            Prober::run(table, backends, None).await;
         });
         Self { _probes: Some(AbortOnDropHandle::new(probes)), ..client }
     }

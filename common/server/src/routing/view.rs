@@ -1,9 +1,9 @@
 //! The routing view: what this process knows about the cluster.
 //!
-//! A request takes one immutable [`RoutingView`] from the [`RoutingTable`]. The metadata store and the receipts of
+//! A request takes one [`RoutingView`] from the [`RoutingTable`]. The metadata store and the receipts of
 //! responses update the table, which copies the view if a request still uses it.
 
-use super::distance::Distances;
+use super::node_table::NodeTable;
 use super::stored_version::StoredVersion;
 use bytes::Bytes;
 use fulcrum_api::wire::claims::{Claims, receipt_of};
@@ -30,13 +30,15 @@ pub struct Primary {
     pub epoch: Epoch,
 }
 
-/// A consistent snapshot: the cluster map, the known primary of each group, and the distance to each node.
+/// A consistent snapshot of the cluster map and of each group's known primary, with the current health and distance of
+/// each node.
 #[derive(Clone, Debug)]
 pub struct RoutingView {
     /// The cluster map.
     pub map: Arc<ClusterMap>,
     primaries: BTreeMap<GroupId, Primary>,
-    pub(super) distances: Distances,
+    /// Empty unless the view comes from a [`RoutingTable`].
+    pub(super) nodes: NodeTable,
 }
 
 impl RoutingView {
@@ -49,7 +51,7 @@ impl RoutingView {
     /// Creates a view with these primaries.
     #[must_use]
     pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
-        Self { map, primaries: primaries.into_iter().collect(), distances: Distances::default() }
+        Self { map, primaries: primaries.into_iter().collect(), nodes: NodeTable::default() }
     }
 
     /// Returns the last known primary of the group.
@@ -61,13 +63,20 @@ impl RoutingView {
     /// Returns the round-trip time from this process to a node, once it is measured.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
-        self.distances.round_trip(node)
+        self.nodes.round_trip(node)
+    }
+
+    /// Has a node probed if its requests stay unanswered.
+    pub fn check_soon(&self, node: NodeId) {
+        if let Some(health) = self.nodes.get(node) {
+            health.check.notify_one();
+        }
     }
 
     /// Returns whether this process has a zone, and the node is not in it.
     #[must_use]
     pub fn is_outside_zone(&self, node: NodeId) -> bool {
-        self.distances.is_outside_zone(&self.map, node)
+        self.nodes.is_outside_zone(&self.map, node)
     }
 
     /// Returns the node that runs the driver of a keyspace's move. In an ordered keyspace, that is the source's primary.
@@ -116,8 +125,10 @@ impl RoutingTable {
     /// Creates a table with this map and no known primaries.
     #[must_use]
     pub fn new(map: Arc<ClusterMap>) -> Self {
+        let mut view = RoutingView::new(map);
+        view.nodes.follow(&view.map);
         Self {
-            view: RwLock::new(Arc::new(RoutingView::new(map))),
+            view: RwLock::new(Arc::new(view)),
             changed: tokio::sync::watch::Sender::new(0),
             unproved: Mutex::default(),
             stored_version: StoredVersion::default(),
@@ -132,12 +143,7 @@ impl RoutingTable {
 
     /// Sets the zone of this process. An empty name means no zone.
     pub fn set_zone(&self, zone: Option<String>) {
-        Arc::make_mut(&mut self.view.write()).distances.set_zone(zone);
-    }
-
-    /// Records how long a call to a node took. Returns the shortest of the recent times.
-    pub fn learn_round_trip(&self, node: NodeId, took: Duration) -> Duration {
-        Arc::make_mut(&mut self.view.write()).distances.measure(node, took)
+        Arc::make_mut(&mut self.view.write()).nodes.set_zone(zone);
     }
 
     /// Remembers for 1 s that a replica could not prove a staleness bound. Ignores all other errors.
@@ -225,7 +231,7 @@ impl RoutingTable {
 
         let view = Arc::make_mut(&mut current);
         view.primaries.retain(|group, _| map.groups().contains_key(group));
-        view.distances.keep_nodes_of(&map);
+        view.nodes.follow(&map);
         view.map = map;
         self.publish(current);
     }

@@ -396,7 +396,7 @@ fn distant(mode: Mode, zone: Option<&str>, round_trips_ms: [u64; 3]) -> (Routing
     for (node, ms) in (1..).zip(round_trips_ms) {
         // Measurements that have waited in a queue must not count.
         for queued in [300, 0, 40 * node, 7] {
-            table.learn_round_trip(NodeId(node), Duration::from_millis(ms + queued));
+            table.view().nodes.get(NodeId(node)).unwrap().record_round_trip(Duration::from_millis(ms + queued));
         }
     }
     (table, group)
@@ -436,7 +436,7 @@ fn reads_follow_a_lasting_change_of_a_round_trip_time() {
     let process = distant(Mode::Raft, None, [80, 60, 1]);
     for _ in 0..8 {
         assert_eq!(shares(&process, EVENTUAL, &[]), [0, 0, 6]);
-        process.0.learn_round_trip(NodeId(3), Duration::from_millis(150));
+        process.0.view().nodes.get(NodeId(3)).unwrap().record_round_trip(Duration::from_millis(150));
         if process.0.view().round_trip(NodeId(3)) == Some(Duration::from_millis(150)) {
             return assert_eq!(shares(&process, EVENTUAL, &[]), [0, 6, 0]);
         }

@@ -1,17 +1,23 @@
 //! The terms of one attempt: how long the sender waits, and what it does if the node falls silent.
 
-use super::OnSilence;
 use crate::routing::{Attempts, RequestKind, RoutedRequest};
+use crate::timers::{ATTEMPT_TIMEOUT, LARGE_ATTEMPT_TIMEOUT};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_types::{GroupRequest, MapVersion, Operation, Query, ReadRequest};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// First timeout of an attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
-/// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
-const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// What happens to a request if its node stops responding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnSilence {
+    /// The request waits for its timeout.
+    Wait,
+    /// The request waits for its timeout, but the node is probed, so that later requests can avoid it.
+    Suspect,
+    /// The request fails as soon as the node is suspected, so that it can continue at another replica.
+    Leave,
+}
 
 /// What differs between the attempts of one request.
 #[derive(Clone, Copy, Debug)]

@@ -6,18 +6,19 @@
 //! The queue is bounded. It returns [`RequestError::Overloaded`] if it is full of requests, and
 //! [`RequestError::Throttled`] if it is full of bytes. A request that does not fit into a message fails alone.
 
-use super::liveness::Liveness;
 use super::{Attempt, OnSilence, Outcome, ResponseHandler};
 use crate::pools::Allowance;
+use crate::routing::node_table::NodeHealth;
 use crate::routing::{AttemptError, RoutedRequest};
 use bytes::Bytes;
 use fulcrum_api::in_flight_table::InFlightTable;
 use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch, item_id};
 use fulcrum_api::wire::{Malformed, internal, shard};
 use fulcrum_cluster::limits::LARGE_BYTES;
-use fulcrum_types::{NodeId, RequestError};
+use fulcrum_types::RequestError;
 use parking_lot::Mutex;
 use prost::Message;
+use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -32,8 +33,7 @@ const QUEUE_BYTES_IF_SMALL: usize = 4 * QUEUE_BYTES;
 ///
 /// Handlers always run without the lock, because they may submit new requests.
 pub(super) struct Outbox {
-    pub(super) node: NodeId,
-    pub(super) liveness: Liveness,
+    pub(super) node: Arc<NodeHealth>,
     queue: Mutex<SendQueue>,
     /// Wakes the stream's task when a request waits to be sent or the outbox is closed.
     work_available: Notify,
@@ -42,7 +42,8 @@ pub(super) struct Outbox {
 /// The handler of a request that has no response yet.
 struct PendingResponse {
     give_up: Instant,
-    on_silence: OnSilence,
+    /// Whether the request fails as soon as the node is suspected.
+    may_leave: bool,
     /// The memory that is reserved for the response.
     allowance: Option<Allowance>,
     handler: Box<dyn ResponseHandler>,
@@ -99,13 +100,15 @@ impl SendQueue {
 }
 
 impl Outbox {
-    pub(super) fn new(node: NodeId) -> Self {
-        Self { node, liveness: Liveness::default(), queue: Mutex::default(), work_available: Notify::new() }
+    pub(super) fn new(node: Arc<NodeHealth>) -> Self {
+        Self { node, queue: Mutex::default(), work_available: Notify::new() }
     }
 
     /// Queues the request of `handler`, or passes it the reason for the rejection.
     pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, attempt: Attempt, allowance: Option<Allowance>) {
         let Attempt { give_up, on_silence, .. } = attempt;
+        // A request to a node that is already suspected has no better replica.
+        let may_leave = on_silence == OnSilence::Leave && !self.node.is_suspected();
 
         let mut queue = self.queue.lock();
         let pushed = match &queue.rejection {
@@ -120,7 +123,7 @@ impl Outbox {
                 return handler.answered(Err(failure), Instant::now());
             }
         };
-        queue.pending.insert(id, PendingResponse { give_up, on_silence, allowance, handler });
+        queue.pending.insert(id, PendingResponse { give_up, may_leave, allowance, handler });
         let is_first = queue.unsent_count() == 1;
         drop(queue);
 
@@ -129,19 +132,18 @@ impl Outbox {
             self.work_available.notify_one();
         }
         if on_silence != OnSilence::Wait {
-            self.liveness.check_soon();
+            self.node.check.notify_one();
         }
     }
 
     /// The error of the requests that a closed outbox has not sent.
     pub(super) fn closing_error(&self) -> AttemptError {
-        AttemptError::NotSent(format!("the connection to {} is closing", self.node))
+        AttemptError::NotSent(format!("the connection to {} is closing", self.node.id))
     }
 
-    /// Rejects all further requests, and wakes the tasks of the connection so that they end.
+    /// Rejects all further requests, and wakes the stream's task so that it ends.
     pub(super) fn close(&self) {
         self.queue.lock().is_closed = true;
-        self.liveness.check_soon();
         self.work_available.notify_one();
     }
 
@@ -180,7 +182,7 @@ impl Outbox {
     /// Passes the responses of one message to their handlers.
     pub(super) fn complete(&self, batch: ResponseBatch) -> Result<(), Malformed> {
         let now = Instant::now();
-        self.liveness.responded();
+        self.node.responded();
 
         let mut responses = batch.items();
         while let Some(encoded) = responses.next_encoded() {
@@ -202,7 +204,7 @@ impl Outbox {
         let response = internal::Response::decode(encoded).map_err(|error| Malformed(error.to_string()));
         match response.and_then(shard::response_from_wire) {
             Ok(result) => result.map_err(AttemptError::Rejected),
-            Err(error) => Err(AttemptError::Lost(format!("cannot decode the response of {}: {error}", self.node))),
+            Err(error) => Err(AttemptError::Lost(format!("cannot decode the response of {}: {error}", self.node.id))),
         }
     }
 
@@ -210,7 +212,7 @@ impl Outbox {
     /// partitioned. Unsent requests also fail with `Lost`, because they stay in the send queue and may still be sent.
     pub(super) fn fail_overdue(&self) {
         let now = Instant::now();
-        let failure = AttemptError::Lost(format!("{} did not answer in time", self.node));
+        let failure = AttemptError::Lost(format!("{} did not answer in time", self.node.id));
         self.fail_where(|_, pending| pending.give_up <= now, &failure);
     }
 
@@ -228,10 +230,14 @@ impl Outbox {
         self.queue.lock().last_sent_id
     }
 
-    /// Fails the requests that can continue at another replica, because the node is suspected.
-    pub(super) fn fail_movable(&self) {
-        let failure = AttemptError::Lost(format!("{} does not respond", self.node));
-        self.fail_where(|_, pending| pending.on_silence == OnSilence::Leave, &failure);
+    /// Fails the requests that can continue at another replica, whenever the node fails a check. Their handlers thus
+    /// run on the thread of the connection, and not on that of the prober.
+    pub(super) async fn release_on_silence(self: Arc<Self>) {
+        loop {
+            self.node.silence.notified().await;
+            let failure = AttemptError::Lost(format!("{} does not respond", self.node.id));
+            self.fail_where(|_, pending| pending.may_leave, &failure);
+        }
     }
 
     /// Fails all requests, because the node is unreachable. New requests fail too, until [`Self::accept_again`].
@@ -267,8 +273,7 @@ mod tests {
     use crate::routing::Attempts;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{ClusterMap, KeyspaceOptions, NodeInfo};
-    use fulcrum_types::{Mode, Mutation, Operation, WriteOp, WriteRequest};
-    use std::sync::Arc;
+    use fulcrum_types::{Mode, Mutation, NodeId, Operation, WriteOp, WriteRequest};
 
     type Ended = Arc<Mutex<Vec<(u64, Outcome)>>>;
 
@@ -318,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_broken_stream_fails_only_the_requests_that_were_sent_on_it() {
-        let (outbox, ended) = (Outbox::new(NodeId(1)), Ended::default());
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
         for number in 1..=8 {
             submit(&outbox, &ended, number);
         }
@@ -335,7 +340,7 @@ mod tests {
 
     #[test]
     fn after_a_failed_connection_a_broken_stream_fails_only_newly_sent_requests() {
-        let (outbox, ended) = (Outbox::new(NodeId(1)), Ended::default());
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
         for number in 1..=5 {
             submit(&outbox, &ended, number);
         }
@@ -355,7 +360,7 @@ mod tests {
 
     #[test]
     fn an_oversized_request_fails_alone_and_a_full_queue_throttles_only_large_ones() {
-        let (outbox, ended) = (Outbox::new(NodeId(1)), Ended::default());
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
         for (number, bytes) in (1..).zip([10, fulcrum_cluster::limits::MAX_MESSAGE_BYTES, QUEUE_BYTES, LARGE_BYTES, 10])
         {
             submit_bytes(&outbox, &ended, number, bytes);
@@ -372,7 +377,7 @@ mod tests {
 
     #[test]
     fn a_request_that_expires_before_it_is_sent_can_still_be_applied() {
-        let (outbox, ended) = (Outbox::new(NodeId(1)), Ended::default());
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
         submit(&outbox, &ended, 1);
         outbox.fail_overdue();
         assert_eq!(take_ended(&ended), (vec![1], false));

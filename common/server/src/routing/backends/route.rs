@@ -1,62 +1,47 @@
 //! The route to one node: a direct connection, or a connection to another node that relays the calls.
 
 use super::NodeClient;
-use crate::routing::AttemptError;
+use crate::routing::node_table::{NodeHealth, RelayAddress};
+use crate::timers::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
 use crate::tls::Dialer;
 use fulcrum_api::recipient::{CallHeaders, ClusterCredentials};
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::NodeId;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::sync::watch;
+use std::sync::Arc;
 use tonic::transport::{Channel, Endpoint};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The relay of each node that has one, with the relay's address.
-pub(crate) type RelayAddresses = BTreeMap<NodeId, (NodeId, String)>;
 
 /// One way to reach a node.
 #[derive(Clone)]
 pub(super) struct Path {
     pub(super) client: NodeClient,
-    /// The relay and its address. `None` for the direct path.
-    relay: Option<(NodeId, String)>,
+    /// `None` for the direct path.
+    relay: Option<RelayAddress>,
 }
 
-/// The connections of one serving thread to one node. They follow the relays that the process has chosen.
+/// The connections of one serving thread to one node. They follow the relay that the prober has chosen.
 pub(crate) struct Route {
-    node: NodeId,
+    node: Arc<NodeHealth>,
     dialer: Dialer,
     credentials: ClusterCredentials,
     endpoint: Endpoint,
     direct: Channel,
-    relays: watch::Receiver<RelayAddresses>,
     /// It has its own connection, so that a stalled destination cannot delay the requests to the relay itself.
     relayed: Mutex<Option<Path>>,
 }
 
 impl Route {
-    pub(super) fn new(
-        node: NodeId,
-        address: &str,
-        dialer: Dialer,
-        credentials: ClusterCredentials,
-        relays: watch::Receiver<RelayAddresses>,
-    ) -> Result<Self, AttemptError> {
-        let endpoint = endpoint_of(address)
-            .map_err(|error| AttemptError::NotSent(format!("{node} has the invalid address '{address}': {error}")))?;
+    pub(super) fn new(node: Arc<NodeHealth>, dialer: Dialer, credentials: ClusterCredentials) -> Result<Self, String> {
+        let endpoint = endpoint_of(&node.address)
+            .map_err(|error| format!("{} has the invalid address '{}': {error}", node.id, node.address))?;
         let direct = dialer.lazy(&endpoint);
-        Ok(Self { node, dialer, credentials, endpoint, direct, relays, relayed: Mutex::new(None) })
+        Ok(Self { node, dialer, credentials, endpoint, direct, relayed: Mutex::new(None) })
     }
 
     /// Returns the path that calls should take now.
     pub(super) fn current(&self) -> Path {
-        let relay = self.relays.borrow().get(&self.node).cloned();
+        let relay = self.node.relay.borrow().clone();
         let mut relayed = self.relayed.lock();
         relayed.take_if(|path| path.relay != relay);
         if let Some(path) = &*relayed {
@@ -66,17 +51,14 @@ impl Route {
         let Some((through, Ok(endpoint))) = relay.as_ref().map(|(node, address)| (*node, endpoint_of(address))) else {
             return Path { client: self.direct_client(), relay };
         };
-        let client = client_on(self.dialer.lazy(&endpoint), self.credentials.to(through).relayed_to(self.node));
+        let client = client_on(self.dialer.lazy(&endpoint), self.credentials.to(through).relayed_to(self.node.id));
         relayed.insert(Path { client, relay }).clone()
     }
 
     /// Waits until another path replaces `path`.
     pub(super) async fn replaced(&self, path: &Path) {
-        let mut relays = self.relays.clone();
-        let is_replaced = relays.wait_for(|relays| relays.get(&self.node) != path.relay.as_ref()).await.is_ok();
-        if !is_replaced {
-            std::future::pending::<()>().await;
-        }
+        // This cannot fail, because `self` keeps the sender.
+        let _ = self.node.relay.subscribe().wait_for(|relay| *relay != path.relay).await;
     }
 
     /// Returns a client that uses no relay.
@@ -101,7 +83,7 @@ impl Route {
 
     /// Returns the headers for calls on a direct connection.
     pub(crate) fn headers(&self) -> CallHeaders {
-        self.credentials.to(self.node)
+        self.credentials.to(self.node.id)
     }
 }
 

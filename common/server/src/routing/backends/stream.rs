@@ -3,6 +3,7 @@
 use super::outbox::Outbox;
 use super::{NodeClient, Route};
 use crate::routing::AttemptError;
+use crate::timers::{OPEN_TIMEOUT, SWEEP_INTERVAL};
 use fulcrum_api::wire::batch::{RequestBatch, ResponseBatch};
 use fulcrum_api::wire::timeout::LONGEST_DEADLINE;
 use std::sync::Arc;
@@ -17,10 +18,6 @@ const BATCHES_IN_FLIGHT: usize = 2;
 /// Pause after a failed connection attempt. During the pause, all requests to the node fail immediately, so that they
 /// do not pile up.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// Time limit for the node to accept a stream.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between checks for timed-out requests.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Keeps a stream to the node open until the outbox is closed.
 pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
@@ -51,7 +48,7 @@ pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
 
         tokio::select! {
             reason = exchange(&outbox, batches, &mut responses) => {
-                outbox.liveness.suspect();
+                outbox.node.suspect();
                 outbox.fail_sent(&AttemptError::Lost(reason));
             }
             () = route.replaced(&path) => {
@@ -63,8 +60,8 @@ pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
 
 /// Fails all requests for [`RECONNECT_PAUSE`], after a stream could not be opened.
 async fn pause_unreachable(outbox: &Outbox, reason: &str) {
-    let reason = format!("{} cannot be reached: {reason}", outbox.node);
-    outbox.liveness.suspect();
+    let reason = format!("{} cannot be reached: {reason}", outbox.node.id);
+    outbox.node.suspect();
 
     // No request is sent until the node has accepted a stream, but a replaced stream can have left some in flight.
     outbox.fail_sent(&AttemptError::Lost(reason.clone()));
@@ -81,7 +78,7 @@ async fn drain(outbox: Arc<Outbox>, mut responses: Streaming<ResponseBatch>, las
             break;
         }
     }
-    outbox.fail_up_to(last_sent_id, &AttemptError::Lost(format!("the route to {} has changed", outbox.node)));
+    outbox.fail_up_to(last_sent_id, &AttemptError::Lost(format!("the route to {} has changed", outbox.node.id)));
 }
 
 /// Opens a stream. Returns its responses, or the reason for the failure.
@@ -102,7 +99,7 @@ async fn exchange(
     batches: mpsc::Sender<RequestBatch>,
     responses: &mut Streaming<ResponseBatch>,
 ) -> String {
-    let node = outbox.node;
+    let node = outbox.node.id;
     let broken = |reason: &str| format!("the stream to {node} broke: {reason}");
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
