@@ -79,13 +79,14 @@ fn the_reference_of_commands_is_current() {
 fn setting_rows(code: &str, name: &str, defaults: &Value, prefix: &str) -> String {
     let (_, rest) = code.split_once(&format!("pub struct {name} {{\n")).unwrap();
     let (mut rows, mut comment) = (String::new(), String::new());
-    for line in rest.lines().take_while(|line| *line != "}").map(str::trim) {
+    for line in rest.lines().map(str::trim).take_while(|line| *line != "}") {
         if let Some(text) = line.strip_prefix("///") {
             comment += text;
         } else if let Some((key, kind)) = line.strip_prefix("pub ").and_then(|field| field.split_once(": ")) {
             match defaults.get(key) {
                 Some(section @ Value::Object(_)) => {
-                    rows += &setting_rows(code, kind.trim_end_matches(','), section, &format!("{prefix}{key}."));
+                    let name = kind.trim_end_matches(',').rsplit("::").next().unwrap();
+                    rows += &setting_rows(code, name, section, &format!("{prefix}{key}."));
                 }
                 Some(Value::Null) => rows += &format!("| `{prefix}{key}` | |{comment} |\n"),
                 Some(default) => rows += &format!("| `{prefix}{key}` | `{default}` |{comment} |\n"),
@@ -101,18 +102,19 @@ fn setting_rows(code: &str, name: &str, defaults: &Value, prefix: &str) -> Strin
 fn the_reference_of_settings_is_current() {
     let code = code_of_services();
     let node = fulcrum_shard_node::ShardNodeConfig { node: 0, ..Default::default() };
+    // `$section` is the struct in the macro `declare_server_config`.
     let sections = [
         ("shard_node", "ShardNodeConfig", json!(node)),
-        ("router", "RouterConfig", json!(fulcrum_router::RouterConfig::default())),
-        ("coordinator", "ServerConfig", json!(fulcrum_server::server::ServerConfig::default())),
+        ("router", "$section RouterConfig", json!(fulcrum_router::RouterConfig::default())),
+        ("coordinator", "$section", json!(fulcrum_server::server::ServerConfig::default())),
         ("etcd", "EtcdConfig", json!(fulcrum_metadata::etcd::EtcdConfig::default())),
         ("tls", "TlsConfig", json!(fulcrum_server::tls::TlsConfig::default())),
         ("auth", "AuthConfig", json!(fulcrum_server::auth::AuthConfig::default())),
         ("audit", "AuditConfig", json!(fulcrum_server::audit::AuditConfig::default())),
         ("telemetry", "TelemetryConfig", json!(fulcrum_server::telemetry::TelemetryConfig::default())),
     ];
-    let tables = sections.map(|(section, name, defaults)| {
-        let rows = setting_rows(&code, name, &defaults, "");
+    let tables = sections.map(|(section, structs, defaults)| {
+        let rows: String = structs.split(' ').map(|name| setting_rows(&code, name, &defaults, "")).collect();
         format!("\n## `[{section}]`\n\n| key | default | meaning |\n| --- | --- | --- |\n{rows}")
     });
     compare("settings", &tables.concat());
