@@ -4,18 +4,16 @@
 //! next commit starts after the decision, so its prepare follows the resolve into the log and can share its fsync.
 //! The queues only avoid conflicts. The locks of the groups still decide, so a commit may stop waiting at any time.
 
+use crate::timers::COUNTER_WAIT_MAX;
 use fulcrum_two_phase::{Plan, Shape};
 use fulcrum_types::Mutation;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Longest wait of a commit. It must stay well below the maximum transaction age.
-const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Permits of a queue. A commit that will lock the counter needs all of them. A home group takes no locks, so an
 /// increment there needs one.
 const PERMITS: u32 = 1 << 20;
@@ -35,7 +33,7 @@ impl CounterQueues {
     /// Waits for the earlier commits that increment a counter of `plan`, for at most half of the remaining time.
     pub(crate) async fn enter(&self, plan: &Plan, until: Instant) -> CounterPermits<'_> {
         let now = Instant::now();
-        let until = now + WAIT_MAX.min(until.saturating_duration_since(now) / 2);
+        let until = now + COUNTER_WAIT_MAX.min(until.saturating_duration_since(now) / 2);
 
         let mut acquired = CounterPermits { queues: self, counters: Vec::new(), permits: Vec::new() };
         for (counter, permits) in needed_permits(plan) {
@@ -112,13 +110,13 @@ mod tests {
     async fn only_commits_with_a_lock_conflict_wait_and_no_queue_remains() {
         let queues = CounterQueues::default();
         let began = Instant::now();
-        let until = began + 10 * WAIT_MAX;
+        let until = began + 10 * COUNTER_WAIT_MAX;
         let first = queues.enter(&transfer(1, 2), until).await;
         for (home, other, waits) in [(1, 3, false), (3, 4, false), (2, 1, true), (3, 2, true), (3, 1, true)] {
             assert_eq!(queues.enter(&transfer(home, other), until).now_or_never().is_none(), waits, "{home} {other}");
         }
         drop(queues.enter(&transfer(2, 1), until).await);
-        assert_eq!(began.elapsed(), WAIT_MAX);
+        assert_eq!(began.elapsed(), COUNTER_WAIT_MAX);
         drop(first);
         assert!(queues.0.lock().is_empty());
     }

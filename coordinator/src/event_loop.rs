@@ -2,16 +2,12 @@
 
 use crate::effects::Effects;
 use crate::event::Event;
+use crate::timers::TICK;
 use fulcrum_os::Clock;
 use fulcrum_two_phase::{Coordinate, Effect, Input, TwoPhase};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
-
-/// Interval between ticks. It is half of the pause before the core retries a failed call. It must be at most a quarter
-/// of the core's heartbeat interval.
-const TICK: Duration = Duration::from_millis(25);
 
 /// The core with its inputs and effects.
 pub(crate) struct EventLoop {

@@ -13,6 +13,7 @@
 use crate::coordinator::{Coordinator, unexpected_reply};
 use crate::event::ClientOperation;
 use crate::lock_rights::LIMITED_LOCKS_FROM;
+use crate::timers::REPEAT_MAX;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_two_phase::{Plan, Reply, Shape, is_final};
 use fulcrum_types::{
@@ -26,8 +27,6 @@ use tokio::time::{Instant, sleep};
 /// The limit of the random pause between two internal attempts doubles from the first value to the second.
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The internal attempts end after this time. It must stay well below the maximum transaction age.
-const REPEAT_MAX: Duration = Duration::from_secs(15);
 /// Most time before the deadline that is reserved for the abort of the client's id.
 const SETTLE_RESERVE: Duration = Duration::from_millis(500);
 

@@ -39,6 +39,7 @@ mod service;
 mod slot_history;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod traces;
 
 pub use coordinator::Coordinator;

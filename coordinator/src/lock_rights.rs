@@ -5,15 +5,11 @@
 //! locks of a commit. Limited locks block the writers of a group for at most half of the time, with any number of
 //! callers and coordinators.
 
+use crate::timers::READER_LOCK_AGE;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_server::auth::Caller;
 use fulcrum_types::{Participant, Priority, Right, TransactionId};
-use std::time::Duration;
-
-/// Longest lifetime of the read locks of a caller that may write nowhere. Such a caller must not make writes fail, so
-/// this is well below their default deadline.
-const READER_LOCK_AGE: Duration = Duration::from_secs(2);
 
 /// The sequence numbers from this one up name limited read locks. A release aborts the id of its locks, so it must not
 /// be able to name the transaction of another client.

@@ -13,16 +13,13 @@
 use crate::contents::place;
 use crate::coordinator::{Coordinator, unexpected_reply, with_lookup_hint};
 use crate::event::ClientOperation;
+use crate::timers::LOOK_BEFORE_RESOLVE;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
     AbortCause, MoveId, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot,
     TransactionId, TransactionOutcome,
 };
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
-const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
 
 impl Coordinator {
     /// Looks up the outcome of a transaction. `verified` means that `first_written` was taken from the commit request

@@ -6,6 +6,7 @@
 //! - `admin` serves operators, and continues their changes in the background.
 //! - [`console`] serves the read-only web page.
 //! - [`server`] starts the services with a [`RouterConfig`].
+//! - `timers` has the timers that depend on each other.
 //!
 //! The router updates its view of the cluster from the metadata store in the background, so no request waits for that
 //! store. It caches no values and keeps no state that a restart would lose.
@@ -18,6 +19,7 @@ mod admin;
 mod dispatch;
 mod kv;
 mod metrics;
+mod timers;
 
 pub use admin::cluster_status::NodeAnswers;
 pub use config::RouterConfig;

@@ -10,6 +10,7 @@ use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
 use crate::ids::group_names;
 use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent, visible};
+use crate::timers::LONG_SILENCE_MS;
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
 use fulcrum_client::v1::{self, Role};
@@ -18,9 +19,6 @@ use fulcrum_types::{DataSize, GroupId, Mode};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// A primary with default timers removes a silent member within this time, if it can.
-const LONG_SILENCE_MS: u64 = 3_000;
 
 /// Minimum share of free disk space. Nodes below it are shown in red. The alert `FulcrumDiskAlmostFull` uses the same
 /// limit.

@@ -33,6 +33,7 @@ pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
 use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
+use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
 use fulcrum_cluster::ClusterMap;
@@ -60,8 +61,6 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Time limit for a group to answer while other groups are paused.
-const STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit for a group to answer while no group is paused.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of pages that wait for the client.
@@ -106,8 +105,12 @@ async fn ask_group(
 /// a timeout.
 fn send_without_waiting(groups: &Arc<dyn GroupClient>, requests: CutRequests) {
     for (participant, operation) in requests {
-        let call =
-            GroupCall { to: participant, operation: Operation::Cut(operation), deadline: STEP_TIMEOUT, trace: None };
+        let call = GroupCall {
+            to: participant,
+            operation: Operation::Cut(operation),
+            deadline: CUT_STEP_TIMEOUT,
+            trace: None,
+        };
         groups.clone().submit(call, Box::new(|_| {}));
     }
 }
@@ -280,7 +283,7 @@ impl BackupService {
     async fn check_may_read(&self, call: &AuditedCall, request: &v1::ReadCutRequest) -> Result<(), RequestError> {
         if let Some(cut) = &request.cut {
             // Another router may have made the cut with a newer map. After a timeout, the older map decides.
-            let _ = self.table.catch_up(MapVersion(cut.map_version), Instant::now() + STEP_TIMEOUT).await;
+            let _ = self.table.catch_up(MapVersion(cut.map_version), Instant::now() + CUT_STEP_TIMEOUT).await;
         }
 
         let group = GroupId(request.group);

@@ -9,6 +9,7 @@ use crate::admin::cluster_status::{NodeAnswers, status_response};
 use crate::admin::placement::placement_status;
 use crate::admin::scaling::running_scales;
 use crate::kv::KvService;
+use crate::timers::CONSOLE_DEADLINE;
 use bytes::Bytes;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::admin_server::Admin;
@@ -29,8 +30,6 @@ use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
-/// Deadline of a read. It is longer than a failover with the default timing.
-const DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a list of transactions. A group without a primary delays the list by half of this time.
 const LIST_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -123,7 +122,7 @@ impl Inspector {
         request: v1::FailoverReportRequest,
     ) -> Result<v1::FailoverReportResponse, RequestError> {
         let admin = self.admin.clone();
-        let request = request_from(caller, request, DEADLINE);
+        let request = request_from(caller, request, CONSOLE_DEADLINE);
         self.run(async move { admin.failover_report(request).await }).await
     }
 
@@ -143,7 +142,7 @@ impl Inspector {
     /// The error of that call.
     pub async fn get(&self, caller: Caller, request: v1::GetRequest) -> Result<v1::GetResponse, RequestError> {
         let kv = self.kv.clone();
-        let request = request_from(caller, request, DEADLINE);
+        let request = request_from(caller, request, CONSOLE_DEADLINE);
         self.run(async move { kv.get(request).await }).await
     }
 
@@ -162,7 +161,7 @@ impl Inspector {
             request.resume_token = crate::kv::scan::resume_token::after(keyspace.id, &key);
         }
         let kv = self.kv.clone();
-        let request = request_from(caller, request, DEADLINE);
+        let request = request_from(caller, request, CONSOLE_DEADLINE);
 
         // A scan sends empty pages while it passes deleted keys.
         let first_page = async move {
@@ -182,7 +181,7 @@ impl Inspector {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let limited = async { tokio::time::timeout(2 * DEADLINE, call).await };
+        let limited = async { tokio::time::timeout(2 * CONSOLE_DEADLINE, call).await };
         let Ok(in_time) = AbortOnDropHandle::new(self.runtime.spawn(limited)).await else {
             return Err(RequestError::Stopped { reason: "the router has stopped".to_owned() });
         };

@@ -14,6 +14,7 @@ mod traffic;
 
 use crate::console::model::{Cluster, InDoubt, Snapshot};
 use crate::console::options::ConsoleOptions;
+use crate::timers::{CONSOLE_ANSWER_WAIT, CONSOLE_SILENCE_TIMEOUT};
 use crate::{Inspector, NodeAnswers};
 use cluster::ClusterTracker;
 use counters::Counters;
@@ -33,10 +34,6 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 use traffic::TrafficMeter;
 
-/// How long a poll waits for the answers. It uses the previous answer of a slower source.
-const ANSWER_WAIT: Duration = Duration::from_millis(300);
-/// A node or the metadata store counts as unreachable after this time without an answer.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between two reads of the metadata store.
 const METADATA_EVERY: Duration = Duration::from_secs(1);
 /// Above this number of groups, reads of the metadata store get more time.
@@ -122,8 +119,8 @@ impl Poller {
 
         // The first poll has no previous answers.
         let wait = match self.number {
-            0 => SILENCE_TIMEOUT,
-            _ => ANSWER_WAIT.min(options.interval / 2),
+            0 => CONSOLE_SILENCE_TIMEOUT,
+            _ => CONSOLE_ANSWER_WAIT.min(options.interval / 2),
         };
         let until = Instant::now() + wait;
         self.ask_metadata(inspector, map);
@@ -189,7 +186,7 @@ impl Poller {
         let mut answers = NodeAnswers::new();
         for (node, probe) in &mut self.nodes {
             probe.wait(until).await;
-            let last = if probe.is_overdue(SILENCE_TIMEOUT) { None } else { probe.last() };
+            let last = if probe.is_overdue(CONSOLE_SILENCE_TIMEOUT) { None } else { probe.last() };
             let answer = match last {
                 Some(Ok((status, arrived_ms))) => {
                     self.history.note_failovers(&status.failovers, *arrived_ms);
@@ -219,7 +216,7 @@ impl Poller {
 
     /// Adds what the metadata store knows. Returns whether the store answers.
     fn add_placement(&self, status: &mut v1::StatusResponse) -> bool {
-        if self.placement.is_overdue(scaled_by_groups(SILENCE_TIMEOUT, status.groups.len())) {
+        if self.placement.is_overdue(scaled_by_groups(CONSOLE_SILENCE_TIMEOUT, status.groups.len())) {
             return false;
         }
         let Some(Some((placement, leases))) = self.placement.last() else { return false };

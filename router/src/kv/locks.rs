@@ -9,7 +9,7 @@
 //!
 //! **Protocol.** A router watches the entry before its own. If there is none, it watches the lock. Each watch starts at
 //! the log position of the preceding read, so it misses no change. When the lock is free, the client gets its *turn*.
-//! The turn ends when the client closes the stream, or after [`TURN`]. The router then deletes the entry.
+//! The turn ends when the client closes the stream, or after [`LOCK_TURN`]. The router then deletes the entry.
 //!
 //! A client needs no entry if the lock is free and no other client waits.
 
@@ -17,6 +17,7 @@ pub(crate) mod queues;
 
 use crate::dispatch::RoutedRequest;
 use crate::kv::{KvService, charge_call, unexpected_answer, write_outcomes};
+use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_AFTER, LOCK_TURN};
 use bytes::Bytes;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
@@ -38,14 +39,6 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// How long a woken client has for its put. A paused client delays the queue once, by this time.
-const TURN: Duration = Duration::from_secs(1);
-/// Interval between two renewals of an entry.
-const RENEW_AFTER: Duration = Duration::from_secs(1);
-/// How long a node waits for a change.
-const POLL_WAIT: Duration = Duration::from_millis(500);
-/// Time limit of a poll, including its retries.
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed poll, before the router reads the queue again.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Limits of a read of the queue. With more routers than rows, a release can wake several clients.
@@ -242,7 +235,7 @@ impl Waiter {
     async fn write_or_renew_entry(&mut self) -> Result<bool, RequestError> {
         let now = Instant::now();
         if let Some(QueueEntry { version, renewed_at }) = self.entry {
-            if now < renewed_at + RENEW_AFTER {
+            if now < renewed_at + LOCK_RENEW_AFTER {
                 return Ok(true);
             }
             let renewal = self.write_entry(Condition::VersionIs(version), Mutation::Renew { ttl: ENTRY_TTL }).await?;
@@ -271,11 +264,11 @@ impl Waiter {
 
             // The cursor is valid only in the group of the receipt.
             let selection = Selection::Key(key.clone());
-            let query = ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: POLL_WAIT };
+            let query = ChangesQuery { after: Some(cursor), selection, max_bytes: 1, wait: LOCK_POLL_WAIT };
             let now = Instant::now();
             let mut poll = self.read_request(ReadRequest::new(Level::Linearizable, Query::Changes(query)));
             poll.group = receipt.group;
-            poll.until = now + POLL_TIMEOUT;
+            poll.until = now + LOCK_POLL_TIMEOUT;
             let reply = tokio::select! {
                 reply = self.service.dispatch.run_uncounted(&poll, now) => reply,
                 () = self.stream_ended() => break,
@@ -302,7 +295,7 @@ impl Waiter {
 
         let metrics = &self.service.dispatch.metrics;
         metrics.lock_turns_total.inc();
-        if tokio::time::timeout(TURN, self.stream_ended()).await.is_err() {
+        if tokio::time::timeout(LOCK_TURN, self.stream_ended()).await.is_err() {
             metrics.lock_turns_expired_total.inc();
         }
     }

@@ -32,6 +32,7 @@ mod task;
 
 use crate::dispatch::{RoutedRequest, validate_bound};
 use crate::kv::KvService;
+use crate::timers::WATCH_GROUP_TIMEOUT;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
@@ -117,7 +118,7 @@ pub(crate) async fn open(
                 opening = service.watches.openings.begin(keyspace.id, group_count / GROUPS_PER_PERMIT).await;
                 Box::pin(new.token(keyspace.id, group_count)).await
             };
-            tokio::time::timeout(poll::GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
+            tokio::time::timeout(WATCH_GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
         }
     };
     // The token of a watch within one partition key names its slot, so that the watch follows only that slot.

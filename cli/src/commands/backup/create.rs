@@ -22,6 +22,7 @@ use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{number_of, span};
 use crate::stop_signals::StopSignals;
+use crate::timers::{ABANDON_TIMEOUT, CLEANUP_TIMEOUT};
 use copier::CutCopier;
 use cut_guard::CutGuard;
 use fulcrum_client::{Client, Error, KeyspaceInfo, RequestError, v1};
@@ -40,11 +41,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(300);
 /// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
 /// cut.
 const PAUSE_SPREAD_MS: u64 = 2_000;
-/// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
-/// the cut, then for the file writers to finish.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for removing an unfinished backup. Kubernetes kills a process 30 s after SIGTERM.
-const ABANDON_TIMEOUT: Duration = Duration::from_secs(15);
 
 const INTERRUPTED: &str = "the command was interrupted";
 

@@ -5,14 +5,11 @@ use super::child::{Child, hangups};
 use crate::context::CommandResult;
 use crate::exit::{CliError, Exit, OrFail};
 use crate::stop_signals::StopSignals;
+use crate::timers::GUARD_GRACE;
 use rustix::process::{Pid, getppid};
 use std::ffi::OsString;
-use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-
-/// The time between SIGTERM and SIGKILL. A lock that was renewed in time lasts for at least 3 s more.
-const GRACE: Duration = Duration::from_secs(1);
 
 /// Returns the words that run `command` under a guard.
 pub(super) fn guarded(command: &[OsString]) -> Vec<OsString> {
@@ -53,6 +50,6 @@ pub(super) async fn run(parent: i32, command: &[OsString]) -> CommandResult {
         }
     }
 
-    child.end_all(sleep(GRACE)).await;
+    child.end_all(sleep(GUARD_GRACE)).await;
     Err(killed("the command and its children were ended"))
 }

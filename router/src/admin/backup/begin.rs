@@ -9,10 +9,11 @@
 
 use super::reader::slots_at;
 use super::{
-    BackupService, READ_TIMEOUT, STEP_TIMEOUT, ask_group, describe_group, no_backup_error, ordered_groups_of,
-    requested_names, send_without_waiting, to_status,
+    BackupService, READ_TIMEOUT, ask_group, describe_group, no_backup_error, ordered_groups_of, requested_names,
+    send_without_waiting, to_status,
 };
 use crate::admin::invalid;
+use crate::timers::{CUT_PAUSE_MAX, CUT_STEP_TIMEOUT, RECUT_TIMEOUT};
 use fulcrum_api::wire::backup::points_to_wire;
 use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
@@ -29,10 +30,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-/// Maximum time that a group stays paused. Transactions wait meanwhile.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Time limit for repeating a cut that slot moves have made useless. It is below the default deadline of clients.
-const RECUT_TIMEOUT: Duration = Duration::from_secs(3);
 /// First pause before such a cut is repeated. Each further pause is 10 ms longer.
 const RECUT_PAUSE: Duration = Duration::from_millis(10);
 /// Shortest time between two restricted cuts of a router. Each cut pauses the transactions of all keyspaces.
@@ -173,7 +170,7 @@ impl BackupService {
         let probes = saved.union(&homes).map(|participant| async {
             // No group knows this cut yet, so `Keep` only shows that the group responds.
             let keep = CutOperation::Step(CutStep::Keep { id });
-            (*participant, ask_group(&*self.groups, *participant, keep, STEP_TIMEOUT).await)
+            (*participant, ask_group(&*self.groups, *participant, keep, CUT_STEP_TIMEOUT).await)
         });
 
         // Only a silent group with saved keys fails the backup.
@@ -278,10 +275,10 @@ async fn make_cut(
     id: CutId,
     participants: BTreeSet<Participant>,
 ) -> Result<Cut, CutError> {
-    let (mut attempt, requests) = CutAttempt::new(id, PAUSE_MAX, participants);
+    let (mut attempt, requests) = CutAttempt::new(id, CUT_PAUSE_MAX, participants);
     let mut in_flight = FuturesUnordered::new();
     let send = |(participant, operation): (Participant, CutOperation)| async move {
-        let answer = ask_group(&**groups, participant, operation, STEP_TIMEOUT).await;
+        let answer = ask_group(&**groups, participant, operation, CUT_STEP_TIMEOUT).await;
         (participant, answer)
     };
     in_flight.extend(requests.into_iter().map(send));

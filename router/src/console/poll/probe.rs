@@ -1,11 +1,9 @@
 //! A repeated request that runs in the background, so that a source without an answer does not delay a poll.
 
+use crate::timers::CONSOLE_JITTER;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-
-/// Polls do not start at exact intervals. A request that is due within this time starts now.
-const JITTER: Duration = Duration::from_millis(100);
 
 /// At most one request in flight to a source, and the source's last answer.
 pub(super) struct Probe<T> {
@@ -26,7 +24,7 @@ impl<T: Send + 'static> Probe<T> {
     /// Starts a request, unless one is in flight or the last one started less than `every` ago. The request must have
     /// its own deadline.
     pub(super) fn ask(&mut self, every: Duration, request: impl Future<Output = T> + Send + 'static) {
-        let is_due = self.started.is_none_or(|started| started.elapsed() + JITTER >= every);
+        let is_due = self.started.is_none_or(|started| started.elapsed() + CONSOLE_JITTER >= every);
         if self.in_flight.is_none() && is_due {
             self.in_flight = Some(tokio::spawn(request));
             self.started = Some(Instant::now());
@@ -55,7 +53,7 @@ impl<T: Send + 'static> Probe<T> {
 
     /// Whether the request in flight is about `limit` old, or older.
     pub(super) fn is_overdue(&self, limit: Duration) -> bool {
-        self.in_flight.is_some() && self.started.is_some_and(|started| started.elapsed() + JITTER >= limit)
+        self.in_flight.is_some() && self.started.is_some_and(|started| started.elapsed() + CONSOLE_JITTER >= limit)
     }
 }
 

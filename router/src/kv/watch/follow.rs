@@ -10,7 +10,8 @@
 use super::Watch;
 use super::fan_out::FanOut;
 use super::output::QueuedMessage;
-use super::poll::{GroupReader, Origin, SHORT_WAIT, WatchPage};
+use super::poll::{GroupReader, Origin, WatchPage};
+use crate::timers::WATCH_SHORT_WAIT;
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::{Account, Charge};
@@ -139,7 +140,7 @@ impl<'a> GroupWatcher<'a> {
         }
 
         self.position.cursor = page.reached;
-        self.poll(SHORT_WAIT).await
+        self.poll(WATCH_SHORT_WAIT).await
     }
 
     /// Records that the watch has stopped before an entry. Returns the groups in which it continues.

@@ -2,11 +2,12 @@
 //!
 //! A poll requests the changes after a cursor. An empty response proves that nothing changed, with a staleness bound.
 //! If a node is unreachable or cannot prove the bound, the router retries the poll on another replica. The poll fails
-//! if no replica serves the group for [`GROUP_TIMEOUT`].
+//! if no replica serves the group for [`WATCH_GROUP_TIMEOUT`].
 
 use super::request;
 use crate::dispatch::Dispatch;
 use crate::kv::unexpected_answer;
+use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::into_answer;
@@ -18,20 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Staleness bound that a replica must prove before it may report that nothing changed.
-pub(super) const STALENESS_MAX: Duration = Duration::from_secs(2);
 /// The consistency level of a poll.
-pub(super) const FRESH: Level = Level::Bounded(STALENESS_MAX);
-/// How long a node waits for a change. This is shorter than the router's timeout for a node's response.
-pub(super) const WAIT: Duration = Duration::from_millis(500);
-/// The same for a poll whose sender needs a response soon.
-pub(super) const SHORT_WAIT: Duration = Duration::from_millis(20);
+pub(super) const FRESH: Level = Level::Bounded(WATCH_STALENESS_MAX);
 /// Size limit of the changes in one response.
 pub(super) const WATCH_PAGE_BYTES: usize = 256 * 1024;
-/// Time limit for trying all replicas once.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a group may be unavailable before the watch ends.
-pub(super) const GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits of the pause between two rounds, which doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -101,7 +92,7 @@ impl GroupReader<'_> {
     }
 
     /// Retries a read until it succeeds, fails with a non-retryable error, or the group has been unavailable for
-    /// `GROUP_TIMEOUT`.
+    /// `WATCH_GROUP_TIMEOUT`.
     pub(super) async fn ask(&self, mut read: ReadRequest) -> Result<Answered, RequestError> {
         read.seen = (self.cursor != Cursor::default()).then_some(self.cursor.position);
         let began = Instant::now();
@@ -111,7 +102,7 @@ impl GroupReader<'_> {
         loop {
             self.check_map(read.slots.as_deref())?;
             let started = Instant::now();
-            let request = request(self.keyspace, self.group, read.clone(), started + ROUND_TIMEOUT);
+            let request = request(self.keyspace, self.group, read.clone(), started + WATCH_ROUND_TIMEOUT);
             let reply = self.dispatch.run_uncounted(&request, started).await;
             let error = match reply.and_then(into_answer) {
                 Ok(answered) => return Ok(answered),
@@ -123,7 +114,7 @@ impl GroupReader<'_> {
             let is_transient =
                 matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome);
             // A watch also waits for memory while its client does not read. That is no outage of the group.
-            let has_timed_out = began.elapsed() >= GROUP_TIMEOUT && error != RequestError::Overloaded;
+            let has_timed_out = began.elapsed() >= WATCH_GROUP_TIMEOUT && error != RequestError::Overloaded;
             if !is_transient || has_timed_out {
                 return Err(error);
             }

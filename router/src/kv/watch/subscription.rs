@@ -8,9 +8,10 @@
 
 use super::fan_out::FanOut;
 use super::members::Subscriber;
-use super::poll::{GroupReader, Origin, SHORT_WAIT, WAIT, WatchPage};
+use super::poll::{GroupReader, Origin, WatchPage};
 use super::{Watch, memory_of};
 use crate::dispatch::Dispatch;
+use crate::timers::{WATCH_SHORT_WAIT, WATCH_WAIT};
 use bytes::Bytes;
 use fulcrum_cluster::Keyspace;
 use fulcrum_types::{ChangeKind, GroupId, RequestError, Selection};
@@ -166,11 +167,11 @@ impl Subscriptions {
             let now = Instant::now();
             let is_short = now < short_until;
             tokio::select! {
-                page = reader.poll(selection, if is_short { SHORT_WAIT } else { WAIT }) => {
+                page = reader.poll(selection, if is_short { WATCH_SHORT_WAIT } else { WATCH_WAIT }) => {
                     let page = self.cache_page(page?);
                     subscription.fan_out.lock().publish(&page)?;
                 }
-                () = joined, if !is_short => short_until = now + WAIT,
+                () = joined, if !is_short => short_until = now + WATCH_WAIT,
             }
         }
     }

@@ -20,9 +20,10 @@ use super::Watch;
 use super::fan_out::{FanOut, Lookup};
 use super::follow::{GroupWatcher, StepOutcome};
 use super::members::MEMBER_BYTES;
-use super::poll::{Origin, STALENESS_MAX, WATCH_PAGE_BYTES, WatchPage};
+use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::progress::{PROGRESS_MIN, next_report};
 use super::subscription::SubscriptionId;
+use crate::timers::WATCH_STALENESS_MAX;
 use fulcrum_server::pools::{Account, Awaits, Charge};
 use fulcrum_types::{Cursor, GroupId, RequestError};
 use std::collections::{BTreeMap, VecDeque};
@@ -339,7 +340,7 @@ fn must_send(page: &WatchPage, cursor: Cursor, reason: ReadReason) -> bool {
         return true;
     }
     // A subscription whose group does not respond has no progress to report.
-    reason == ReadReason::Keepalive && (page.reached != cursor || page.origin.received.elapsed() < STALENESS_MAX)
+    reason == ReadReason::Keepalive && (page.reached != cursor || page.origin.received.elapsed() < WATCH_STALENESS_MAX)
 }
 
 /// Reads one page from the group itself, when the router's limit of such reads allows it.

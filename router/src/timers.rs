@@ -1,0 +1,91 @@
+//! The timers of a router that depend on each other, and assertions of their relations.
+
+use fulcrum_cluster::lock_queue::ENTRY_TTL;
+use fulcrum_server::timers::{ATTEMPT_TIMEOUT, DEFAULT_DEADLINE};
+use std::time::Duration;
+
+// ---- locks ----
+
+/// How long a woken client has for its put. A paused client delays the queue once, by this time.
+pub(crate) const LOCK_TURN: Duration = Duration::from_secs(1);
+/// Interval between two renewals of an entry in the queue of a lock.
+pub(crate) const LOCK_RENEW_AFTER: Duration = Duration::from_secs(1);
+/// How long a node waits for a change of the lock or its queue.
+pub(crate) const LOCK_POLL_WAIT: Duration = Duration::from_millis(500);
+/// Time limit of such a poll, including its retries.
+pub(crate) const LOCK_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+const _: () = {
+    assert!(LOCK_POLL_WAIT.as_millis() < ATTEMPT_TIMEOUT.as_millis(), "a waiting node must not seem to be silent");
+    assert!(LOCK_POLL_WAIT.as_millis() < LOCK_POLL_TIMEOUT.as_millis());
+
+    let after_renewal_is_due = ENTRY_TTL.as_millis() - LOCK_RENEW_AFTER.as_millis();
+    assert!(LOCK_POLL_TIMEOUT.as_millis() < after_renewal_is_due, "an entry must outlast a poll");
+    assert!(LOCK_TURN.as_millis() < after_renewal_is_due, "an entry must outlast its turn");
+};
+
+// ---- watches ----
+
+/// Staleness bound that a replica must prove before it may report that nothing changed.
+pub(crate) const WATCH_STALENESS_MAX: Duration = Duration::from_secs(2);
+/// How long a node waits for a change.
+pub(crate) const WATCH_WAIT: Duration = Duration::from_millis(500);
+/// The same for a poll whose sender needs a response soon.
+pub(crate) const WATCH_SHORT_WAIT: Duration = Duration::from_millis(20);
+/// Time limit for trying all replicas once.
+pub(crate) const WATCH_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a group may be unavailable before the watch ends.
+pub(crate) const WATCH_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+const _: () = {
+    let wait = WATCH_WAIT.as_millis();
+    assert!(WATCH_SHORT_WAIT.as_millis() < wait);
+    assert!(wait < ATTEMPT_TIMEOUT.as_millis(), "a waiting node must not seem to be silent");
+    assert!(wait < WATCH_STALENESS_MAX.as_millis(), "the result of a poll must stay fresh until the next one");
+    assert!(ATTEMPT_TIMEOUT.as_millis() + wait < WATCH_ROUND_TIMEOUT.as_millis(), "a round must survive a silent node");
+    assert!(WATCH_ROUND_TIMEOUT.as_millis() < WATCH_GROUP_TIMEOUT.as_millis());
+};
+
+// ---- the cut of a backup ----
+
+/// Maximum time that a group stays paused. Transactions wait meanwhile.
+pub(crate) const CUT_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Time limit for a group to answer while other groups are paused.
+pub(crate) const CUT_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time limit for repeating a cut that slot moves have made useless.
+pub(crate) const RECUT_TIMEOUT: Duration = Duration::from_secs(3);
+
+const _: () = {
+    assert!(CUT_STEP_TIMEOUT.as_millis() < CUT_PAUSE_MAX.as_millis(), "the pauses must outlast a slow step");
+    assert!(CUT_PAUSE_MAX.as_millis() < DEFAULT_DEADLINE.as_millis(), "a pause must not make transactions fail");
+    assert!(RECUT_TIMEOUT.as_millis() < DEFAULT_DEADLINE.as_millis(), "the client must learn why the cut failed");
+};
+
+// ---- the console ----
+
+/// Deadline of a read.
+pub(crate) const CONSOLE_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a poll waits for the answers. It uses the previous answer of a slower source.
+pub(crate) const CONSOLE_ANSWER_WAIT: Duration = Duration::from_millis(300);
+/// A node or the metadata store counts as unreachable after this time without an answer.
+pub(crate) const CONSOLE_SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Polls do not start at exact intervals. A request that is due within this time starts now.
+pub(crate) const CONSOLE_JITTER: Duration = Duration::from_millis(100);
+
+const _: () = assert!(
+    CONSOLE_ANSWER_WAIT.as_millis() + CONSOLE_JITTER.as_millis() < CONSOLE_SILENCE_TIMEOUT.as_millis(),
+    "a source that misses one poll must not count as unreachable"
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_cluster::keyspace::{CAMPAIGN_INTERVAL, Timing};
+
+    #[test]
+    fn watches_and_reads_of_the_console_outlast_a_failover_with_the_default_timing() {
+        let failover = Timing::default().grace + CAMPAIGN_INTERVAL;
+        assert!(failover < WATCH_GROUP_TIMEOUT);
+        assert!(failover < CONSOLE_DEADLINE);
+    }
+}
