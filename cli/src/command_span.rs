@@ -8,7 +8,7 @@ pub(crate) struct CommandSpan(Span);
 
 /// Starts the root span, and makes it the parent of all requests.
 pub(crate) fn begin() -> CommandSpan {
-    let span = trace::wanted(SpanSide::Internal, "fulcrum");
+    let span = trace::root(SpanSide::Internal, "fulcrum");
     if let Some(context) = span.context() {
         COMMAND_TRACE.get_or_init(|| context);
     }

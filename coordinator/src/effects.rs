@@ -11,6 +11,7 @@ use foldhash::fast::RandomState;
 use fulcrum_api::trace::Span;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupCall, GroupClient};
+use fulcrum_server::telemetry::in_trace;
 use fulcrum_two_phase::{CallId, Effect, Ending, Input, Observation, Reply, RequestId, Status};
 use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError, TransactionOperation};
 use std::collections::HashMap;
@@ -108,7 +109,7 @@ impl Effects {
                 account.enter(|| self.call(now, call, to, operation, deadline, span));
             }
             Effect::Reply { request, result } => {
-                self.traces.end_request(now, request, &result);
+                self.traces.end_request(request, &result);
                 if let Some(waiter) = self.waiters.remove(&request) {
                     // Ignore a send error: the client may have stopped waiting.
                     let _ = waiter.reply.send(result);
@@ -152,16 +153,23 @@ impl Effects {
     /// Records an observation in the metrics, and logs it if it ends a transaction.
     fn observe(&self, observation: &Observation) {
         self.metrics.observe(observation);
-        match observation {
-            Observation::Ended { id, how: how @ (Ending::Unknown | Ending::Refused | Ending::Cancelled), .. } => {
-                tracing::info!(%id, ?how, "commit request failed or was cancelled")
-            }
-            Observation::Ended { id, how, took, .. } => tracing::debug!(%id, ?how, ?took, "transaction ended"),
-            Observation::TransactionAbandoned { id, unresolved } => {
-                tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");
-            }
-            Observation::Passed { .. } | Observation::ReadRestarted { .. } => {}
+        let (Observation::Ended { id, .. } | Observation::TransactionAbandoned { id, .. }) = observation else {
+            return;
+        };
+        in_trace(self.traces.context_of(*id), || log(observation));
+    }
+}
+
+fn log(observation: &Observation) {
+    match observation {
+        Observation::Ended { id, how: how @ (Ending::Unknown | Ending::Refused | Ending::Cancelled), .. } => {
+            tracing::info!(%id, ?how, "commit request failed or was cancelled")
         }
+        Observation::Ended { id, how, took, .. } => tracing::debug!(%id, ?how, ?took, "transaction ended"),
+        Observation::TransactionAbandoned { id, unresolved } => {
+            tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");
+        }
+        Observation::Passed { .. } | Observation::ReadRestarted { .. } => {}
     }
 }
 

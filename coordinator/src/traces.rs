@@ -7,6 +7,7 @@
 use crate::event::ClientOperation;
 use foldhash::fast::RandomState;
 use fulcrum_api::trace::{self, Span, SpanSide};
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_two_phase::{Reply, RequestId};
 use fulcrum_types::{Mono, Participant, RequestError, TraceContext, TransactionId, TransactionOperation};
 use std::collections::HashMap;
@@ -19,7 +20,7 @@ const TRACE_AFTER_RESPONSE: Duration = Duration::from_secs(5);
 
 struct TracedTransaction {
     context: Option<TraceContext>,
-    /// When the client received its response.
+    /// The first tick after the end of `request`.
     ended: Option<Mono>,
     /// The latest request of the transaction.
     request: RequestId,
@@ -28,7 +29,7 @@ struct TracedTransaction {
 /// The open spans of one event loop.
 #[derive(Default)]
 pub(crate) struct Traces {
-    spans: HashMap<RequestId, (TransactionId, Span), RandomState>,
+    spans: HashMap<RequestId, Span, RandomState>,
     transactions: HashMap<TransactionId, TracedTransaction, RandomState>,
 }
 
@@ -44,45 +45,41 @@ impl Traces {
             ClientOperation::Read { id, .. } => ("read", *id),
             ClientOperation::LookUp { id, .. } => ("look_up", *id),
         };
-        let mut span = trace::follow(SpanSide::Internal, name, Some(parent));
-        if span.is_recorded() {
+        let span = trace::follow(SpanSide::Internal, name, Some(parent));
+        if span.recorded().is_some() {
             span.set("fulcrum.transaction", id.to_string());
         }
 
         // The entry outlives the span, because calls can follow the response.
         let traced = TracedTransaction { context: span.context(), ended: None, request };
         self.transactions.insert(id, traced);
-        self.spans.insert(request, (id, span));
+        self.spans.insert(request, span);
     }
 
     /// Ends the span of a request when the client receives its response.
-    pub(crate) fn end_request(&mut self, now: Mono, request: RequestId, result: &Result<Reply, RequestError>) {
+    pub(crate) fn end_request(&mut self, request: RequestId, result: &Result<Reply, RequestError>) {
         if self.spans.is_empty() {
             return;
         }
-        let Some((id, mut span)) = self.spans.remove(&request) else {
+        let Some(span) = self.spans.remove(&request) else {
             return;
         };
 
         if let Ok(Reply::Committed { parts, rounds, .. }) = result {
-            span.set("fulcrum.participants", parts.len() as u64);
-            span.set("fulcrum.rounds", u64::from(*rounds));
+            span.set_number("fulcrum.participants", parts.len() as u64);
+            span.set_number("fulcrum.rounds", u64::from(*rounds));
         }
         span.end(result.as_ref().err());
-
-        // A later request of the same transaction keeps its trace open.
-        if let Some(traced) = self.transactions.get_mut(&id)
-            && traced.request == request
-        {
-            traced.ended = Some(now);
-        }
     }
 
     /// Drops the span of a request after its client stopped waiting.
     pub(crate) fn cancel_request(&mut self, request: RequestId) {
-        if let Some((id, _)) = self.spans.remove(&request) {
-            self.transactions.remove(&id);
-        }
+        self.spans.remove(&request);
+    }
+
+    /// Returns the span of the latest request of a transaction, if that is traced.
+    pub(crate) fn context_of(&self, id: TransactionId) -> Option<TraceContext> {
+        self.transactions.get(&id)?.context
     }
 
     /// Starts the span of a call to a group. `request` is set if the call belongs to one request only.
@@ -96,13 +93,13 @@ impl Traces {
             return Span::none();
         }
         let parent = match request {
-            Some(request) => self.spans.get(&request).and_then(|(_, span)| span.context()),
-            None => self.transaction_of(operation).and_then(|id| self.transactions.get(&id)?.context),
+            Some(request) => self.spans.get(&request).and_then(Span::context),
+            None => self.transaction_of(operation).and_then(|id| self.context_of(id)),
         };
 
-        let mut span = trace::follow(SpanSide::Client, operation.name(), parent);
+        let span = trace::follow(SpanSide::Client, operation.name(), parent);
         span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
-        span.set("fulcrum.group", to.group.number());
+        span.set_number("fulcrum.group", to.group.number());
         span
     }
 
@@ -125,11 +122,11 @@ impl Traces {
         }
     }
 
-    /// Drops the trace state of a transaction 5 s after its client received the response.
+    /// Drops the trace state of a transaction 5 s after the end of its latest request.
     pub(crate) fn expire(&mut self, now: Mono) {
-        if !self.transactions.is_empty() {
-            let recent = |ended: Mono| now.since(ended) < TRACE_AFTER_RESPONSE;
-            self.transactions.retain(|_, traced| traced.ended.is_none_or(recent));
-        }
+        self.transactions.retain(|_, traced| {
+            self.spans.contains_key(&traced.request)
+                || now.since(*traced.ended.get_or_insert(now)) < TRACE_AFTER_RESPONSE
+        });
     }
 }

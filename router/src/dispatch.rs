@@ -25,6 +25,7 @@ use fulcrum_server::routing::levels::ReadHistory;
 use fulcrum_server::routing::{
     Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer,
 };
+use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::{Answered, Mono, RequestError, TraceContext};
 use key_issuer::KeyIssuer;
 use parking_lot::Mutex;
@@ -185,11 +186,11 @@ impl Dispatch {
 
     /// Returns the response if its receipt proves the requested guarantees. Otherwise discards it and returns an error.
     fn check_receipt(&self, request: &RoutedRequest, reply: Reply) -> Result<Reply, RequestError> {
-        let Err(violation) = proof::check(&self.table, request, &reply) else {
+        let Err(violation) = in_trace(request.trace, || proof::check(&self.table, request, &reply)) else {
             return Ok(reply);
         };
         self.metrics.receipt_violated(violation.reason);
-        self.log_violation(request, &violation);
+        in_trace(request.trace, || self.log_violation(request, &violation));
 
         let reason = violation.to_string();
         match request.kind {

@@ -3,12 +3,7 @@
 use fulcrum_types::{Mono, Now};
 use rustix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
-
-/// Maximum time between two clock readings that count as simultaneous.
-const SKEW_MAX: Duration = Duration::from_micros(2);
-/// How often [`Anchor::now`] repeats readings that are further apart.
-const ANCHOR_RETRIES: u32 = 3;
+use std::time::Duration;
 
 /// The monotonic clock that continues during suspend. With any other clock, a suspended primary could wake up and trust
 /// its lease after the backups have elected another.
@@ -33,64 +28,6 @@ impl Clock for SystemClock {
         let mono = mono();
         let wall = clock_gettime(ClockId::Realtime);
         Now { mono, wall_ms: nanos(wall.tv_sec, wall.tv_nsec) / 1_000_000 }
-    }
-}
-
-/// Simultaneous readings of the monotonic clock and the wall clock, used to convert monotonic times to wall times. Use
-/// it only for display: no decision may depend on the results.
-#[derive(Clone, Copy, Debug)]
-pub struct Anchor {
-    mono: Mono,
-    wall: SystemTime,
-}
-
-impl Anchor {
-    /// Reads both clocks at nearly the same time.
-    #[must_use]
-    pub fn now() -> Self {
-        // If the readings are too far apart, the thread was probably preempted. Retry, and keep the closest pair.
-        let (mut best, mut best_skew) = Self::read_once();
-        for _ in 0..ANCHOR_RETRIES {
-            if best_skew <= SKEW_MAX {
-                break;
-            }
-            let (anchor, skew) = Self::read_once();
-            if skew < best_skew {
-                best = anchor;
-                best_skew = skew;
-            }
-        }
-        best
-    }
-
-    /// Reads both clocks. Also returns an upper bound for the time between the two readings.
-    fn read_once() -> (Self, Duration) {
-        let before = mono();
-        let wall = clock_gettime(ClockId::Realtime);
-        let after = mono();
-
-        let since_1970 = Duration::from_nanos(nanos(wall.tv_sec, wall.tv_nsec));
-        let anchor = Self { mono: before, wall: SystemTime::UNIX_EPOCH + since_1970 };
-        (anchor, after.since(before))
-    }
-
-    /// Returns the wall time of the anchor.
-    #[must_use]
-    pub fn wall(&self) -> SystemTime {
-        self.wall
-    }
-
-    /// Returns the anchor's wall time plus the monotonic time that has passed since. Later steps of the wall clock do
-    /// not affect the result.
-    #[must_use]
-    pub fn later(&self) -> SystemTime {
-        self.at(mono())
-    }
-
-    /// Returns the wall time of a moment before or after the anchor.
-    #[must_use]
-    pub fn at(&self, moment: Mono) -> SystemTime {
-        if moment >= self.mono { self.wall + moment.since(self.mono) } else { self.wall - self.mono.since(moment) }
     }
 }
 
@@ -147,17 +84,6 @@ mod tests {
         let second = SystemClock.now();
         assert!(second.mono >= first.mono);
         assert!(first.wall_ms > 1_700_000_000_000);
-    }
-
-    #[test]
-    fn an_anchor_converts_earlier_and_later_times() {
-        let anchor = Anchor::now();
-        let moment = SystemClock.now().mono;
-        assert!(anchor.at(moment) >= anchor.wall() && anchor.later() >= anchor.at(moment));
-        let second = Duration::from_secs(1);
-        assert_eq!(anchor.at(anchor.mono + second), anchor.wall() + second);
-        let before = Mono(anchor.mono.0 - 1_000_000_000);
-        assert_eq!(anchor.at(before), anchor.wall() - second);
     }
 
     #[test]

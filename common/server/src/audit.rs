@@ -24,9 +24,11 @@ mod line;
 pub use config::AuditConfig;
 
 use crate::auth::{Caller, Verb};
+use crate::call::begin_for;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::tls::ConnectionInfo;
 use file::Writer;
+use fulcrum_api::trace::Span;
 use fulcrum_api::wire::status::{error_from_status, error_to_status};
 use fulcrum_metadata::error::StartError;
 use fulcrum_os::clock::Clock;
@@ -64,17 +66,19 @@ struct RejectionLimit {
     left_out: AtomicU64,
 }
 
-/// A requested operator action, with its caller, address and arguments.
-#[derive(Clone, Debug)]
+/// A requested operator action, with its caller, address, arguments and span.
+#[derive(Debug)]
 pub struct AuditedCall {
     verb: Verb,
     caller: Caller,
     peer: Option<SocketAddr>,
     arguments: Value,
+    span: Span,
 }
 
 impl AuditedCall {
-    /// Collects the audit data of a request. `arguments` must not contain data that clients have stored.
+    /// Collects the audit data of a request, and starts its span. `arguments` must not contain data that clients have
+    /// stored.
     ///
     /// # Errors
     /// If the service was set up without an authentication layer.
@@ -84,6 +88,7 @@ impl AuditedCall {
             caller: Caller::of(request)?,
             peer: request.extensions().get::<ConnectionInfo>().and_then(|from| from.peer),
             arguments,
+            span: begin_for(verb.name(), request),
         })
     }
 
@@ -146,6 +151,7 @@ impl Audit {
         let line = Line::new(&call, random_u64());
         if let Err(error) = permitted {
             self.log_rejection(&line, started, &error).await;
+            call.span.end(Some(&error));
             return Err(error_to_status(&error));
         }
 
@@ -162,22 +168,19 @@ impl Audit {
             // The write of the `begin` entry was reported as failed, but may still complete on a slow disk. Queue an
             // `end` entry to record that the action did not start.
             self.write_later(scope.take_end_entry((error.code(), error.to_string())));
+            call.span.end(Some(&error));
             return Err(error_to_status(&error));
         }
 
         let result = work.await;
-        let outcome = match &result {
-            Ok(_) => ("done", String::new()),
-            Err(status) => {
-                let error = error_from_status(status);
-                (error.code(), error.to_string())
-            }
-        };
+        let error = result.as_ref().err().map(error_from_status);
+        let outcome = error.as_ref().map_or(("done", String::new()), |error| (error.code(), error.to_string()));
 
         let end = scope.take_end_entry(outcome);
         // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
         // the entry.
         let _ = self.write(end, AuditPhase::End).await;
+        call.span.end(error.as_ref());
         result
     }
 

@@ -1,5 +1,6 @@
 //! The span and the response of a call to a public service.
 
+use crate::telemetry::{self, SpanAttributes};
 use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::trace::{add_to_response, from_metadata};
@@ -10,8 +11,16 @@ use tonic::{Request, Response, Status};
 /// client sent no trace context, the span may start a new trace.
 #[must_use]
 pub fn begin(name: &'static str, parent: Option<TraceContext>) -> Span {
-    let mut span = trace::begin(SpanSide::Server, name, parent);
-    if span.is_recorded()
+    begin_at_ratio(telemetry::trace_ratio(), name, parent)
+}
+
+pub(crate) fn begin_at_ratio(ratio: f64, name: &'static str, parent: Option<TraceContext>) -> Span {
+    // Decide before a span exists. A sampler of OpenTelemetry would decide only after `tracing` has allocated one.
+    let span = match parent {
+        None if ratio > 0.0 && fastrand::f64() < ratio => trace::root(SpanSide::Server, name),
+        parent => trace::follow(SpanSide::Server, name, parent),
+    };
+    if span.recorded().is_some()
         && let Some((service, method)) = name.split_once('/')
     {
         span.set_rpc(service, method);
@@ -19,10 +28,15 @@ pub fn begin(name: &'static str, parent: Option<TraceContext>) -> Span {
     span
 }
 
-/// Like [`begin`], with the trace context in the headers of a request.
+/// Like [`begin`], with the trace context in the headers of a request. The further log lines of the call carry
+/// the span's trace id.
 #[must_use]
 pub fn begin_for<T>(name: &'static str, request: &Request<T>) -> Span {
-    begin(name, from_metadata(request.metadata()))
+    let span = begin(name, from_metadata(request.metadata()));
+    if let Some(context) = span.context() {
+        telemetry::replace_current_trace(context);
+    }
+    span
 }
 
 /// Ends the span and returns the response. If the trace is recorded, the response carries the span's trace context.

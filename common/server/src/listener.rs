@@ -13,6 +13,7 @@ mod deadline_layer;
 mod memory_layer;
 mod preface;
 mod stream_messages;
+mod trace_layer;
 
 pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionPermit, ConnectionsConfig};
 pub use deadline_layer::DeadlineLayer;
@@ -33,6 +34,7 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::HealthReporter;
 use tonic_reflection::server::{Builder, Error};
+use trace_layer::TraceLayer;
 
 /// The empty service name. In the gRPC health protocol, it stands for the whole process.
 const WHOLE_PROCESS: &str = "";
@@ -77,7 +79,7 @@ impl GrpcPort {
     ) -> Result<(), String> {
         let (health, health_service) = Health::serving(names).await;
         let routes = with_reflection(routes.add_service(health_service), names).map_err(|error| error.to_string())?;
-        let services = DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes));
+        let services = TraceLayer(DeadlineLayer::new(MemoryLayer::new(routes.prepare(), self.window_bytes)));
 
         // Each runtime gets its own server, which takes connections from a queue.
         let mut servers = JoinSet::new();

@@ -14,6 +14,7 @@ use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::call::begin;
 use fulcrum_server::listener::Batches;
+use fulcrum_server::telemetry::with_trace;
 use fulcrum_types::RequestError;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -96,13 +97,15 @@ impl TransactionsService {
         let answer = match call.call {
             Some(Call::Read(read)) => {
                 let span = begin("fulcrum.v1.Transactions/Read", parent);
-                let answer = self.serve_read(caller, read, until, span.context()).await;
+                let trace = span.context();
+                let answer = with_trace(trace, self.serve_read(caller, read, until, trace)).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Read)
             }
             Some(Call::Commit(commit)) => {
                 let span = begin("fulcrum.v1.Transactions/Commit", parent);
-                let answer = self.serve_commit(caller, commit, until, span.context()).await;
+                let trace = span.context();
+                let answer = with_trace(trace, self.serve_commit(caller, commit, until, trace)).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Commit)
             }

@@ -20,6 +20,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::fair_queue::{Response, reply_cost};
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{AttemptError, Attempts, Fallback, RequestOwner, RoutingView, StreamedGroupClient};
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{NodeId, Operation, ReadRequest, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,14 +157,14 @@ impl<D: RequestCallback> Requester<D> {
 
     /// Ends the span, releases the permit, and passes the result to the callback.
     fn return_to_caller(self, mut request: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts) {
-        let Self { permit, mut span, callback, .. } = self;
-        if span.is_recorded() {
+        let Self { permit, span, callback, .. } = self;
+        if span.recorded().is_some() {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", request.name);
             span.set("fulcrum.keyspace", request.keyspace.name.clone());
-            span.set("fulcrum.group", request.group.number());
-            span.set("fulcrum.first_node", self.first_node.unwrap_or_default().0);
-            span.set("fulcrum.attempts", u64::from(self.attempts_made));
+            span.set_number("fulcrum.group", request.group.number());
+            span.set_number("fulcrum.first_node", self.first_node.unwrap_or_default().0);
+            span.set_number("fulcrum.attempts", u64::from(self.attempts_made));
         }
         span.end(result.as_ref().err());
 

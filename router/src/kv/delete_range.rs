@@ -15,6 +15,7 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
 use futures::FutureExt;
 use std::time::Duration;
@@ -72,14 +73,14 @@ impl RangeDelete {
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
-    pub(crate) async fn run(mut self, mut span: Span, client: ProgressSender) {
+    pub(crate) async fn run(mut self, span: Span, client: ProgressSender) {
         let last = tokio::select! {
             biased;
             () = client.closed() => return,
             last = self.delete_all(span.context(), &client) => last,
         };
 
-        span.set("fulcrum.pages", self.pages);
+        span.set_number("fulcrum.pages", self.pages);
         span.end(last.as_ref().err());
         // The client may have disconnected.
         let _ = client.send(last.map_err(|error| status::error_to_status(&error))).await;
@@ -196,6 +197,7 @@ fn delete_if_unchanged(row: v1::scan_page::Row) -> v1::Write {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_server::telemetry::SpanAttributes;
     use fulcrum_types::{Mode, Version, WriteOutcome};
 
     #[test]

@@ -16,11 +16,12 @@ mod submission;
 
 use super::KvService;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
-use fulcrum_api::wire::{status, v1};
+use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::listener::Batches;
+use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::RequestError;
 use futures::StreamExt;
 use outbox::Outbox;
@@ -128,7 +129,7 @@ impl Pipeline {
     fn check(&self, operation: &v1::PipelineOp, is_stopping: bool) -> Result<(), RequestError> {
         // `Submission::add` rejects an empty operation.
         let Some(op) = &operation.op else { return Ok(()) };
-        op.check(&self.caller)?;
+        in_trace(trace::from_wire(&operation.trace), || op.check(&self.caller))?;
         if is_stopping {
             return Err(RequestError::Stopped { reason: "the router is shutting down".into() });
         }

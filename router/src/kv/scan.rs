@@ -21,6 +21,7 @@ use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::{Fallback, ReadConsistency, other_history};
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
     Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,
     Slot, TraceContext,
@@ -283,8 +284,8 @@ impl Scan {
 
 /// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
 /// may end as soon as the response arrives.
-async fn send_last_page(mut span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
-    span.set("fulcrum.pages", page_count);
+async fn send_last_page(span: Span, page_count: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
+    span.set_number("fulcrum.pages", page_count);
     span.end(last.as_ref().err());
     // The client may have disconnected.
     let _ = pages.send(last.map_err(|error| status::error_to_status(&error))).await;

@@ -15,6 +15,7 @@ use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::{CallId, Event, Observation, Output, RequestId};
 use fulcrum_server::fair_queue::{Ticket, answer_cost};
 use fulcrum_server::routing::GroupClient;
+use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -134,7 +135,7 @@ impl Effects {
     pub(crate) fn run(&mut self, now: Mono, output: Output) -> Option<String> {
         match output {
             Output::Send { to, group, message } => {
-                let traced = self.traces.message_sent(to, group, &message, now);
+                let traced = self.traces.message_sent(to, group, &message);
                 self.transport.send(to, group, &message, traced);
             }
             Output::Reply { id, result } => self.reply(now, id, result),
@@ -158,10 +159,12 @@ impl Effects {
         let Some(waiter) = self.waiters.remove(&id) else { return };
 
         let took = now.since(waiter.arrived);
-        tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
+        in_trace(self.traces.context_of(id), || {
+            tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
+        });
         self.request_metrics.answered(waiter.labels, took, &result);
         let keyspace_of = |group| self.request_metrics.keyspace_of(group);
-        self.traces.request_answered(id, keyspace_of, &result, now);
+        self.traces.request_answered(id, keyspace_of, &result);
 
         let response_cost = result.as_ref().ok().map(|answered| answer_cost(&answered.answer));
         self.completed.push(Completion { ticket: waiter.ticket, response_cost });

@@ -202,7 +202,7 @@ impl EventLoop {
             Event::Map(map) => self.effects.set_map(map),
             Event::BatchDone(done) => {
                 self.record_batch(done);
-                self.effects.traces().batch_done(done, now.mono);
+                self.effects.traces().batch_done(done);
             }
             _ => {}
         }
@@ -225,7 +225,7 @@ impl EventLoop {
 
         self.effects.add_waiter(id, RequestLabels::of(&request), arrived, ticket, reply);
         if let Some(trace) = trace {
-            self.effects.traces().request_dequeued(id, &request, trace, arrived, now.mono);
+            self.effects.traces().request_dequeued(id, *trace);
         }
         self.pass_to_node(now, Event::Request { id, request });
     }

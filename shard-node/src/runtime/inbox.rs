@@ -10,7 +10,7 @@
 //! The inbox never drops completion events or operator commands. Their number is bounded by the operations in flight.
 
 use crate::runtime::inquiry::Inquiry;
-use crate::telemetry::traces::EntryContext;
+use crate::telemetry::traces::{EntryContext, RequestTrace, RequestTracer};
 use fulcrum_node::event::{Event, RequestId};
 use fulcrum_replication::Message;
 use fulcrum_server::fair_queue::{FairQueue, Response, Ticket};
@@ -43,8 +43,8 @@ pub(crate) struct Completion {
 pub(crate) struct Submission {
     pub(crate) id: RequestId,
     pub(crate) request: GroupRequest,
-    /// The caller's span, if its trace is recorded.
-    pub(crate) trace: Option<TraceContext>,
+    /// The spans of the request, if it is traced.
+    pub(crate) trace: Option<Box<RequestTrace>>,
     pub(crate) reply: Reply,
     pub(crate) arrived: Mono,
     pub(crate) ticket: Ticket,
@@ -181,12 +181,13 @@ pub(crate) struct Inbox {
     queues: Mutex<Queues>,
     wake: Notify,
     bounds: Bounds,
+    tracer: RequestTracer,
 }
 
 impl Inbox {
     pub(crate) fn new(bounds: Bounds) -> Self {
         let queues = Queues { requests: FairQueue::for_node(), ..Queues::default() };
-        Self { queues: Mutex::new(queues), wake: Notify::new(), bounds }
+        Self { queues: Mutex::new(queues), wake: Notify::new(), bounds, tracer: RequestTracer::new() }
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues> {
@@ -228,6 +229,7 @@ impl Inbox {
         let id = RequestId(queues.last_id);
         let ticket = queues.requests.arrive(arrived, request.keyspace, &request.operation);
         let deadline = request.deadline;
+        let trace = trace.and_then(|parent| self.tracer.begin(&request, parent));
         let submission = Submission { id, request, trace, reply, arrived, ticket };
         queues.requests.push(&ticket, deadline, submission);
         self.unlock_and_wake(queues);

@@ -1,25 +1,25 @@
 //! Traces of requests and log entries on this node.
 //!
-//! The node and the replication cores contain no tracing code. The event loop looks up the log position of each traced
-//! request. This module combines that position with the times at which the request was accepted, proposed, made
-//! durable, sent, acknowledged and answered. The event loop and the effect runner supply these times. [`requests`]
-//! traces requests from clients, and [`entries`] traces log entries from a primary. Without traced requests, each step
-//! only checks that the tables are empty.
+//! The node and the replication cores contain no tracing code. The event loop and the effect runner report when a
+//! request is proposed, made durable, sent, acknowledged and answered, and this module opens and ends the spans.
+//! [`requests`] traces requests from clients, and [`entries`] traces log entries from a primary. Without traced
+//! requests, each step only checks that the tables are empty.
 //!
 //! Not traced: elections, snapshots, and the node's own requests about transactions in doubt.
 
 mod entries;
 mod requests;
 
+pub(crate) use requests::{RequestTrace, RequestTracer};
+
 use entries::EntrySpans;
-use fulcrum_api::trace::{self, FinishedSpan, SpanSide, Value};
 use fulcrum_api::wire::internal::TracedEntry;
 use fulcrum_node::Node;
 use fulcrum_node::event::RequestId;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{BatchDone, BatchId};
-use fulcrum_types::{Answered, GroupId, GroupRequest, Index, Mono, NodeId, RequestError, TraceContext};
+use fulcrum_types::{Answered, GroupId, Index, Mono, NodeId, RequestError, TraceContext};
 use requests::RequestSpans;
 use std::time::Duration;
 
@@ -50,28 +50,26 @@ impl Traces {
     }
 
     /// Called when the event loop takes a traced request from the inbox.
-    pub(crate) fn request_dequeued(
-        &mut self,
-        id: RequestId,
-        request: &GroupRequest,
-        trace: TraceContext,
-        arrived: Mono,
-        now: Mono,
-    ) {
-        self.requests.request_dequeued(id, request, trace, arrived, now);
+    pub(crate) fn request_dequeued(&mut self, id: RequestId, trace: RequestTrace) {
+        self.requests.request_dequeued(id, trace);
+    }
+
+    /// Returns the span of an unanswered request, if that is traced.
+    pub(crate) fn context_of(&self, id: RequestId) -> Option<TraceContext> {
+        self.requests.context_of(id)
     }
 
     /// Called when an event loop iteration ends. `batch` holds everything that the iteration wrote.
     pub(crate) fn iteration_ended(&mut self, node: &Node, batch: BatchId, now: Mono) {
         if !self.requests.is_empty() {
-            self.requests.iteration_ended(node, batch, now);
+            self.requests.iteration_ended(|group, id| node.ordered_at(group, id), batch, now);
         }
     }
 
     /// Called when the storage has completed a batch.
-    pub(crate) fn batch_done(&mut self, done: &BatchDone, now: Mono) {
+    pub(crate) fn batch_done(&mut self, done: &BatchDone) {
         if !self.requests.is_empty() && done.result.is_ok() {
-            self.requests.batch_done(done, now);
+            self.requests.batch_done(done);
         }
     }
 
@@ -90,18 +88,12 @@ impl Traces {
         if !self.requests.is_empty()
             && let Body::Acknowledge { persisted, .. } = &message.body
         {
-            self.requests.acknowledged(from, group, *persisted, now);
+            self.requests.acknowledged(from, group, *persisted);
         }
     }
 
     /// Called when a message is sent. Returns the trace contexts of the entries in it, for the receiver.
-    pub(crate) fn message_sent(
-        &mut self,
-        to: NodeId,
-        group: GroupId,
-        message: &Message,
-        now: Mono,
-    ) -> Vec<TracedEntry> {
+    pub(crate) fn message_sent(&mut self, to: NodeId, group: GroupId, message: &Message) -> Vec<TracedEntry> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -112,12 +104,12 @@ impl Traces {
             Body::Append { entries, .. } => match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) => {
                     let range = first.position.index..=last.position.index;
-                    self.requests.message_sent(to, group, range, now)
+                    self.requests.message_sent(to, group, range)
                 }
                 _ => Vec::new(),
             },
             Body::Acknowledge { persisted, .. } => {
-                self.entries.persisted(group, *persisted, now);
+                self.entries.persisted(group, *persisted);
                 Vec::new()
             }
             _ => Vec::new(),
@@ -130,10 +122,9 @@ impl Traces {
         id: RequestId,
         keyspace_of: impl FnOnce(GroupId) -> &'a str,
         result: &Result<Answered, RequestError>,
-        now: Mono,
     ) {
         if !self.requests.is_empty() {
-            self.requests.request_answered(id, keyspace_of, result, now);
+            self.requests.request_answered(id, keyspace_of, result);
         }
     }
 
@@ -144,51 +135,11 @@ impl Traces {
         }
     }
 
-    /// Called on each tick. Drops traces whose acknowledgement has timed out.
+    /// Called on each tick. Cancels the spans whose acknowledgement has timed out.
     pub(crate) fn tick(&mut self, now: Mono) {
         if !self.is_empty() {
             self.requests.expire(now);
             self.entries.expire(now);
-        }
-    }
-}
-
-/// A child span. Its start and end are readings of the node's monotonic clock.
-struct ChildSpan {
-    context: TraceContext,
-    parent: u64,
-    name: &'static str,
-    kind: SpanSide,
-    start: Mono,
-    end: Mono,
-    attributes: Vec<(&'static str, Value)>,
-}
-
-impl ChildSpan {
-    /// Creates a child span for one phase of a request on this node.
-    fn new(parent: TraceContext, name: &'static str, start: Mono, end: Mono) -> Self {
-        Self {
-            context: trace::reserve(parent).unwrap_or(parent),
-            parent: parent.span,
-            name,
-            kind: SpanSide::Internal,
-            start,
-            end,
-            attributes: Vec::new(),
-        }
-    }
-
-    fn into_record(self, anchor: &fulcrum_os::clock::Anchor) -> FinishedSpan {
-        FinishedSpan {
-            context: self.context,
-            parent: Some(self.parent),
-            name: self.name,
-            kind: self.kind,
-            start: anchor.at(self.start),
-            end: anchor.at(self.end.max(self.start)),
-            attributes: self.attributes,
-            events: Vec::new(),
-            failed: None,
         }
     }
 }

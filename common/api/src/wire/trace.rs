@@ -29,7 +29,13 @@ pub fn from_wire(bytes: &[u8]) -> Option<TraceContext> {
 /// The trace context in a caller's metadata.
 #[must_use]
 pub fn from_metadata(metadata: &MetadataMap) -> Option<TraceContext> {
-    TraceContext::from_traceparent(metadata.get(TRACEPARENT)?.to_str().ok()?)
+    from_headers(metadata.as_ref())
+}
+
+/// The trace context in a caller's HTTP headers.
+#[must_use]
+pub fn from_headers(headers: &http::HeaderMap) -> Option<TraceContext> {
+    TraceContext::from_traceparent(headers.get(TRACEPARENT)?.to_str().ok()?)
 }
 
 /// Adds the trace context, if any, to the metadata of a request or response.

@@ -1,6 +1,7 @@
 //! Contents and format of an audit log entry.
 
 use super::AuditedCall;
+use fulcrum_types::TraceContext;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ impl AuditPhase {
 pub(super) struct Line {
     /// Random id of the action. It correlates the action's entries.
     call: String,
+    /// Set if the action is traced.
+    trace_id: Option<String>,
     verb: &'static str,
     token: Option<String>,
     /// The name of the token, or `root` or `anyone`.
@@ -48,6 +51,7 @@ impl Line {
         let (token, name) = call.caller.token();
         Self {
             call: format!("{id:016x}"),
+            trace_id: call.span.context().map(TraceContext::trace_id),
             verb: call.verb.name(),
             token,
             name: name.to_owned(),
@@ -69,6 +73,7 @@ impl Line {
         json!({
             "time_ms": time_ms,
             "call": self.call,
+            "trace_id": self.trace_id,
             "phase": phase.name(),
             "verb": self.verb,
             "token": self.token,

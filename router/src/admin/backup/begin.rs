@@ -19,6 +19,7 @@ use fulcrum_api::wire::{map, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::routing::GroupClient;
+use fulcrum_server::telemetry::{current_trace, with_trace};
 use fulcrum_two_phase::cut::{CutAttempt, CutError, is_partition};
 use fulcrum_types::{Cut, CutId, CutOperation, CutStep, GroupId, Participant, RequestError};
 use futures::future::{join_all, try_join_all};
@@ -58,14 +59,14 @@ impl BackupService {
         let service = self.clone();
 
         // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
-        tokio::spawn(async move {
+        tokio::spawn(with_trace(current_trace(), async move {
             let result = service.cut_between_moves(request, || sender.is_closed()).await;
             // A failed send returns the result, which the client will never see.
             if let Err(Ok((cut, _))) = sender.send(result) {
                 tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
                 service.release_cut(&cut);
             }
-        });
+        }));
 
         let router_stopped = |_| {
             Status::internal(

@@ -23,6 +23,7 @@ use fulcrum_cluster::key::validate_key;
 use fulcrum_server::call;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{ReadConsistency, RoutingView};
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{MapVersion, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
@@ -264,19 +265,19 @@ pub(super) fn round_deadline(ms: u32) -> u32 {
     ms - ms % step
 }
 
-/// Starts the span of an operation. The span joins the client's trace. If the client sent no trace context, the span
-/// may start a new trace.
+/// Starts the span of an operation, under the name of the equivalent unary call. The span joins the client's trace. If
+/// the client sent no trace context, the span may start a new trace.
 fn begin_span(op: &Op, trace: Option<TraceContext>) -> Span {
-    let mut span = call::begin("fulcrum.v1.Kv/Pipeline", trace);
-    let operation = match op {
-        Op::Get(_) => "get",
-        Op::Put(_) => "put",
-        Op::Delete(_) => "delete",
-        Op::Increment(_) => "increment",
-        Op::BatchGet(_) => "batch_get",
-        Op::BatchWrite(_) => "batch_write",
-        Op::Scan(_) => "scan",
+    let (name, operation) = match op {
+        Op::Get(_) => ("fulcrum.v1.Kv/Get", "get"),
+        Op::Put(_) => ("fulcrum.v1.Kv/Put", "put"),
+        Op::Delete(_) => ("fulcrum.v1.Kv/Delete", "delete"),
+        Op::Increment(_) => ("fulcrum.v1.Kv/Increment", "increment"),
+        Op::BatchGet(_) => ("fulcrum.v1.Kv/BatchGet", "batch_get"),
+        Op::BatchWrite(_) => ("fulcrum.v1.Kv/BatchWrite", "batch_write"),
+        Op::Scan(_) => ("fulcrum.v1.Kv/Scan", "scan"),
     };
+    let span = call::begin(name, trace);
     span.set("db.operation.name", operation);
     span
 }

@@ -1,14 +1,14 @@
 //! Traces log entries received from a primary. Each entry gets one span, from its arrival until this replica
 //! acknowledges it as durable.
 
-use super::{ACK_TIMEOUT, ChildSpan, EntryContext, TRACES_MAX};
-use fulcrum_api::trace::{self, SpanSide};
-use fulcrum_os::clock::Anchor;
-use fulcrum_types::{Epoch, GroupId, Index, Mono, TraceContext};
+use super::{ACK_TIMEOUT, EntryContext, TRACES_MAX};
+use fulcrum_api::trace::{self, Span, SpanSide};
+use fulcrum_server::telemetry::SpanAttributes;
+use fulcrum_types::{Epoch, GroupId, Index, Mono};
 use std::collections::BTreeMap;
 
 struct EntryTrace {
-    sent_by: TraceContext,
+    span: Span,
     epoch: Epoch,
     received: Mono,
 }
@@ -36,34 +36,25 @@ impl EntrySpans {
             if existing.is_some_and(|entry| entry.epoch >= epoch) || self.entries.len() >= TRACES_MAX {
                 continue;
             }
-            let entry = EntryTrace { sent_by: *sent_by, epoch, received: now };
-            self.entries.insert((group, *index), entry);
+
+            let span = trace::follow(SpanSide::Server, "append", Some(*sent_by));
+            span.set_number("fulcrum.group", group.number());
+            span.set_number("fulcrum.epoch", epoch.0);
+            span.set_number("fulcrum.index", index.0);
+            span.set("fulcrum.role", "backup");
+            self.entries.insert((group, *index), EntryTrace { span, epoch, received: now });
         }
     }
 
-    /// Records the spans of a group's entries up to `through`.
-    pub(super) fn persisted(&mut self, group: GroupId, through: Index, now: Mono) {
-        if self.entries.is_empty() {
-            return;
-        }
-
-        let durable = (group, Index::ZERO)..=(group, through);
-        let anchor = Anchor::now();
-        for ((group, index), entry) in self.entries.extract_if(durable, |_, _| true) {
-            let mut span = ChildSpan::new(entry.sent_by, "append", entry.received, now);
-            span.kind = SpanSide::Server;
-            span.attributes = vec![
-                ("fulcrum.group", group.number().into()),
-                ("fulcrum.epoch", entry.epoch.0.into()),
-                ("fulcrum.index", index.0.into()),
-                ("fulcrum.role", "backup".into()),
-            ];
-            trace::record(span.into_record(&anchor));
+    /// Ends the spans of a group's entries up to `through`.
+    pub(super) fn persisted(&mut self, group: GroupId, through: Index) {
+        for (_, entry) in self.entries.extract_if((group, Index::ZERO)..=(group, through), |_, _| true) {
+            entry.span.end(None);
         }
     }
 
-    /// Drops the traces of entries that were not acknowledged within `ACK_TIMEOUT`, without recording a span. The
-    /// primary has given up on these entries, or other entries have replaced them.
+    /// Cancels the spans of entries that were not acknowledged within `ACK_TIMEOUT`. The primary has given up on these
+    /// entries, or other entries have replaced them.
     pub(super) fn expire(&mut self, now: Mono) {
         self.entries.retain(|_, entry| now.since(entry.received) < ACK_TIMEOUT);
     }

@@ -1,5 +1,4 @@
-//! Traces of client requests. Each gets a span from arrival to response, with child spans that show where the time
-//! went.
+//! Traces of client requests. Each gets a span from arrival to response, with a child span for each phase.
 //!
 //! ```text
 //! write:  | queue | propose | fsync    |     | apply |
@@ -7,17 +6,16 @@
 //! read:   | queue | wait |
 //! ```
 //!
-//! A read has a `wait` span only if a later iteration of the event loop answers it. This module collects the times, and
-//! records the spans with the response. If the response has waited for no backup, `replicate` ends later: when all
-//! backups that were sent the entry have acknowledged it.
+//! A read has a `wait` span only if a later iteration of the event loop answers it. Only the core knows which
+//! acknowledgement commits an entry, so each one restarts `apply`. If the response has waited for no backup,
+//! `replicate` ends later: when all backups that were sent the entry have acknowledged it.
 
-use super::{ACK_TIMEOUT, ChildSpan, TRACES_MAX};
-use fulcrum_api::trace::{self, FinishedSpan, SpanError, SpanSide, Value};
+use super::{ACK_TIMEOUT, TRACES_MAX};
+use fulcrum_api::trace::{self, Span, SpanSide};
 use fulcrum_api::wire::internal::TracedEntry;
 use fulcrum_api::wire::trace::to_wire;
-use fulcrum_node::Node;
 use fulcrum_node::event::RequestId;
-use fulcrum_os::clock::Anchor;
+use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_storage::{BatchDone, BatchId};
 use fulcrum_types::{
     Answered, GroupId, GroupRequest, Index, LogPosition, Mono, NodeId, Operation, Query, Receipt, RequestError,
@@ -25,152 +23,172 @@ use fulcrum_types::{
 };
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A traced request that the event loop has taken from the inbox.
-struct RequestTrace {
-    /// The caller's span.
-    parent: TraceContext,
-    /// The span of the request on this node.
-    context: TraceContext,
-    name: &'static str,
+/// Starts the traces of requests, up to `TRACES_MAX` at the same time.
+pub(crate) struct RequestTracer(Arc<Semaphore>);
+
+impl RequestTracer {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(TRACES_MAX)))
+    }
+
+    /// Opens the spans of a request that enters the inbox, unless too many requests are traced.
+    pub(crate) fn begin(&self, request: &GroupRequest, parent: TraceContext) -> Option<Box<RequestTrace>> {
+        let permit = self.0.clone().try_acquire_owned().ok()?;
+        let name = span_name(&request.operation);
+        let span = trace::follow(SpanSide::Server, name, Some(parent));
+        span.set("db.system.name", "fulcrum");
+        span.set("db.operation.name", name);
+        span.set_number("fulcrum.group", request.group.number());
+
+        Some(Box::new(RequestTrace {
+            phase: trace::follow(SpanSide::Internal, "queue", span.context()),
+            span,
+            group: request.group,
+            is_write: is_client_write(&request.operation),
+            iteration: 0,
+            entry: None,
+            lock_waits: 0,
+            _permit: permit,
+        }))
+    }
+}
+
+/// A traced request that is not answered yet.
+pub(crate) struct RequestTrace {
+    span: Span,
+    /// The child span of the current phase.
+    phase: Span,
     group: GroupId,
-    arrived: Mono,
-    dequeued: Mono,
-    /// Number of the event loop iteration that dequeued the request.
-    iteration: u64,
-    entry: Option<EntryTrace>,
     /// Whether the request can cause a log entry.
     is_write: bool,
+    /// Number of the event loop iteration that dequeued the request.
+    iteration: u64,
+    entry: Option<ProposedEntry>,
     /// How many times the request was proposed again after it had waited for a lock.
     lock_waits: u64,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// The log entry of a request, and its progress.
-struct EntryTrace {
+/// The log entry of a request.
+struct ProposedEntry {
     position: LogPosition,
-    proposed: Mono,
     /// The storage batch that has the entry.
     batch: BatchId,
-    durable: Option<Fsync>,
-    /// Parent span of the backups' spans.
-    replicate: TraceContext,
-    sent: Option<Mono>,
-    sent_to: Vec<NodeId>,
-    acknowledged: Vec<(NodeId, Mono)>,
+    is_durable: bool,
 }
 
-/// The write that has made an entry durable on this node.
-#[derive(Clone, Copy)]
-struct Fsync {
-    ended: Mono,
-    sync_us: u64,
+impl RequestTrace {
+    /// Begins a phase, and returns the span of the previous one.
+    fn begin_phase(&mut self, name: &'static str) -> Span {
+        let next = trace::follow(SpanSide::Internal, name, self.span.context());
+        std::mem::replace(&mut self.phase, next)
+    }
+
+    fn is_durable(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.is_durable)
+    }
+}
+
+/// The replication of a traced entry.
+struct Replication {
+    request: RequestId,
+    /// The span of that request.
+    parent: Option<TraceContext>,
+    proposed: Mono,
+    /// The parent of the backups' spans. It is empty until the entry is sent.
+    span: Span,
+    sent_to: Vec<NodeId>,
+    acknowledged_by: Vec<NodeId>,
+}
+
+impl Replication {
+    fn is_complete(&self) -> bool {
+        self.acknowledged_by.len() == self.sent_to.len()
+    }
+
+    /// Whether the response with this receipt has waited for a backup.
+    fn was_awaited(&self, receipt: &Receipt) -> bool {
+        self.acknowledged_by.iter().any(|node| receipt.acknowledged_by.contains(node))
+    }
 }
 
 #[derive(Default)]
 pub(super) struct RequestSpans {
-    /// The requests that are not answered yet.
+    /// The requests that the event loop has dequeued and not answered yet.
     requests: HashMap<RequestId, RequestTrace>,
-    /// Traced log entries by group and index. An entry stays after its response if its `replicate` span is still open.
-    by_index: BTreeMap<(GroupId, Index), TracedWrite>,
+    /// A replication stays after its response if that has waited for no backup.
+    replications: BTreeMap<(GroupId, Index), Replication>,
     /// Number of event loop iterations so far.
     iteration: u64,
 }
 
-/// The owner of the trace of a log entry.
-enum TracedWrite {
-    /// The trace is part of this unanswered request.
-    Pending(RequestId),
-    /// The request is answered, and the trace waits for the remaining backups.
-    Answered { parent: TraceContext, entry: Box<EntryTrace> },
-}
-
-impl TracedWrite {
-    fn entry_mut<'a>(&'a mut self, requests: &'a mut HashMap<RequestId, RequestTrace>) -> Option<&'a mut EntryTrace> {
-        match self {
-            Self::Pending(id) => requests.get_mut(id)?.entry.as_mut(),
-            Self::Answered { entry, .. } => Some(entry),
-        }
-    }
-}
-
 impl RequestSpans {
     pub(super) fn is_empty(&self) -> bool {
-        self.requests.is_empty() && self.by_index.is_empty()
+        self.requests.is_empty() && self.replications.is_empty()
+    }
+
+    pub(super) fn context_of(&self, id: RequestId) -> Option<TraceContext> {
+        self.requests.get(&id)?.span.context()
     }
 
     pub(super) fn iteration_begins(&mut self) {
         self.iteration += 1;
     }
 
-    /// Starts the trace of a request, unless too many are traced.
-    pub(super) fn request_dequeued(
-        &mut self,
-        id: RequestId,
-        request: &GroupRequest,
-        parent: TraceContext,
-        arrived: Mono,
-        now: Mono,
-    ) {
-        if self.requests.len() >= TRACES_MAX {
-            return;
-        }
-
-        // Reserve the span's id now, because child spans refer to it before it is recorded.
-        let traced = RequestTrace {
-            parent,
-            context: trace::reserve(parent).unwrap_or(parent),
-            name: span_name(&request.operation),
-            group: request.group,
-            arrived,
-            dequeued: now,
-            iteration: self.iteration,
-            entry: None,
-            is_write: is_client_write(&request.operation),
-            lock_waits: 0,
-        };
+    pub(super) fn request_dequeued(&mut self, id: RequestId, mut traced: RequestTrace) {
+        traced.iteration = self.iteration;
+        traced.begin_phase(if traced.is_write { "propose" } else { "wait" }).end(None);
         self.requests.insert(id, traced);
     }
 
     /// Finds the log entries of the traced writes that the iteration has proposed.
-    pub(super) fn iteration_ended(&mut self, node: &Node, batch: BatchId, now: Mono) {
-        // Look for writes that have a position in the log which their trace does not know yet.
-        for (id, traced) in &mut self.requests {
-            if !traced.is_write {
-                continue;
-            }
-            let Some(position) = node.ordered_at(traced.group, *id) else {
-                continue;
-            };
+    pub(super) fn iteration_ended(
+        &mut self,
+        ordered_at: impl Fn(GroupId, RequestId) -> Option<LogPosition>,
+        batch: BatchId,
+        now: Mono,
+    ) {
+        for (id, traced) in self.requests.iter_mut().filter(|(_, traced)| traced.is_write) {
+            let Some(position) = ordered_at(traced.group, *id) else { continue };
             if traced.entry.as_ref().is_some_and(|entry| entry.position == position) {
                 continue;
             }
 
             // A request that has waited for a lock gets a new entry.
-            if let Some(before) = traced.entry.take() {
+            if let Some(before) = traced.entry.replace(ProposedEntry { position, batch, is_durable: false }) {
                 traced.lock_waits += 1;
-                self.by_index.remove(&(traced.group, before.position.index));
+                if let Some(replication) = self.replications.remove(&(traced.group, before.position.index)) {
+                    replication.span.end_at_last_event();
+                }
             }
-            traced.entry = Some(EntryTrace {
-                position,
+            traced.begin_phase("fsync").end(None);
+
+            let replication = Replication {
+                request: *id,
+                parent: traced.span.context(),
                 proposed: now,
-                batch,
-                durable: None,
-                replicate: trace::reserve(traced.context).unwrap_or(traced.context),
-                sent: None,
+                span: Span::none(),
                 sent_to: Vec::new(),
-                acknowledged: Vec::new(),
-            });
-            self.by_index.insert((traced.group, position.index), TracedWrite::Pending(*id));
+                acknowledged_by: Vec::new(),
+            };
+            self.replications.insert((traced.group, position.index), replication);
         }
     }
 
-    /// Marks the entries of this batch and of earlier ones as durable.
-    pub(super) fn batch_done(&mut self, done: &BatchDone, now: Mono) {
-        let sync = done.sync.unwrap_or_default();
-        let sync_us = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
-        for entry in self.requests.values_mut().filter_map(|traced| traced.entry.as_mut()) {
-            if done.id >= entry.batch {
-                entry.durable.get_or_insert(Fsync { ended: now, sync_us });
+    /// Ends the `fsync` spans of the entries in this batch and in earlier ones.
+    pub(super) fn batch_done(&mut self, done: &BatchDone) {
+        let sync_us = u64::try_from(done.sync.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
+        for traced in self.requests.values_mut() {
+            if let Some(entry) = &mut traced.entry
+                && !entry.is_durable
+                && done.id >= entry.batch
+            {
+                entry.is_durable = true;
+                traced.phase.set_number("fulcrum.fsync_us", sync_us);
+                traced.begin_phase("apply").end(None);
             }
         }
     }
@@ -181,195 +199,117 @@ impl RequestSpans {
         to: NodeId,
         group: GroupId,
         indexes: RangeInclusive<Index>,
-        now: Mono,
     ) -> Vec<TracedEntry> {
-        // Each traced entry in the message gets the `replicate` span as the parent of the backup's spans.
         let mut traced = Vec::new();
         let range = (group, *indexes.start())..=(group, *indexes.end());
-        for ((_, index), write) in self.by_index.range_mut(range) {
-            let Some(entry) = write.entry_mut(&mut self.requests) else {
-                continue;
-            };
+        for ((_, index), replication) in self.replications.range_mut(range) {
             // A resent entry is not traced again.
-            if entry.sent_to.contains(&to) {
+            if replication.sent_to.contains(&to) {
                 continue;
             }
 
-            entry.sent_to.push(to);
-            entry.sent.get_or_insert(now);
-            traced.push(TracedEntry { index: index.0, trace: to_wire(Some(entry.replicate)) });
+            if replication.sent_to.is_empty() {
+                replication.span = trace::follow(SpanSide::Client, "replicate", replication.parent);
+                replication.span.set_number("fulcrum.index", index.0);
+            }
+            replication.sent_to.push(to);
+            traced.push(TracedEntry { index: index.0, trace: to_wire(replication.span.context()) });
         }
         traced
     }
 
     /// Notes a backup's acknowledgement, and ends the `replicate` spans that have waited only for it.
-    pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index, now: Mono) {
+    pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index) {
         // An acknowledgement covers all entries up to its index.
-        let mut fully_acknowledged = Vec::new();
-        for (key, write) in self.by_index.range_mut((group, Index::ZERO)..=(group, through)) {
-            let answered = matches!(write, TracedWrite::Answered { .. });
-            let Some(entry) = write.entry_mut(&mut self.requests) else {
+        let covered = (group, Index::ZERO)..=(group, through);
+        for (_, replication) in self.replications.range_mut(covered.clone()) {
+            if !replication.sent_to.contains(&from) || replication.acknowledged_by.contains(&from) {
                 continue;
-            };
-
-            let is_repeated = entry.acknowledged.iter().any(|(node, _)| *node == from);
-            if !is_repeated && entry.sent_to.contains(&from) {
-                entry.acknowledged.push((from, now));
             }
-            if answered && entry.acknowledged.len() == entry.sent_to.len() {
-                fully_acknowledged.push(*key);
+
+            replication.acknowledged_by.push(from);
+            replication.span.event(|| format!("acknowledged by {from}").into());
+            if let Some(traced) = self.requests.get_mut(&replication.request)
+                && traced.is_durable()
+            {
+                traced.begin_phase("apply").discard();
             }
         }
 
-        for key in fully_acknowledged {
-            if let Some(TracedWrite::Answered { parent, entry }) = self.by_index.remove(&key) {
-                record_replication(&Anchor::now(), parent, &entry, now);
-            }
-        }
+        let ended = self.replications.extract_if(covered, |_, replication| {
+            replication.is_complete() && !self.requests.contains_key(&replication.request)
+        });
+        ended.for_each(|(_, replication)| replication.span.end_at_last_event());
     }
 
-    /// Records the spans of a request.
+    /// Ends the spans of a request.
     pub(super) fn request_answered<'a>(
         &mut self,
         id: RequestId,
         keyspace_of: impl FnOnce(GroupId) -> &'a str,
         result: &Result<Answered, RequestError>,
-        now: Mono,
     ) {
-        let Some(traced) = self.requests.remove(&id) else {
-            return;
-        };
-
-        // Record the request's span with its phases.
-        let anchor = Anchor::now();
-        traced.record(&anchor, keyspace_of(traced.group), result, now);
-        if traced.has_waited(self.iteration) {
-            let wait = ChildSpan::new(traced.context, "wait", traced.dequeued, now);
-            trace::record(wait.into_record(&anchor));
+        let Some(traced) = self.requests.remove(&id) else { return };
+        if let Some(entry) = &traced.entry {
+            self.end_replication((traced.group, entry.position.index), result);
         }
 
-        // If the response has waited for no backup, the span of the replication ends after it.
-        let RequestTrace { context, group, entry, .. } = traced;
-        let Some(entry) = entry else { return };
-        let key = (group, entry.position.index);
-        self.by_index.remove(&key);
-        let Ok(Answered { receipt, .. }) = result else { return };
-        if let Some(done) = entry.replicated_at(receipt) {
-            record_replication(&anchor, context, &entry, done);
-        } else if !entry.sent_to.is_empty() {
-            self.by_index.insert(key, TracedWrite::Answered { parent: context, entry: Box::new(entry) });
+        // The last phase counts only if it is the `apply` of a successful write, or a real `wait`.
+        let has_applied = traced.is_durable() && result.is_ok();
+        let has_waited = !traced.is_write && traced.iteration != self.iteration;
+        let RequestTrace { span, phase, group, lock_waits, .. } = traced;
+        if has_applied || has_waited {
+            phase.end(None);
+        } else {
+            phase.discard();
+        }
+
+        span.set("fulcrum.keyspace", keyspace_of(group).to_owned());
+        if lock_waits > 0 {
+            span.set_number("fulcrum.lock_waits", lock_waits);
+        }
+        if let Ok(answered) = result {
+            set_receipt(&span, &answered.receipt);
+        }
+        span.end(result.as_ref().err());
+    }
+
+    /// Ends the `replicate` span of an answered request, unless it must wait for the backups.
+    fn end_replication(&mut self, key: (GroupId, Index), result: &Result<Answered, RequestError>) {
+        let Some(replication) = self.replications.remove(&key) else { return };
+        match result {
+            Err(error) => replication.span.end(Some(error)),
+            Ok(answered) if replication.is_complete() || replication.was_awaited(&answered.receipt) => {
+                replication.span.end_at_last_event();
+            }
+            Ok(_) if self.replications.len() < TRACES_MAX => {
+                self.replications.insert(key, replication);
+            }
+            // Above the limit, the span ends as cancelled.
+            Ok(_) => {}
         }
     }
 
     pub(super) fn request_cancelled(&mut self, id: RequestId) {
         if let Some(RequestTrace { group, entry: Some(entry), .. }) = self.requests.remove(&id) {
-            self.by_index.remove(&(group, entry.position.index));
+            self.replications.remove(&(group, entry.position.index));
         }
     }
 
-    /// Drops the open `replicate` spans whose backups have not acknowledged in time.
+    /// Cancels the `replicate` spans of answered requests whose backups have not acknowledged in time.
     pub(super) fn expire(&mut self, now: Mono) {
-        self.by_index.retain(|_, write| match write {
-            TracedWrite::Pending(_) => true,
-            TracedWrite::Answered { entry, .. } => now.since(entry.proposed) < ACK_TIMEOUT,
+        self.replications.retain(|_, replication| {
+            self.requests.contains_key(&replication.request) || now.since(replication.proposed) < ACK_TIMEOUT
         });
     }
 }
 
-impl RequestTrace {
-    /// Whether this is a read that was not answered in the event loop iteration that dequeued it.
-    fn has_waited(&self, iteration: u64) -> bool {
-        !self.is_write && self.iteration != iteration
-    }
-
-    /// Records the span of the request, and a child span for each phase that it has reached.
-    fn record(&self, anchor: &Anchor, keyspace: &str, result: &Result<Answered, RequestError>, now: Mono) {
-        // The attributes describe the request, and its receipt or its error.
-        let mut attributes: Vec<(&'static str, Value)> = vec![
-            ("db.system.name", "fulcrum".into()),
-            ("db.operation.name", self.name.into()),
-            ("fulcrum.keyspace", keyspace.to_owned().into()),
-            ("fulcrum.group", self.group.number().into()),
-        ];
-        if self.lock_waits > 0 {
-            attributes.push(("fulcrum.lock_waits", self.lock_waits.into()));
-        }
-        match result {
-            Ok(answered) => attributes.extend(receipt_attributes(&answered.receipt)),
-            Err(error) => attributes.push(("fulcrum.outcome", error.code().into())),
-        }
-
-        // The span covers the time from the arrival to the response.
-        trace::record(FinishedSpan {
-            context: self.context,
-            parent: Some(self.parent.span),
-            name: self.name,
-            kind: SpanSide::Server,
-            start: anchor.at(self.arrived),
-            end: anchor.at(now),
-            attributes,
-            events: Vec::new(),
-            failed: result.as_ref().err().map(SpanError::from),
-        });
-        self.record_phases(anchor, result, now);
-    }
-
-    /// Records a child span for each phase: queue, propose, fsync and apply. A read has only the first.
-    fn record_phases(&self, anchor: &Anchor, result: &Result<Answered, RequestError>, now: Mono) {
-        let phase = |name, start, end| ChildSpan::new(self.context, name, start, end);
-        trace::record(phase("queue", self.arrived, self.dequeued).into_record(anchor));
-
-        let Some(entry) = &self.entry else { return };
-        trace::record(phase("propose", self.dequeued, entry.proposed).into_record(anchor));
-
-        let Some(Fsync { ended: durable, sync_us }) = entry.durable else {
-            return;
-        };
-        let mut fsync = phase("fsync", entry.proposed, durable);
-        fsync.attributes.push(("fulcrum.fsync_us", sync_us.into()));
-        trace::record(fsync.into_record(anchor));
-
-        // Applying begins when the entry is durable here and on the backups that the receipt names.
-        if let Ok(answered) = result {
-            let committed = entry.replicated_at(&answered.receipt).unwrap_or(durable).max(durable);
-            trace::record(phase("apply", committed, now).into_record(anchor));
-        }
-    }
-}
-
-impl EntryTrace {
-    /// Returns when the last backup named in the receipt acknowledged the entry. `None` if the response waited for no
-    /// backup.
-    fn replicated_at(&self, receipt: &Receipt) -> Option<Mono> {
-        let named = |node: &NodeId| receipt.acknowledged_by.contains(node);
-        let times = self.acknowledged.iter().filter(|(node, _)| named(node));
-        times.map(|(_, time)| *time).max()
-    }
-}
-
-/// Records the `replicate` span, with an event for each acknowledgement up to `done`.
-fn record_replication(anchor: &Anchor, parent: TraceContext, entry: &EntryTrace, done: Mono) {
-    let mut span = ChildSpan::new(parent, "replicate", entry.sent.unwrap_or(entry.proposed), done);
-    span.context = entry.replicate;
-    span.kind = SpanSide::Client;
-    span.attributes = vec![("fulcrum.index", entry.position.index.0.into())];
-
-    let mut record = span.into_record(anchor);
-    let acknowledgements = entry.acknowledged.iter().filter(|(_, time)| *time <= done);
-    record.events =
-        acknowledgements.map(|(node, time)| (anchor.at(*time), format!("acknowledged by {node}").into())).collect();
-    trace::record(record);
-}
-
-fn receipt_attributes(receipt: &Receipt) -> [(&'static str, Value); 6] {
-    [
-        ("fulcrum.role", receipt.role.name().into()),
-        ("fulcrum.epoch", receipt.epoch.0.into()),
-        ("fulcrum.index", receipt.index.0.into()),
-        ("fulcrum.level", receipt.achieved.name().into()),
-        ("fulcrum.rounds", u64::from(receipt.rounds).into()),
-        ("fulcrum.outcome", "ok".into()),
-    ]
+fn set_receipt(span: &Span, receipt: &Receipt) {
+    span.set("fulcrum.role", receipt.role.name());
+    span.set_number("fulcrum.epoch", receipt.epoch.0);
+    span.set_number("fulcrum.index", receipt.index.0);
+    span.set("fulcrum.level", receipt.achieved.name());
+    span.set_number("fulcrum.rounds", receipt.rounds.into());
 }
 
 /// Whether an operation of a client can cause a log entry. Backup cuts and slot moves belong to no client.

@@ -1,16 +1,60 @@
-//! Traces of reads and of entries from a primary.
+//! Traces of reads, of writes and of entries from a primary.
 
 use super::*;
-use fulcrum_api::trace::{Recorder, Sink};
 use fulcrum_replication::ordered::HeartbeatClocks;
 use fulcrum_replication::{Header, Message};
+use fulcrum_server::telemetry::span_layer;
 use fulcrum_types::{
-    Entry, Epoch, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Operation, Payload, Query, ReadRequest,
-    ReplicatedTime, ScanQuery,
+    Answer, Entry, Epoch, GroupRequest, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Operation, Payload,
+    Query, ReadRequest, Receipt, ReplicatedTime, Role, ScanQuery, StalenessBasis,
 };
-use parking_lot::Mutex;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{SpanData, SpanProcessor};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::layer::SubscriberExt;
 
 const GROUP: GroupId = GroupId(7);
+
+#[derive(Debug)]
+struct SpanSender(Sender<SpanData>);
+
+impl SpanProcessor for SpanSender {
+    fn on_start(&self, _: &mut opentelemetry_sdk::trace::Span, _: &opentelemetry::Context) {}
+
+    fn on_end(&self, span: SpanData) {
+        self.0.send(span).unwrap();
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        Ok(())
+    }
+
+    fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
+        Ok(())
+    }
+}
+
+/// The spans of this thread. Every test that opens spans needs it: `tracing` remembers for all threads that a span was
+/// disabled.
+struct Recording {
+    _subscriber: DefaultGuard,
+    spans: Receiver<SpanData>,
+}
+
+impl Recording {
+    fn start() -> Self {
+        let (sender, spans) = channel();
+        let (layer, _) = span_layer(SpanSender(sender), Resource::builder_empty().build());
+        Self { _subscriber: tracing::subscriber::set_default(tracing_subscriber::registry().with(layer)), spans }
+    }
+
+    /// The names of the spans that have ended since the last call.
+    fn ended(&self) -> Vec<String> {
+        self.spans.try_iter().map(|span| span.name.into_owned()).collect()
+    }
+}
 
 fn context(span: u64) -> TraceContext {
     TraceContext { trace: 1, span, sampled: true }
@@ -58,6 +102,7 @@ fn acknowledge(persisted: u64) -> Message {
 
 #[test]
 fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
+    let recording = Recording::start();
     let mut traces = Traces::default();
     let traced = [(Index(4), context(2)), (Index(6), context(3))];
     traces.message_received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(1));
@@ -65,7 +110,7 @@ fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
     traces.message_received(NodeId(1), GROUP, &append(1, 4..=6), &traced, Mono(2));
     assert!(!traces.entries.is_empty());
     for (persisted, left) in [(3, 2), (5, 1), (5, 1), (6, 0)] {
-        let sent = traces.message_sent(NodeId(1), GROUP, &acknowledge(persisted), Mono(9));
+        let sent = traces.message_sent(NodeId(1), GROUP, &acknowledge(persisted));
         assert!(sent.is_empty());
         assert_eq!(
             traces.entries.len(),
@@ -73,10 +118,12 @@ fn an_entry_from_a_primary_is_traced_until_its_acknowledgement_is_sent() {
             "wrong number of traced entries after the acknowledgement of index {persisted}"
         );
     }
+    assert_eq!(recording.ended(), ["append", "append"]);
 }
 
 #[test]
 fn unacknowledged_entries_expire_and_their_number_is_limited() {
+    let _recording = Recording::start();
     let mut traces = Traces::default();
     let many: Vec<EntryContext> = (1..=2 * TRACES_MAX as u64).map(|index| (Index(index), context(index))).collect();
     traces.message_received(NodeId(1), GROUP, &append(1, 1..=1), &many, Mono(0));
@@ -85,50 +132,111 @@ fn unacknowledged_entries_expire_and_their_number_is_limited() {
     assert!(traces.is_empty());
 }
 
-/// All spans recorded in this process.
-static SPANS: Mutex<Vec<FinishedSpan>> = Mutex::new(Vec::new());
-
-struct Kept;
-
-impl Sink for Kept {
-    fn take(&self, record: FinishedSpan) {
-        SPANS.lock().push(record);
-    }
-}
-
-fn read(query: Query) -> GroupRequest {
+fn request(operation: Operation) -> GroupRequest {
     GroupRequest {
         keyspace: KeyspaceId(1),
         group: GROUP,
         map_version: MapVersion(1),
         deadline: Duration::from_secs(1),
-        operation: Operation::Read(ReadRequest::new(Level::Eventual, query)),
+        operation,
     }
+}
+
+fn read(query: Query) -> GroupRequest {
+    request(Operation::Read(ReadRequest::new(Level::Eventual, query)))
+}
+
+fn dequeue(traces: &mut Traces, id: RequestId, request: &GroupRequest) {
+    traces.request_dequeued(id, *RequestTracer::new().begin(request, context(1)).unwrap());
 }
 
 #[test]
 fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
-    // A process can install only one recorder. This is the only test that needs one.
-    trace::install(Recorder::new(Kept, 0.0)).unwrap();
+    let recording = Recording::start();
     let mut traces = Traces::default();
-    let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 1, 1));
-    let [at_once, later] = [(RequestId(1), context(71)), (RequestId(2), context(72))];
     traces.iteration_begins();
-    traces.request_dequeued(at_once.0, &read(Query::get(Vec::new())), at_once.1, Mono(1), Mono(2));
-    traces.request_dequeued(later.0, &read(scan), later.1, Mono(1), Mono(2));
+    dequeue(&mut traces, RequestId(1), &read(Query::get(Vec::new())));
+    dequeue(&mut traces, RequestId(2), &read(Query::Scan(ScanQuery::new(KeyRange::default(), 1, 1))));
+    assert_eq!(recording.ended(), ["queue", "queue"]);
+
     let refused = Err(RequestError::DeadlineExceeded);
-    traces.request_answered(at_once.0, |_| "orders", &refused, Mono(3));
+    traces.request_answered(RequestId(1), |_| "orders", &refused);
+    assert_eq!(recording.ended(), ["read"]);
     traces.iteration_begins();
-    traces.request_answered(later.0, |_| "orders", &refused, Mono(8));
-    let spans = SPANS.lock();
-    let parts_of = |asked_by: TraceContext| {
-        let whole = spans.iter().find(|span| span.parent == Some(asked_by.span)).unwrap();
-        let parts = spans.iter().filter(|span| span.parent == Some(whole.context.span));
-        let parts = parts.map(|part| (part.name, part.end.duration_since(part.start).unwrap()));
-        (whole.name, parts.collect::<Vec<_>>())
+    traces.request_answered(RequestId(2), |_| "orders", &refused);
+    assert_eq!(recording.ended(), ["wait", "scan"]);
+}
+
+#[test]
+fn the_number_of_traced_requests_is_limited() {
+    let _recording = Recording::start();
+    let tracer = RequestTracer::new();
+    let begin = || tracer.begin(&read(Query::get(Vec::new())), context(1));
+    let mut traced: Vec<_> = (0..2 * TRACES_MAX).filter_map(|_| begin()).collect();
+    assert_eq!(traced.len(), TRACES_MAX);
+    traced.pop();
+    assert!(begin().is_some());
+}
+
+/// Returns the traces of a write that is durable on node 1, and was sent to the nodes 2 and 3.
+fn durable_write(recording: &Recording) -> Traces {
+    let mut traces = Traces::default();
+    dequeue(&mut traces, RequestId(1), &request(Operation::Write(Vec::new())));
+    traces.requests.iteration_ended(|_, _| Some(LogPosition::new(1, 4)), BatchId(1), Mono(0));
+    for backup in [2, 3] {
+        assert_eq!(traces.message_sent(NodeId(backup), GROUP, &append(1, 4..=4)).len(), 1);
+    }
+    traces.batch_done(&BatchDone { id: BatchId(1), result: Ok(()), write: Duration::ZERO, sync: None });
+    assert_eq!(recording.ended(), ["queue", "propose", "fsync"]);
+    traces
+}
+
+fn answer_write(traces: &mut Traces, acknowledged_by: &[u64]) {
+    let receipt = Receipt {
+        mode: Mode::Raft,
+        asked: Level::Linearizable,
+        achieved: Level::Linearizable,
+        lowered: None,
+        group: GROUP,
+        replica: NodeId(1),
+        zone: None,
+        role: Role::Primary,
+        epoch: Epoch(1),
+        index: Index(4),
+        acknowledged_by: acknowledged_by.iter().copied().map(NodeId).collect(),
+        durable: true,
+        staleness: None,
+        basis: StalenessBasis::Lease,
+        map_version: MapVersion(1),
+        rounds: 1,
+        elapsed: Duration::ZERO,
+        quorum: None,
     };
-    let queue = ("queue", Duration::from_nanos(1));
-    assert_eq!(parts_of(at_once.1), ("read", vec![queue]));
-    let wait = ("wait", Duration::from_nanos(6));
-    assert_eq!(parts_of(later.1), ("scan", vec![queue, wait]));
+    traces.request_answered(RequestId(1), |_| "orders", &Ok(Answered { answer: Answer::Values(Vec::new()), receipt }));
+}
+
+#[test]
+fn a_write_that_waits_for_a_majority_is_applied_after_that_acknowledgement() {
+    let recording = Recording::start();
+    let mut traces = durable_write(&recording);
+    traces.message_received(NodeId(2), GROUP, &acknowledge(4), &[], Mono(1));
+    answer_write(&mut traces, &[1, 2]);
+
+    let spans: Vec<SpanData> = recording.spans.try_iter().collect();
+    assert_eq!(spans.iter().map(|span| &*span.name).collect::<Vec<_>>(), ["replicate", "apply", "write"]);
+    assert!(spans[0].end_time <= spans[1].start_time);
+    assert!(traces.is_empty());
+}
+
+#[test]
+fn the_replication_of_a_write_that_waits_for_no_backup_ends_after_the_response() {
+    let recording = Recording::start();
+    let mut traces = durable_write(&recording);
+    answer_write(&mut traces, &[1]);
+    traces.message_received(NodeId(2), GROUP, &acknowledge(4), &[], Mono(1));
+    assert_eq!(recording.ended(), ["apply", "write"]);
+
+    traces.message_received(NodeId(3), GROUP, &acknowledge(4), &[], Mono(2));
+    assert_eq!(recording.ended(), ["replicate"]);
+    assert!(traces.is_empty());
 }

@@ -80,8 +80,8 @@ pub async fn started(mut world: World) -> Tokens {
         ("FULCRUM__AUTH__INTERNAL_SECRET_FILE", kept(&internal_file)),
         ("FULCRUM__AUTH__ROOT_TOKEN_FILE", kept(&root_file)),
     ];
-    world.settings = auth.to_vec();
-    world.gate_settings = auth.to_vec();
+    world.settings.extend(auth);
+    world.gate_settings.extend(auth);
     world.gate_settings.push(("FULCRUM__AUDIT__FILE", kept(&world.folder().join("audit"))));
     world.start(3);
     Tokens { world, root, internal }

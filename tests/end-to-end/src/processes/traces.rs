@@ -1,6 +1,7 @@
 //! Tests that traces reach from the client to the backup replicas, with real processes and a collector.
 
 mod collector;
+mod logs;
 
 use super::support::{TIMEOUT, World};
 use collector::{CollectedSpan, Collector};
@@ -30,7 +31,7 @@ fn current() -> Option<TraceContext> {
 
 /// Runs `what` in a new trace. Returns the trace's id and the result.
 async fn in_a_trace<T>(what: impl Future<Output = T>) -> (u128, T) {
-    let span = trace::wanted(SpanSide::Internal, "test");
+    let span = trace::root(SpanSide::Internal, "test");
     let context = span.context().expect("the test must record traces");
     CURRENT.set(Some(context));
     let done = what.await;
@@ -77,6 +78,7 @@ async fn a_traced_request_creates_one_trace_and_others_create_none() {
         a_failed_request(&client, &collector).await,
     ];
     traces.extend(two_of_many(&client, &collector).await);
+    traces.push(a_pipelined_get(&client, &collector).await);
     traces.extend(a_watch(&client, &collector).await);
     traces.push(a_snapshot(&client, &collector).await);
     traces.push(a_scan(&world, &client, &collector).await);
@@ -281,7 +283,10 @@ async fn a_failed_request(client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// Each operation of a pipeline has its own trace.
+/// The client's span of an operation in a pipeline.
+const SUBMITTED: &str = "fulcrum.v1.Kv/Pipeline";
+
+/// Each operation of a pipeline has its own trace. The router's span names the operation.
 async fn two_of_many(client: &Client, collector: &Collector) -> Vec<u128> {
     let pipeline = client.pipeline();
     let orders = client.keyspace("orders");
@@ -300,15 +305,30 @@ async fn two_of_many(client: &Client, collector: &Collector) -> Vec<u128> {
     for written in pending {
         assert!(written.await.unwrap().applied());
     }
-    let call = "fulcrum.v1.Kv/Pipeline";
-    let others = [("test", "test", 1), ("test", call, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
+    let call = "fulcrum.v1.Kv/Put";
+    let others = [("test", "test", 1), ("test", SUBMITTED, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
     for id in &followed {
         let spans = seen(collector, *id, &[&WRITE[..], &others].concat()).await;
         let forward = one(&spans, ROUTER, "forward");
-        chain(&[one(&spans, "test", call), one(&spans, ROUTER, call), forward]);
+        chain(&[one(&spans, "test", SUBMITTED), one(&spans, ROUTER, call), forward]);
         written(&spans, forward, one(&spans, NODE, "write"));
     }
     followed
+}
+
+async fn a_pipelined_get(client: &Client, collector: &Collector) -> u128 {
+    let pipeline = client.pipeline();
+    let orders = client.keyspace("orders");
+    let (id, got) = in_a_trace(async { orders.get("k").submit(&pipeline).await.unwrap().await }).await;
+    assert_eq!(got.unwrap().value.unwrap().value, "v");
+
+    let mut names = READ;
+    names[1] = ("test", SUBMITTED, 1);
+    let spans = seen(collector, id, &names).await;
+    let served = one(&spans, ROUTER, "fulcrum.v1.Kv/Get");
+    assert_eq!(served.attribute("rpc.method").as_deref(), Some("Get"));
+    assert_eq!(served.attribute("db.operation.name").as_deref(), Some("get"));
+    id
 }
 
 /// Only the start of a watch is traced, not the later events.
