@@ -171,11 +171,13 @@ impl ActiveCall {
 
     /// Sends attempts until one is answered, an error is final, or the time is up.
     async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
+        // A call without a span of its own, such as an operator's, still belongs to the caller's trace.
+        let trace = self.span.context().or_else(|| client.config.trace_parent.and_then(|current_span| current_span()));
         let mut other_routers = client.routers.count() - 1;
         while Instant::now() < self.until {
             let router = client.routers.choose();
             let link = client.routers.link(router);
-            let mut answer = match request.clone().attempt(link, self.until, self.span.context()).await {
+            let mut answer = match request.clone().attempt(link, self.until, trace).await {
                 Ok(answer) => answer,
                 Err(failure) => {
                     self.prepare_retry(client, router, failure, request.writes()).await?;

@@ -173,7 +173,7 @@ impl Reservation<'_> {
         let Self { pipeline, permit, position, until } = self;
         let is_write = !matches!(op, Op::Get(_));
         let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
-        let span = pipeline.client.start_span("fulcrum.v1.Kv/Pipeline");
+        let span = pipeline.client.start_span(op.span_name());
         let (caller, response) = oneshot::channel();
 
         // The id and the deadline stay 0 until the stream encodes an attempt.

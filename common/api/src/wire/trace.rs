@@ -59,6 +59,22 @@ pub fn add_to_response<T>(
     answer
 }
 
+impl super::v1::pipeline_op::Op {
+    /// The name of the span of this operation. It is the name of the equivalent unary call.
+    #[must_use]
+    pub const fn span_name(&self) -> &'static str {
+        match self {
+            Self::Get(_) => "fulcrum.v1.Kv/Get",
+            Self::Put(_) => "fulcrum.v1.Kv/Put",
+            Self::Delete(_) => "fulcrum.v1.Kv/Delete",
+            Self::Increment(_) => "fulcrum.v1.Kv/Increment",
+            Self::BatchGet(_) => "fulcrum.v1.Kv/BatchGet",
+            Self::BatchWrite(_) => "fulcrum.v1.Kv/BatchWrite",
+            Self::Scan(_) => "fulcrum.v1.Kv/Scan",
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

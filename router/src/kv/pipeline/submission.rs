@@ -268,16 +268,16 @@ pub(super) fn round_deadline(ms: u32) -> u32 {
 /// Starts the span of an operation, under the name of the equivalent unary call. The span joins the client's trace. If
 /// the client sent no trace context, the span may start a new trace.
 fn begin_span(op: &Op, trace: Option<TraceContext>) -> Span {
-    let (name, operation) = match op {
-        Op::Get(_) => ("fulcrum.v1.Kv/Get", "get"),
-        Op::Put(_) => ("fulcrum.v1.Kv/Put", "put"),
-        Op::Delete(_) => ("fulcrum.v1.Kv/Delete", "delete"),
-        Op::Increment(_) => ("fulcrum.v1.Kv/Increment", "increment"),
-        Op::BatchGet(_) => ("fulcrum.v1.Kv/BatchGet", "batch_get"),
-        Op::BatchWrite(_) => ("fulcrum.v1.Kv/BatchWrite", "batch_write"),
-        Op::Scan(_) => ("fulcrum.v1.Kv/Scan", "scan"),
+    let operation = match op {
+        Op::Get(_) => "get",
+        Op::Put(_) => "put",
+        Op::Delete(_) => "delete",
+        Op::Increment(_) => "increment",
+        Op::BatchGet(_) => "batch_get",
+        Op::BatchWrite(_) => "batch_write",
+        Op::Scan(_) => "scan",
     };
-    let span = call::begin(name, trace);
+    let span = call::begin(op.span_name(), trace);
     span.set("db.operation.name", operation);
     span
 }

@@ -283,10 +283,7 @@ async fn a_failed_request(client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// The client's span of an operation in a pipeline.
-const SUBMITTED: &str = "fulcrum.v1.Kv/Pipeline";
-
-/// Each operation of a pipeline has its own trace. The router's span names the operation.
+/// Each operation of a pipeline has its own trace. Its spans name the operation.
 async fn two_of_many(client: &Client, collector: &Collector) -> Vec<u128> {
     let pipeline = client.pipeline();
     let orders = client.keyspace("orders");
@@ -306,11 +303,11 @@ async fn two_of_many(client: &Client, collector: &Collector) -> Vec<u128> {
         assert!(written.await.unwrap().applied());
     }
     let call = "fulcrum.v1.Kv/Put";
-    let others = [("test", "test", 1), ("test", SUBMITTED, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
+    let others = [("test", "test", 1), ("test", call, 1), (ROUTER, call, 1), (ROUTER, "forward", 1)];
     for id in &followed {
         let spans = seen(collector, *id, &[&WRITE[..], &others].concat()).await;
         let forward = one(&spans, ROUTER, "forward");
-        chain(&[one(&spans, "test", SUBMITTED), one(&spans, ROUTER, call), forward]);
+        chain(&[one(&spans, "test", call), one(&spans, ROUTER, call), forward]);
         written(&spans, forward, one(&spans, NODE, "write"));
     }
     followed
@@ -322,9 +319,7 @@ async fn a_pipelined_get(client: &Client, collector: &Collector) -> u128 {
     let (id, got) = in_a_trace(async { orders.get("k").submit(&pipeline).await.unwrap().await }).await;
     assert_eq!(got.unwrap().value.unwrap().value, "v");
 
-    let mut names = READ;
-    names[1] = ("test", SUBMITTED, 1);
-    let spans = seen(collector, id, &names).await;
+    let spans = seen(collector, id, &READ).await;
     let served = one(&spans, ROUTER, "fulcrum.v1.Kv/Get");
     assert_eq!(served.attribute("rpc.method").as_deref(), Some("Get"));
     assert_eq!(served.attribute("db.operation.name").as_deref(), Some("get"));
