@@ -8,6 +8,7 @@
 //! All hashes come from [`StableHasher`]. Its results do not depend on process, platform or compiler version.
 
 use consistent_hash_ring::{Ring, RingBuilder};
+use fulcrum_types::splitmix::{INCREMENT, mix};
 use fulcrum_types::{GroupId, SLOTS};
 use std::hash::{BuildHasher, Hasher};
 
@@ -54,16 +55,8 @@ impl Hasher for StableHasher {
 
 impl StableHasher {
     fn absorb(&mut self, word: u64) {
-        self.0 = mix(self.0.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word);
+        self.0 = mix(self.0.wrapping_add(INCREMENT) ^ word);
     }
-}
-
-/// A bijection in which every input bit changes about half of the output bits (Stafford's variant 13 of the MurmurHash3
-/// finaliser).
-const fn mix(mut x: u64) -> u64 {
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
 }
 
 /// Returns the maximum number of slots per group if there are `groups` groups.

@@ -18,10 +18,12 @@
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
+//! - [`in_doubt`] - how long groups wait for a coordinator.
 //! - [`range_read`] - range reads in transactions.
 //! - [`window`] - the congestion window of floods, scans, slot moves and rebuilds.
 //! - [`budget`] - a limit on the bytes in a queue.
 //! - [`codec`] - the binary encoding of all these types.
+//! - [`splitmix`] - a hash of one number.
 //! - [`release`] - releases, and the cluster versions that they support.
 
 pub mod ids;
@@ -37,6 +39,7 @@ pub mod cut;
 pub mod data_size;
 pub mod entry;
 pub mod error;
+pub mod in_doubt;
 pub mod mode;
 pub mod operation;
 pub mod range;
@@ -48,6 +51,7 @@ pub mod session;
 mod size;
 pub mod slot_move;
 pub mod slots;
+pub mod splitmix;
 pub mod trace;
 pub mod traffic;
 pub mod transaction;

@@ -1,5 +1,7 @@
 //! Encodings and hashes that only `leaderless` groups need, in addition to [`fulcrum_types::codec`].
 
+use fulcrum_types::splitmix;
+
 /// An actor's id consists of its era in the upper bits and this many random bits.
 pub(super) const RANDOM_BITS: u32 = 32;
 
@@ -18,12 +20,9 @@ pub(super) mod era {
     }
 }
 
-/// Mixes a number into a hash, with the finalizer of `SplitMix64`. The hash is not cryptographic.
+/// Mixes a number into a hash. The hash is not cryptographic.
 pub(super) fn mix(hash: u64, number: u64) -> u64 {
-    let mut mixed = (hash.rotate_left(23) ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
-    mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ mixed >> 31
+    splitmix::hash(hash.rotate_left(23) ^ number)
 }
 
 /// Mixes bytes and their length into a hash.
