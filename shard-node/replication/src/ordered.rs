@@ -99,6 +99,7 @@ mod primary;
 mod replica;
 mod replicated_time;
 mod snapshot;
+mod timers;
 mod wall;
 mod window;
 

@@ -85,9 +85,6 @@ pub struct Options {
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
-    /// Whether a replica proposes to remove members only after a recent response of the metadata store. Safety does not
-    /// depend on it. Tests turn it off to provoke more unknown outcomes.
-    pub reads_before_swap: bool,
 
     /// Maximum size of the entries in one message, in bytes. A larger single entry is sent alone.
     pub append_bytes: usize,
@@ -146,7 +143,6 @@ impl Options {
             retry_after: Duration::from_millis(200),
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
-            reads_before_swap: true,
 
             // Flow control and the size of the log.
             append_bytes: 512 * 1024,
@@ -207,6 +203,12 @@ impl Options {
             ));
         }
 
+        if self.failover_pause > self.failover_pause_max {
+            return Err("failover_pause must not exceed failover_pause_max".into());
+        }
+        if self.slow.return_below > self.slow.remove_above {
+            return Err("slow.return_below must not exceed slow.remove_above; a slow replica would rejoin".into());
+        }
         if self.min_in_sync == 0 {
             return Err("min_in_sync must be at least 1, because the primary counts as an in-sync replica".into());
         }

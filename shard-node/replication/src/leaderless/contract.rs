@@ -82,6 +82,13 @@ impl Options {
         }
     }
 
+    /// Asserts the relations of the timers. Operators cannot set them, so only debug builds check them.
+    pub(super) fn assert_timers(&self) {
+        debug_assert!(self.retry_after < self.silent_after, "one lost message must not make a peer unreachable");
+        debug_assert!(self.retry_after < self.hand_over_within, "one lost message must not end a hand-over");
+        debug_assert!(self.repair_every <= self.idle_repair_every, "work must not delay the next repair");
+    }
+
     /// The longest time that can pass on any clock while `elapsed` passes on this replica's clock.
     #[must_use]
     pub fn with_drift(&self, elapsed: Duration) -> Duration {

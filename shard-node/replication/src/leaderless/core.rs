@@ -72,6 +72,7 @@ impl Core {
     /// # Errors
     /// The stored clock cannot be read.
     pub fn open(options: Options, start: Start, now: Now, store: &mut dyn Store) -> Result<Self, Fault> {
+        options.assert_timers();
         let replica = Replica::open(options, &start, now, store)?;
         Ok(Self {
             attempts: BTreeMap::new(),

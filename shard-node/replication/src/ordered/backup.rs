@@ -33,13 +33,11 @@ use super::local::LocalState;
 use super::pace::Pace;
 use super::snapshot::{Incoming, Outgoing};
 use crate::contract::{Contact, Effect};
+use crate::ordered::timers::RENEWAL_HEARTBEATS;
 use campaign::Campaign;
 use fulcrum_types::{Epoch, GroupConfiguration, Index, Mono, NodeId};
 use promises::Promises;
 use staleness::Staleness;
-
-/// After a new configuration, a backup waits for at least this many heartbeat intervals before it campaigns.
-const RENEWAL_HEARTBEATS: u32 = 2;
 
 /// State as a backup or learner. Most of it is valid only in the current epoch.
 #[derive(Clone, Debug, Default)]

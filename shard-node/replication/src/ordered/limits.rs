@@ -4,10 +4,9 @@
 //! The runner signals a full disk by setting `catch_up_bytes` to 0.
 
 use crate::contract::Options;
+use crate::ordered::timers::PROMPT_HEARTBEATS;
 use std::time::Duration;
 
-/// A peer answers promptly if it does so within this many heartbeat intervals.
-const PROMPT_HEARTBEATS: u32 = 4;
 /// The log keeps nothing for a peer that has been silent for longer.
 const ABSENCE_MAX: Duration = Duration::from_secs(300);
 /// The log may always grow to this multiple of `retain_bytes` for a peer.

@@ -29,6 +29,7 @@ impl OrderedReplica {
     /// wait before it campaigns (rule "lasting promises").
     #[must_use]
     pub fn new(options: Options, restored: RestoredState, now: Now) -> Self {
+        debug_assert_eq!(options.validate(), Ok(()));
         let local = LocalState::restore(options, restored, now);
         let backup = Backup::after_start(&local, now.mono);
         Self { local, primary: None, backup }

@@ -6,13 +6,11 @@
 
 use super::limits::majority_of;
 use crate::contract::Options;
+use crate::ordered::timers::READING_GRACES;
 use fulcrum_types::{Mono, NodeId, Now};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// A peer's reading counts for this many `grace` periods.
-pub(super) const READING_GRACES: u32 = 4;
 
 /// What a replica knows about the wall clocks of its group.
 #[derive(Clone, Debug)]

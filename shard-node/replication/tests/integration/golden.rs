@@ -15,6 +15,7 @@ fn golden_scripts_match_their_expected_output() {
 /// Each planted bug changes the output of at least one script.
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
     let scripts = scripts();

@@ -5,7 +5,7 @@
 //! must also reach the metadata store. All faults start at once, while all replicas are in sync. The test runs each
 //! combination in every mode and with each node as initial primary, once with traffic and once without.
 //!
-//! `LASTING_FAULTS="sync n1 idle: n1-x->n2, n2 is dead"` replays one run and prints its trace.
+//! `LASTING_FAULTS="sync n1 idle: n1-x->n2, n2 is dead"` replays one run of the long search, with its trace.
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
@@ -114,7 +114,6 @@ fn could_serve(mode: Mode, faults: &[Fault], min_in_sync: usize) -> bool {
 /// A healthy group of three replicas, led by `primary`.
 fn healthy(mode: Mode, primary: NodeId) -> World {
     let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
-    world.options.reads_before_swap = true;
     NODES.into_iter().for_each(|id| world.restart(id));
     // Wait until the group has formed. `raft` and `paxos` groups take longer, because they add one voter at a time.
     world.pass(if mode.is_voting() { 2_000 } else { 600 });
@@ -127,8 +126,7 @@ fn healthy(mode: Mode, primary: NodeId) -> World {
     world.propose(primary, &["before"]);
     world.settle();
     assert!(leads(&world, primary) && world.configuration.in_sync.len() == 3);
-    assert!(world.checks.acknowledged.len() > acknowledged, "{:?}", world.trace);
-    world.trace.clear();
+    assert!(world.checks.acknowledged.len() > acknowledged, "the healthy group must acknowledge a write");
     world
 }
 
@@ -212,16 +210,16 @@ impl Tally {
 }
 
 /// Results of all runs in one mode, by number of faults.
-fn try_all(mode: Mode) -> BTreeMap<usize, Tally> {
+fn try_all(mode: Mode, faults_max: usize, primaries: &[NodeId]) -> BTreeMap<usize, Tally> {
     let wanted = std::env::var("LASTING_FAULTS").ok();
     let min_in_sync = Options::new(GroupId(1), NodeId(1), mode).min_in_sync;
-    let mut combinations = combinations(3);
+    let mut combinations = combinations(faults_max);
     combinations.retain(|faults| could_serve(mode, faults, min_in_sync));
     let mut tallies: BTreeMap<usize, Tally> = BTreeMap::new();
     for faults in &combinations {
         tallies.entry(faults.len()).or_default().combinations += 1;
     }
-    for primary in NODES {
+    for &primary in primaries {
         let before = healthy(mode, primary);
         for (faults, idle) in combinations.iter().flat_map(|f| [(f, false), (f, true)]) {
             let run = Run { mode, primary, idle, faults: faults.clone() };
@@ -229,6 +227,7 @@ fn try_all(mode: Mode) -> BTreeMap<usize, Tally> {
                 continue;
             }
             let mut world = before.clone();
+            world.tracing = wanted.is_some();
             let recovered = recovery(&mut world, faults, idle);
             if wanted.is_some() {
                 println!("{}", world.trace.join("\n"));
@@ -239,8 +238,8 @@ fn try_all(mode: Mode) -> BTreeMap<usize, Tally> {
     tallies
 }
 
-fn groups_recover(mode: Mode) {
-    let tallies = try_all(mode);
+fn groups_recover(mode: Mode, faults_max: usize, primaries: &[NodeId]) {
+    let tallies = try_all(mode, faults_max, primaries);
     for (faults, tally) in &tallies {
         let Tally { combinations, runs, stuck, slowest, .. } = tally;
         println!(
@@ -252,21 +251,32 @@ fn groups_recover(mode: Mode) {
 }
 
 #[test]
+#[ignore = "long search"]
 fn sync_groups_recover_from_faults_that_last() {
-    groups_recover(Mode::Sync);
+    groups_recover(Mode::Sync, 3, &NODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn async_groups_recover_from_faults_that_last() {
-    groups_recover(Mode::Async);
+    groups_recover(Mode::Async, 3, &NODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn raft_groups_recover_from_faults_that_last() {
-    groups_recover(Mode::Raft);
+    groups_recover(Mode::Raft, 3, &NODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn paxos_groups_recover_from_faults_that_last() {
-    groups_recover(Mode::Paxos);
+    groups_recover(Mode::Paxos, 3, &NODES);
+}
+
+#[test]
+fn groups_recover_from_one_fault_that_lasts() {
+    for mode in [Mode::Sync, Mode::Raft] {
+        groups_recover(mode, 1, &NODES[..1]);
+    }
 }

@@ -12,3 +12,7 @@ mod script;
 mod simulation;
 mod voting_attack;
 mod world;
+
+/// The searches spend a fifth of their time in the allocator of the system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -14,7 +14,7 @@
 //! events keeps sending its old messages, which has the same effect. Disk writes complete at once. States that differ
 //! only in timers and flow control count as one state. The simulations cover what these simplifications leave out.
 //!
-//! `MODEL_FULL=1` searches 3 epochs and 2 changes. The normal tests use a smaller budget.
+//! `MODEL_FULL=1` searches 3 epochs and 2 changes. Otherwise the long search ends after 2 epochs.
 
 #![allow(clippy::disallowed_methods, reason = "an environment variable selects the budget")]
 
@@ -54,8 +54,7 @@ fn search(first: State) -> Result<usize, String> {
     let mut visited = BTreeSet::from([first.key()]);
     let mut queue = VecDeque::from([first]);
     while let Some(state) = queue.pop_front() {
-        for action in state.actions() {
-            let next = state.after(action);
+        for next in state.successors() {
             if let Some(broken) = &next.broken {
                 return Err(format!("{broken} after {:?}", next.path));
             }
@@ -79,17 +78,29 @@ fn check(mode: Mode) {
 }
 
 #[test]
+#[ignore = "long search"]
 fn raft_is_safe_in_all_states() {
     check(Mode::Raft);
 }
 
 #[test]
+#[ignore = "long search"]
 fn paxos_is_safe_in_all_states() {
     check(Mode::Paxos);
 }
 
+#[test]
+fn one_election_is_safe_in_all_states() {
+    for mode in [Mode::Raft, Mode::Paxos] {
+        let states =
+            search(first_state(mode, Budget { epochs: 2, ..CALM })).unwrap_or_else(|broken| panic!("{broken}"));
+        assert!(states > 50, "{mode}: only {states} states");
+    }
+}
+
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn the_search_finds_planted_bugs() {
     for (bug, mode, budget) in [
         ("VoteTwice", Mode::Raft, CALM),

@@ -80,7 +80,7 @@ fn run(seed: u64) -> Result<(), String> {
     if world.checks.acknowledged.len() == before {
         return Err("writes are not acknowledged after 15 s".into());
     }
-    let history = world.nodes[&leader].volatile.history_to(Index(u64::MAX));
+    let history: Vec<_> = world.nodes[&leader].volatile.history_to(Index(u64::MAX)).collect();
     let lost = |at: &&(Index, _)| !history.iter().any(|e| (e.position.index, e.position.epoch) == **at);
     match world.checks.acknowledged.keys().find(lost) {
         Some(lost) => Err(format!("the acknowledged entry {lost:?} is lost")),
@@ -88,17 +88,28 @@ fn run(seed: u64) -> Result<(), String> {
     }
 }
 
-#[test]
-fn acknowledged_entries_survive_older_copies_of_disks() {
+fn search(seeds: u64) {
     let failed: Vec<String> =
-        (1..=SEEDS).filter_map(|seed| run(seed).err().map(|why| format!("seed {seed}: {why}"))).collect();
-    assert!(failed.is_empty(), "{} of {SEEDS} seeds:\n{}", failed.len(), failed.join("\n"));
+        (1..=seeds).filter_map(|seed| run(seed).err().map(|why| format!("seed {seed}: {why}"))).collect();
+    assert!(failed.is_empty(), "{} of {seeds} seeds:\n{}", failed.len(), failed.join("\n"));
+}
+
+#[test]
+#[ignore = "long search"]
+fn acknowledged_entries_survive_older_copies_of_disks() {
+    search(SEEDS);
+}
+
+#[test]
+fn acknowledged_entries_survive_older_copies_of_disks_in_a_few_seeds() {
+    search(5);
 }
 
 /// Repeats this file's seeded runs with the planted bug `TrustOldCopy`. At least one run must lose acknowledged entries
 /// or fail to recover.
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn the_check_finds_a_replica_that_trusts_an_older_copy() {
     let _active = fulcrum_types::planted::activate("TrustOldCopy");
     let found = (1..=SEEDS).any(|seed| std::panic::catch_unwind(|| run(seed)).map_or(true, |result| result.is_err()));

@@ -24,7 +24,7 @@
 //! | `crash A`, `start A`, `wipe A`, `reboot A` | loses unsynced data; starts; loses its disk; restarts with clock 0 |
 //! | `kill A`, `disconnect A B` | crash, after which no node can connect to A; B cannot connect to A |
 //! | `copy A`, `revert A [known]` | copies the disk; restores the copy (`known`: the runner notices) |
-//! | `metadata up/down/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
+//! | `metadata up/down/swaps-lost/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
 //! | `land [A]`, `notify` | executes delayed compare-and-swaps; reports the configuration to all nodes |
 //! | `alter MODE NODE...` | requests a mode; these nodes learn of it now, the others at their next start |
 //! | `replicas N...` | changes the replicas of the group |
@@ -83,7 +83,7 @@ impl golden::Script for Script {
             let mut world = group(rest)?;
             let ids: Vec<_> = world.nodes.keys().copied().collect();
             ids.into_iter().for_each(|id| world.restart(id));
-            world.trace.clear();
+            world.tracing = true;
             self.world = Some(world);
         }
         let world = self.world.as_mut().ok_or("start the script with `cluster`")?;
@@ -263,6 +263,7 @@ fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String>
         world.metadata = match rest.first() {
             Some(&"up") => Metadata::Up,
             Some(&"down") => Metadata::Down,
+            Some(&"swaps-lost") => Metadata::SwapsLost,
             Some(&"answers-lost") => Metadata::AnswersLost,
             Some(&"late") => Metadata::Late,
             other => return Err(format!("unknown state of the metadata store {other:?}")),
@@ -339,7 +340,7 @@ fn look(world: &World, verb: &str, rest: &[&str]) -> Result<Option<Vec<String>>,
         "log" => {
             let id = node(rest.first())?;
             let disk = &world.nodes.get(&id).ok_or("unknown node")?.volatile;
-            vec![format!("{id} [{}]", show::entries(&disk.history_to(Index(u64::MAX))))]
+            vec![format!("{id} [{}]", show::entries(disk.history_to(Index(u64::MAX))))]
         }
         "disk" => {
             let id = node(rest.first())?;
@@ -375,7 +376,7 @@ fn look(world: &World, verb: &str, rest: &[&str]) -> Result<Option<Vec<String>>,
             let id = node(rest.first())?;
             let disk = &world.nodes.get(&id).ok_or("unknown node")?.volatile;
             let times = disk.history_to(Index(u64::MAX));
-            vec![times.iter().map(|e| e.time.to_string()).collect::<Vec<_>>().join(" ")]
+            vec![times.map(|e| e.time.to_string()).collect::<Vec<_>>().join(" ")]
         }
         _ => return Ok(None),
     }))

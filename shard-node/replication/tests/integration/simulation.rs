@@ -4,13 +4,14 @@
 //! clocks drift within the bound. The metadata store answers late or never. Invariants are checked after every step. In
 //! the end all faults are repaired, and the group must make progress.
 //!
-//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 1,000). In the
-//! copy with planted bugs, `SIM_BUG=name` looks for one bug only.
+//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (long search: 1,000).
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
 mod lost_node;
 mod mode_changes;
+#[cfg(planted)]
+mod planted_bugs;
 mod undetected_faults;
 mod voting_faults;
 
@@ -21,7 +22,6 @@ use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Index, LogPosition, Memb
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-#[cfg(planted)]
 const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 struct Simulation {
@@ -105,8 +105,7 @@ impl Simulation {
 
     /// Picks the node for the next write: usually a ready primary, otherwise a random node.
     fn writer(&mut self) -> NodeId {
-        let time = self.world.time;
-        let ready = |id: &&NodeId| self.world.nodes[id].status(time).is_some_and(|s| s.ready);
+        let ready = |id: &&NodeId| self.world.nodes[id].standing.ready;
         let ready: Vec<_> = self.ids.iter().filter(ready).copied().collect();
         match self.rng.pick(&ready) {
             Some(id) if !self.rng.chance(10) => id,
@@ -148,12 +147,15 @@ impl Simulation {
             return;
         }
         let id = if self.rng.chance(50) { self.node() } else { id };
-        let acknowledged: Vec<_> = self.world.checks.acknowledged.keys().copied().collect();
+        let acknowledged = &self.world.checks.acknowledged;
         let wanted = match self.rng.below(6) {
             0..=2 => ReadWanted::Linearizable,
             3 => ReadWanted::Bounded(Duration::from_millis(50 + self.rng.below(3000))),
             4 => ReadWanted::Eventual,
-            _ => ReadWanted::Session(self.rng.pick(&acknowledged).map(|(index, epoch)| LogPosition { epoch, index })),
+            _ => {
+                let seen = acknowledged.keys().nth(self.rng.index(acknowledged.len()));
+                ReadWanted::Session(seen.map(|&(index, epoch)| LogPosition { epoch, index }))
+            }
         };
         self.world.read(id, wanted);
     }
@@ -179,10 +181,7 @@ impl Simulation {
             12 => self.with(id, |n| n.slow = true),
             13 => self.with(id, |n| (n.stalled, n.slow, n.apply_held) = (false, false, false)),
             14 => self.with(id, |n| n.apply_held = true),
-            15 => {
-                let modes = [Metadata::Up, Metadata::Up, Metadata::Down, Metadata::AnswersLost, Metadata::Late];
-                self.world.metadata = self.rng.pick(&modes).unwrap_or(Metadata::Up);
-            }
+            15 => self.change_store(),
             16 => {
                 for (_, _, expected, proposal) in std::mem::take(&mut self.world.late) {
                     self.world.execute(expected, proposal);
@@ -200,6 +199,18 @@ impl Simulation {
             20..=21 if self.replace => self.change_replicas(id),
             _ => {}
         }
+    }
+
+    /// Gives the metadata store a random state.
+    fn change_store(&mut self) {
+        use Metadata::{AnswersLost, Down, Late, SwapsLost, Up};
+        // Without votes, most swaps follow a read. A store that is down thus causes few unknown outcomes.
+        let states: &[Metadata] = if self.world.configuration.mode(self.world.options.mode).is_voting() {
+            &[Up, Up, Down, AnswersLost, Late]
+        } else {
+            &[Up, Up, Up, Down, SwapsLost, SwapsLost, SwapsLost, AnswersLost, AnswersLost, Late, Late]
+        };
+        self.world.metadata = self.rng.pick(states).unwrap_or(Up);
     }
 
     fn with(&mut self, id: NodeId, change: impl FnOnce(&mut crate::world::node::Node)) {
@@ -378,12 +389,9 @@ impl Simulation {
         let before = w.checks.acknowledged.len();
         for _ in 0..60 {
             w.pass(250);
-            let time = w.time;
-            let ready = self.ids.iter().find(|id| w.nodes[id].status(time).is_some_and(|s| s.ready)).copied();
-            let in_force = ready.and_then(|id| w.nodes[&id].status(time)).map(|s| s.configuration);
-            let whole = in_force.is_some_and(|c| c.in_sync.len() == self.ids.len());
+            let ready = self.ids.iter().copied().find(|id| w.nodes[id].standing.ready);
             if let Some(id) = ready
-                && whole
+                && w.nodes[&id].standing.members.len() == self.ids.len()
             {
                 w.propose(id, &["last"]);
                 w.pass(250);
@@ -492,86 +500,6 @@ impl Simulation {
     }
 }
 
-/// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
-/// the protocol core. The simulation of whole nodes or a golden script finds them.
-#[cfg(planted)]
-const TOO_RARE: [&str; 23] = [
-    "CompleteLostSnapshot",
-    "StallEndsSnapshot",
-    "BackupForgetsAbsentPeer",
-    // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.
-    "ForgetGrace",
-    "RestartWithShortPromise",
-    "ShortPromiseReplacesLong",
-    "LeaseIgnoresDrift",
-    // This bug causes needless failovers, which break no guarantee.
-    "SuspectAfterPromise",
-    "LeaseIgnoresProposal",
-    "AdmitUnreachable",
-    "HoldWithoutLease",
-    "DropFencing",
-    "SkipLeaseRecheck",
-    "IgnoreBootId",
-    "ServeBeforeNoop",
-    "OldRoundCounts",
-    "KeepLeaseAtHandOver",
-    "ForgetLeaving",
-    "AcknowledgeWithoutLease",
-    "FollowWallClock",
-    // `reverted_disk.rs` finds this one.
-    "TrustOldCopy",
-    // The simulation of whole nodes finds this bug at once, because it checks each vote against the disk.
-    "RequestBeforeDurable",
-    // The simulation of whole nodes checks each commit of a new primary, and finds this bug at once.
-    "CommitInherited",
-];
-
-/// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
-#[cfg(planted)]
-const IN_CHANGE_TO_SYNC: [&str; 4] =
-    ["VoteWhileFrozen", "LeaveVotesWithMajority", "LeaveVotesAfterCancel", "WithdrawProposedChange"];
-
-/// Planted bugs that need a node that never returns, or an undetected old disk. Their own searches find them.
-#[cfg(planted)]
-fn has_own_search(bug: &str) -> bool {
-    lost_node::BUGS.iter().any(|(name, ..)| *name == bug) || undetected_faults::BUGS.contains(&bug)
-}
-
-/// Seeds that have found rare bugs. The search tries them first.
-#[cfg(planted)]
-const FIRST_SEEDS: [u64; 10] = [39, 56, 98, 140, 155, 166, 266, 432, 711, 2113];
-
-#[cfg(planted)]
-#[test]
-fn planted_bugs_are_found() {
-    let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
-    let mut survivors = Vec::new();
-    let wanted = std::env::var("SIM_BUG").ok();
-    let is_wanted =
-        |bug: &&str| wanted.as_ref().map_or(!TOO_RARE.contains(bug) && !has_own_search(bug), |name| name == bug);
-    for bug in fulcrum_types::planted::of("ordered").filter(is_wanted) {
-        let _active = fulcrum_types::planted::activate(bug);
-        let hunt = |seed: u64| {
-            MODES.into_iter().find_map(|mode| {
-                let sim = || Simulation::new(seed, mode);
-                let run = || {
-                    if IN_CHANGE_TO_SYNC.contains(&bug) && mode.is_voting() {
-                        sim().leave_votes_repeatedly()
-                    } else {
-                        play(sim(), seed, mode, false).map(drop)
-                    }
-                };
-                std::panic::catch_unwind(run).map_or_else(|_| Some("an assertion failed".into()), Result::err)
-            })
-        };
-        match FIRST_SEEDS.into_iter().chain(1..=seeds).find_map(|seed| Some((seed, hunt(seed)?))) {
-            Some((seed, how)) => println!("{bug:<26} seed {seed}: {how}"),
-            None => survivors.push(bug),
-        }
-    }
-    assert!(survivors.is_empty(), "the simulation does not find {survivors:?}");
-}
-
 /// What happened in one or more runs. These counts show whether the runs exercised the protocol.
 #[derive(Default, Debug)]
 struct Activity {
@@ -580,6 +508,7 @@ struct Activity {
     elections: u64,
     voter_changes: u64,
     fetches: u64,
+    unknown_swaps: u64,
 }
 
 impl Activity {
@@ -589,6 +518,7 @@ impl Activity {
         self.elections += other.elections;
         self.voter_changes += other.voter_changes;
         self.fetches += other.fetches;
+        self.unknown_swaps += other.unknown_swaps;
     }
 }
 
@@ -621,6 +551,7 @@ fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activi
         elections: checks.epochs_led.len() as u64,
         voter_changes: checks.voter_changes,
         fetches: checks.fetches,
+        unknown_swaps: checks.unknown_swaps,
     })
 }
 
@@ -656,12 +587,12 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-fn run(mode: Mode) {
+fn run(mode: Mode, seeds: u64) {
     if let Some(seed) = variable("SIM_SEED") {
         holds(seed, mode, true).expect("the invariants must hold");
         return;
     }
-    let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
+    let seeds = variable("SIM_SEEDS").unwrap_or(seeds);
     let (mut activity, mut broken) = (Activity::default(), Vec::new());
     let found_before = REGRESSIONS.iter().filter(|(_, m)| *m == mode).map(|(seed, _)| *seed);
     for seed in found_before.chain(1..=seeds) {
@@ -675,24 +606,34 @@ fn run(mode: Mode) {
     println!("{mode}, {seeds} seeds: {activity:?}");
     let enough = activity.acknowledged > seeds * 10 && activity.served > seeds * 5;
     assert!(enough, "too little progress: {activity:?}");
+    assert!(mode.is_voting() || activity.unknown_swaps > seeds * 2, "too few unknown outcomes: {activity:?}");
 }
 
 #[test]
+#[ignore = "long search"]
 fn sync_groups_keep_their_guarantees() {
-    run(Mode::Sync);
+    run(Mode::Sync, 1_000);
 }
 
 #[test]
+#[ignore = "long search"]
 fn async_groups_keep_their_guarantees() {
-    run(Mode::Async);
+    run(Mode::Async, 1_000);
 }
 
 #[test]
+#[ignore = "long search"]
 fn raft_groups_keep_their_guarantees() {
-    run(Mode::Raft);
+    run(Mode::Raft, 1_000);
 }
 
 #[test]
+#[ignore = "long search"]
 fn paxos_groups_keep_their_guarantees() {
-    run(Mode::Paxos);
+    run(Mode::Paxos, 1_000);
+}
+
+#[test]
+fn groups_keep_their_guarantees_in_a_few_seeds() {
+    MODES.into_iter().for_each(|mode| run(mode, 5));
 }

@@ -25,7 +25,6 @@ fn group_with(mode: Mode, nodes: u64, change: impl FnOnce(&mut Options)) -> Worl
     world.pass(1_000 * nodes);
     assert_eq!(primary(&world), Some(N1));
     assert_eq!(voters(&world, N1).len() as u64, nodes);
-    world.trace.clear();
     world
 }
 

@@ -13,8 +13,8 @@ use fulcrum_replication::{
     CasId, CasOutcome, Effect, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, SnapshotChunk,
     SnapshotMeta, Status, TransferId,
 };
-use fulcrum_types::{BootId, ConfigVersion, DataId, GroupConfiguration, Mode, ModeChange, NodeId, Now, Role};
-use node::Node;
+use fulcrum_types::{BootId, ConfigVersion, DataId, Entry, GroupConfiguration, Mode, ModeChange, NodeId, Now, Role};
+use node::{Node, Standing};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How the fake metadata store handles a compare-and-swap.
@@ -24,6 +24,8 @@ pub enum Metadata {
     Up,
     /// Cannot be reached. The change does not happen, its outcome is unknown, and reads get no answer.
     Down,
+    /// Answers reads, but loses the compare-and-swap. The change does not happen, and its outcome is unknown.
+    SwapsLost,
     /// Executes the compare-and-swap, but the answer is lost.
     AnswersLost,
     /// Delays the compare-and-swap. The outcome is unknown, and the change can still succeed later.
@@ -69,8 +71,7 @@ impl World {
             ..GroupConfiguration::default()
         };
         let mut world = Self {
-            // Without the reads, the tests reach more compare-and-swaps with unknown outcomes.
-            options: Options { reads_before_swap: false, ..options },
+            options,
             nodes: BTreeMap::new(),
             time: 1_000_000,
             wires: BTreeMap::new(),
@@ -84,7 +85,7 @@ impl World {
             snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
             trace: Vec::new(),
-            tracing: true,
+            tracing: false,
             checks: Checks::default(),
             ids: 0,
             delivered: 0,
@@ -134,30 +135,29 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.note_record(&input);
         let Some(core) = &mut node.core else { return };
-        let before = core.status(now);
         let mut effects = Vec::new();
         core.step(now, input, &mut effects);
         if let Err(broken) = core.check_invariants() {
             self.checks.fail(format!("{id}: {broken}"));
         }
         let after = core.status(now);
+        let before = std::mem::replace(&mut node.standing, Standing::of(&after));
         for effect in effects {
             self.run(id, effect);
         }
-        self.note_change(id, &before, &after);
+        self.note_change(id, before, &after);
         self.apply(id);
         self.check_leases();
         self.check_votes_ended();
     }
 
-    fn note_change(&mut self, id: NodeId, before: &Status, after: &Status) {
+    fn note_change(&mut self, id: NodeId, before: Standing, after: &Status) {
         if before.role != after.role || (after.role == Role::Primary && before.epoch != after.epoch) {
             self.say(id, format_args!("is {} in {}", after.role, after.epoch));
         }
         if after.version != before.version && after.version.is_assigned_by_group() {
             self.say(id, format_args!("knows {}", show::configuration(&after.configuration)));
-            let voters = |s: &Status| s.configuration.in_sync.clone();
-            let changed = before.epoch == after.epoch && voters(before) != voters(after);
+            let changed = before.epoch == after.epoch && before.members != after.configuration.in_sync;
             self.checks.voter_changes += u64::from(changed && after.role == Role::Primary);
         }
         if after.ready && !before.ready {
@@ -192,8 +192,8 @@ impl World {
                 _ => self.transmit(id, to, message),
             },
             Effect::Commit { through } => {
-                let log = self.nodes[&id].volatile.history_to(through);
-                self.checks.committed(self.mode_of(id), id, through, log);
+                let log: Vec<&Entry> = self.nodes[&id].volatile.history_to(through).collect();
+                self.checks.committed(self.mode_of(id), id, through, &log);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.commit = node.commit.max(through);
                 }
@@ -265,7 +265,7 @@ impl World {
     fn compare_and_swap(&mut self, id: NodeId, attempt: CasId, expected: ConfigVersion, proposal: GroupConfiguration) {
         let outcome = match self.metadata_for(id) {
             Metadata::Up => self.execute(expected, proposal),
-            Metadata::Down => CasOutcome::Unknown,
+            Metadata::Down | Metadata::SwapsLost => CasOutcome::Unknown,
             Metadata::AnswersLost => {
                 self.execute(expected, proposal);
                 CasOutcome::Unknown
@@ -275,6 +275,7 @@ impl World {
                 CasOutcome::Unknown
             }
         };
+        self.checks.unknown_swaps += u64::from(matches!(outcome, CasOutcome::Unknown));
         self.later(id, Input::CasOutcome { attempt, outcome });
     }
 
@@ -309,8 +310,9 @@ impl World {
             self.leave_async(primary);
         }
         self.configuration = proposal.clone();
-        let shown = show::configuration(&proposal);
-        self.trace.push(format!("metadata {shown}"));
+        if self.tracing {
+            self.trace.push(format!("metadata {}", show::configuration(&proposal)));
+        }
         CasOutcome::Won(proposal)
     }
 
@@ -366,15 +368,8 @@ impl World {
         }
         node.durable.adopt_state(&node.volatile);
         let through = node.durable_through;
-        let mut ready = Vec::new();
-        node.outbox.retain(|(after, to, message)| {
-            let hold = after.is_some_and(|w| w > through);
-            if !hold {
-                ready.push((*to, message.clone()));
-            }
-            hold
-        });
-        for (to, message) in ready {
+        let ready: Vec<_> = node.outbox.extract_if(.., |(after, ..)| after.is_none_or(|w| w <= through)).collect();
+        for (_, to, message) in ready {
             self.transmit(id, to, message);
         }
         if count > 0 {
@@ -493,6 +488,7 @@ impl World {
         if let Err(broken) = core.check_invariants() {
             self.checks.fail(format!("{id} after a start: {broken}"));
         }
+        node.standing = Standing::of(&core.status(now));
         node.core = Some(core);
         let configuration = self.configuration.clone();
         if self.metadata_for(id) != Metadata::Down {
@@ -518,7 +514,7 @@ impl World {
     /// Lets disks and network finish all work. No time passes.
     pub fn settle(&mut self) {
         let ids: Vec<_> = self.nodes.keys().copied().collect();
-        loop {
+        while !self.is_settled() {
             let mut any = false;
             for id in &ids {
                 any |= self.drain_inbox(*id);
@@ -536,6 +532,10 @@ impl World {
                 return;
             }
         }
+    }
+
+    fn is_settled(&self) -> bool {
+        self.wires.values().all(VecDeque::is_empty) && !self.nodes.values().any(Node::has_work)
     }
 
     /// Lets real time pass, in steps of at most 25 ms.

@@ -21,13 +21,8 @@ use crate::ordered::body::Body;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
 use crate::ordered::snapshot::{FROM_VOTER, Incoming, Outgoing};
+use crate::ordered::timers::{BATCH_TIMEOUT_RETRIES, GRACES_BEFORE_SNAPSHOT};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
-
-/// Number of `grace` periods that a voter waits before it votes for a candidate that needs a snapshot. The wait starts
-/// when the voter begins to suspect the primary.
-const GRACES_BEFORE_SNAPSHOT: u32 = 2;
-/// The winner waits for this many `retry_after` periods for the next batch, before it begins another election.
-const BATCH_TIMEOUT_RETRIES: u32 = 2;
 
 impl Backup {
     // ---- the winner ----

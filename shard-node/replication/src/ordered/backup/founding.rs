@@ -5,13 +5,11 @@
 
 use super::Backup;
 use super::campaign::{ProbeRound, rank};
-use super::in_sync::{CampaignStep, TURN_RETRIES};
+use super::in_sync::CampaignStep;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
+use crate::ordered::timers::{SUSPECT_CLOCK_GRACES, TURN_RETRIES};
 use fulcrum_types::{Member, Mono, NodeId, Now};
-
-/// A candidate with a suspect wall clock waits for this many more `grace` periods.
-const SUSPECT_CLOCK_GRACES: u32 = 4;
 
 impl Backup {
     /// A candidate waits for its turn, probes the other replicas, and proposes itself if enough of them answer.

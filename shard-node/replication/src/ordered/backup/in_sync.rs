@@ -14,6 +14,7 @@ use crate::contract::{Effect, Header};
 use crate::ordered::body::LogExtent;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
+use crate::ordered::timers::{RESTART_ANSWER_GRACES, TURN_RETRIES};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, NodeId, Now};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,10 +23,6 @@ use std::time::Duration;
 /// longer log or a better clock, or if the candidate reaches too few peers. At this limit it campaigns anyway, because
 /// the other members seem unable to take over.
 const MAX_DEFERRALS: u32 = 3;
-/// A candidate leaves another one this many `retry_after` periods to take over.
-pub(super) const TURN_RETRIES: u32 = 2;
-/// A restarted candidate waits for this many `grace` periods for the answers to its probe.
-const RESTART_ANSWER_GRACES: u32 = 2;
 
 /// What a candidate remembers between its rounds of probes.
 #[derive(Clone, Debug, Default)]

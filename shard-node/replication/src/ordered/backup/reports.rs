@@ -11,14 +11,10 @@ use crate::ordered::body::LogExtent;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::log::log_order;
+use crate::ordered::timers::{REPORT_LIFETIME_GRACES, REPORTS_DUE_GRACES};
 use fulcrum_types::{ConfigVersion, DataId, Member, Mono, NodeId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-
-/// The status shows a report for this many `grace` periods.
-const REPORT_LIFETIME_GRACES: u32 = 2;
-/// After a restart, the replicas need up to this many `grace` periods to report their logs.
-const REPORTS_DUE_GRACES: u32 = 4;
 
 /// What other nodes have reported since the last heartbeat of a primary.
 #[derive(Clone, Debug, Default)]

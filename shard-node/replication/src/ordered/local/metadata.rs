@@ -21,12 +21,8 @@
 use super::LocalState;
 use super::changes::Changes;
 use crate::contract::{CasId, Effect};
+use crate::ordered::timers::{ATTEMPT_TIMEOUT_RETRIES, RESPONSE_LIFETIME_RETRIES};
 use fulcrum_types::{GroupConfiguration, Mono, Now};
-
-/// A compare-and-swap without a response for this many `retry_after` periods has an unknown outcome.
-const ATTEMPT_TIMEOUT_RETRIES: u32 = 10;
-/// A response shows for this many `retry_after` periods that the replica hears the store.
-const RESPONSE_LIFETIME_RETRIES: u32 = 2;
 
 /// What a replica knows about the metadata store.
 #[derive(Clone, Debug, Default)]
@@ -80,7 +76,7 @@ impl LocalState {
     /// Whether this replica would probably learn the outcome of a compare-and-swap.
     pub(crate) fn hears_store(&self, now: Mono) -> bool {
         let lifetime = self.options.retry_after * RESPONSE_LIFETIME_RETRIES;
-        !self.options.reads_before_swap || self.metadata.heard_at.is_some_and(|at| now.since(at) <= lifetime)
+        self.metadata.heard_at.is_some_and(|at| now.since(at) <= lifetime)
     }
 
     /// Lets the next read skip its pause, because the record has probably changed.

@@ -19,11 +19,9 @@ use super::Primary;
 use super::progress::PeerProgress;
 use crate::contract::Options;
 use crate::ordered::local::LocalState;
+use crate::ordered::timers::SLOW_REMOVAL_SILENCES;
 use fulcrum_types::Mono;
 use std::time::Duration;
-
-/// Finding and removing a slow member takes `remove_after`, and up to this many `silent_after` periods.
-const SLOW_REMOVAL_SILENCES: u32 = 4;
 
 /// Whether the primary tries to hold a lease. The promises themselves are part of each peer's progress.
 #[derive(Clone, Debug)]

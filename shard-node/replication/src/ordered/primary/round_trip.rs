@@ -4,11 +4,9 @@
 //! estimate is the smallest recent sample. One stall therefore does not lengthen the promises, but distance does.
 
 use crate::contract::Options;
+use crate::ordered::timers::WINDOW_HEARTBEATS;
 use fulcrum_types::Mono;
 use std::time::Duration;
-
-/// Length of a window of samples, in heartbeat intervals.
-const WINDOW_HEARTBEATS: u32 = 5;
 
 /// The smallest samples of one peer in the current and the previous window.
 #[derive(Clone, Debug, Default)]

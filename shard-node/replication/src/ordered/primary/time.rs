@@ -9,7 +9,7 @@ use super::Primary;
 use crate::contract::Effect;
 use crate::ordered::local::LocalState;
 use crate::ordered::replicated_time::Correction;
-use crate::ordered::wall::READING_GRACES;
+use crate::ordered::timers::READING_GRACES;
 use fulcrum_types::{Entry, LogPosition, Now, Payload, ReplicatedTime};
 
 /// Creates the entry that follows the log. Its time is never earlier than that of the last entry.

@@ -14,10 +14,8 @@ use super::time::next_entry;
 use crate::contract::Effect;
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
+use crate::ordered::timers::PLACEHOLDER_GRACES;
 use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now, Payload};
-
-/// A replica that answers has this many `grace` periods to fill its placeholder.
-const PLACEHOLDER_GRACES: u32 = 3;
 
 impl Primary {
     /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas

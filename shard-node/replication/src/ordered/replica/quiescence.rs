@@ -6,11 +6,9 @@
 use super::OrderedReplica;
 use crate::contract::{Contact, Idle, IdleState};
 use crate::ordered::local::LocalState;
+use crate::ordered::timers::SILENT_HEARTBEATS;
 use fulcrum_types::{Mono, NodeId, Now};
 use std::time::Duration;
-
-/// An idle replica resumes if a peer is silent for this many heartbeat intervals. A primary adds two round trips.
-const SILENT_HEARTBEATS: u32 = 3;
 
 impl OrderedReplica {
     /// See [`crate::Replica::idle`].

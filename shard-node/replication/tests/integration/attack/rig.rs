@@ -22,13 +22,14 @@ pub struct Rig {
     /// The time that the backups report for their own disks. By default, it explains any late acknowledgement.
     pub reported_disk_time: Duration,
     written: WriteId,
+    /// The record in the metadata store.
+    record: Option<GroupConfiguration>,
 }
 
 impl Rig {
     pub fn new(mode: Mode, change: impl FnOnce(&mut Options, &mut RestoredState)) -> Self {
         let mut options = Options::new(GroupId(1), NodeId(ME), mode);
         options.min_in_sync = 1;
-        options.reads_before_swap = false;
         let mut restored = RestoredState {
             boot: BootId(100),
             data: DataId(ME),
@@ -44,12 +45,14 @@ impl Rig {
         };
         change(&mut options, &mut restored);
         let ms = 100_000;
+        let record = restored.hard_state.as_ref().map(|hard| hard.configuration.clone());
         Self {
             core: OrderedReplica::new(options, restored, moment(ms)),
             ms,
             disk_is_busy: false,
             reported_disk_time: Duration::MAX,
             written: WriteId::ZERO,
+            record,
         }
     }
 
@@ -66,9 +69,15 @@ impl Rig {
         effects
     }
 
-    /// Passes one input to the core, then completes all writes and applies all committed entries.
+    /// Passes one input to the core, and answers its read of the metadata store. Then completes all writes and applies
+    /// all committed entries.
     pub fn take(&mut self, input: Input) -> Vec<Effect> {
         let mut all = self.give(input);
+        if all.iter().any(|effect| matches!(effect, Effect::ReadConfiguration))
+            && let Some(configuration) = self.record.clone()
+        {
+            all.extend(self.give(Input::Configuration { configuration }));
+        }
         if self.disk_is_busy {
             return all;
         }
@@ -145,6 +154,7 @@ impl Rig {
             _ => None,
         })?;
         proposal.version = proposal.version.next();
+        self.record = Some(proposal.clone());
         let outcome = CasOutcome::Won(proposal);
         Some(self.take(Input::CasOutcome { attempt, outcome }))
     }
@@ -174,6 +184,7 @@ impl Rig {
     }
 
     pub fn configure(&mut self, configuration: GroupConfiguration) -> Vec<Effect> {
+        self.record = Some(configuration.clone());
         self.take(Input::Configuration { configuration })
     }
 

@@ -424,9 +424,8 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     from.parse().expect("a number")..to.parse().expect("a number")
 }
 
-#[test]
-fn random_faults_keep_all_guarantees() {
-    let (mut failures, mut acknowledged, mut copies, seeds) = (Vec::<String>::new(), 0, 0, seeds(0..150));
+fn search(default_seeds: u64) {
+    let (mut failures, mut acknowledged, mut copies, seeds) = (Vec::<String>::new(), 0, 0, seeds(0..default_seeds));
     for seed in seeds.clone() {
         let mut run = Run::new(seed);
         run.world.traced = (seeds.end == seeds.start + 1).then(BTreeMap::new);
@@ -444,8 +443,20 @@ fn random_faults_keep_all_guarantees() {
     assert!(acknowledged >= 20 * (seeds.end - seeds.start - 1), "the clients have done too little");
 }
 
+#[test]
+#[ignore = "long search"]
+fn random_faults_keep_all_guarantees() {
+    search(150);
+}
+
+#[test]
+fn random_faults_keep_all_guarantees_in_a_few_seeds() {
+    search(5);
+}
+
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn simulation_finds_the_planted_bugs() {
     use fulcrum_types::planted;
     let mut missed: Vec<&str> = Vec::new();

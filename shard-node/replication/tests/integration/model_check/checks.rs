@@ -60,8 +60,8 @@ impl State {
     /// Checks that in `raft` only a replica with all committed entries could win an election, even if all replicas
     /// restarted now.
     pub fn check_future(&mut self) {
-        let committed = self.committed.clone();
-        for (at, candidate) in self.nodes.clone().iter().enumerate() {
+        let committed = &self.committed;
+        for (at, candidate) in self.nodes.iter().enumerate() {
             let log = candidate.disk.log.iter().map(|e| e.position.epoch);
             let hard = candidate.disk.hard.as_ref();
             let Some(configuration) = hard.map(|h| &h.configuration) else {

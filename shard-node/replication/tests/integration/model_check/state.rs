@@ -2,11 +2,13 @@
 
 use crate::world::World;
 use crate::world::disk::Disk;
+use foldhash::quality::FixedState;
 use fulcrum_replication::ordered::{Body, LogExtent, OrderedReplica};
 use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, Status};
 use fulcrum_types::{BootId, DataId, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, Role};
+use std::cell::OnceCell;
 use std::collections::VecDeque;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher};
 use std::rc::Rc;
 
 /// After this time, in nanoseconds, all promises, leases and timeouts of a replica are over.
@@ -22,14 +24,16 @@ const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 #[derive(Clone)]
 pub struct Node {
     core: OrderedReplica,
-    pub disk: Disk,
-    pub status: Status,
+    pub disk: Rc<Disk>,
+    pub status: Rc<Status>,
     pub boots: u64,
     clock: u64,
     /// Version of the newest list of replicas that this node has received from the metadata store.
     record: u64,
     /// The last vote that this node has received.
     vote: Option<(Epoch, NodeId)>,
+    /// Caches [`Self::key`] until the node changes.
+    key: OnceCell<u64>,
 }
 
 impl Node {
@@ -58,13 +62,18 @@ impl Node {
 
     /// A hash of all state that affects votes, commits and changes of the voters.
     fn key(&self) -> u64 {
-        let (mut hasher, status) = (DefaultHasher::new(), &self.status);
+        *self.key.get_or_init(|| self.compute_key())
+    }
+
+    fn compute_key(&self) -> u64 {
+        let (mut hasher, status) = (FixedState::default().build_hasher(), &self.status);
         let c = &status.configuration;
         (status.epoch, c.version, c.primary, &c.in_sync, &c.replicas).hash(&mut hasher);
         let voted = self.disk.hard.as_ref().and_then(|hard| hard.voted);
         let is_current = |(epoch, _): &(Epoch, NodeId)| *epoch == status.epoch && c.epoch < status.epoch;
         (voted.filter(|(epoch, _)| *epoch == status.epoch), self.vote.filter(is_current)).hash(&mut hasher);
-        (self.log(), self.disk.data, self.boots, self.record).hash(&mut hasher);
+        (self.disk.log.len(), self.disk.data, self.boots, self.record).hash(&mut hasher);
+        self.disk.log.iter().for_each(|e| e.position.epoch.hash(&mut hasher));
         self.leads().then_some(status.commit).hash(&mut hasher);
         status.peers.iter().for_each(|peer| peer.matched.max(status.commit).hash(&mut hasher));
         hasher.finish()
@@ -86,8 +95,8 @@ pub struct Budget {
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     /// The first node, a primary or a candidate, exchanges messages with the second node until the state of either
-    /// changes. The `bool` says whether the second node's last response arrives.
-    Exchange(NodeId, NodeId, bool),
+    /// changes. If the second node changes, its last response may be lost.
+    Exchange(NodeId, NodeId),
     /// Expires all promises and timeouts of the replica. A primary steps down. Any other replica campaigns for the
     /// epoch after the given one.
     Timeout(NodeId, Epoch),
@@ -100,7 +109,7 @@ pub enum Action {
 
 #[derive(Clone)]
 pub struct State {
-    pub nodes: Vec<Rc<Node>>,
+    pub nodes: [Rc<Node>; 3],
     /// Messages sent during the current action, each with its recipient. Messages that are still undelivered when the
     /// action ends are lost.
     sent: Vec<(NodeId, Message)>,
@@ -111,7 +120,8 @@ pub struct State {
     /// Epochs of the committed entries.
     pub committed: Vec<Epoch>,
     options: Rc<Options>,
-    pub path: Vec<Action>,
+    /// The actions that led here, each with whether its last response was lost.
+    pub path: Vec<(Action, bool)>,
     pub broken: Option<String>,
 }
 
@@ -120,14 +130,15 @@ impl State {
     pub fn new(world: &World, budget: Budget) -> Self {
         let node = |node: &crate::world::node::Node| Node {
             core: node.core.clone().expect("all replicas must run"),
-            disk: node.durable.clone(),
-            status: node.status(world.time).expect("all replicas must run"),
+            disk: Rc::new(node.durable.clone()),
+            status: Rc::new(node.status(world.time).expect("all replicas must run")),
             boots: 0,
             clock: node.now(world.time).mono.0,
             record: 0,
             vote: None,
+            key: OnceCell::new(),
         };
-        let nodes: Vec<Rc<Node>> = world.nodes.values().map(node).map(Rc::new).collect();
+        let nodes = IDS.map(|id| Rc::new(node(&world.nodes[&id])));
         let led = world.checks.epochs_led.iter();
         Self {
             committed: nodes[0].log(),
@@ -147,11 +158,13 @@ impl State {
     }
 
     fn change(&mut self, id: NodeId) -> &mut Node {
-        Rc::make_mut(&mut self.nodes[id.0 as usize - 1])
+        let node = Rc::make_mut(&mut self.nodes[id.0 as usize - 1]);
+        node.key.take();
+        node
     }
 
     pub fn key(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
+        let mut hasher = FixedState::default().build_hasher();
         self.nodes.iter().for_each(|node| node.key().hash(&mut hasher));
         (self.budget, &self.record.replicas, &self.led, &self.committed).hash(&mut hasher);
         hasher.finish()
@@ -159,8 +172,9 @@ impl State {
 
     // ---- actions ----
 
-    pub fn actions(&self) -> Vec<Action> {
-        IDS.into_iter().flat_map(|id| self.actions_of(id)).collect()
+    /// The states that one action can reach.
+    pub fn successors(&self) -> impl Iterator<Item = Self> {
+        IDS.into_iter().flat_map(|id| self.actions_of(id)).flat_map(|action| self.after(action))
     }
 
     fn actions_of(&self, id: NodeId) -> Vec<Action> {
@@ -170,7 +184,7 @@ impl State {
         actions.extend((budget.restarts > 0).then_some(Action::Restart(id)));
         actions.extend((budget.lost_disks > 0).then_some(Action::LoseDisk(id)));
         if node.leads() || node.campaigns(id) {
-            actions.extend(others().flat_map(|peer| [false, true].map(|flag| Action::Exchange(id, peer, flag))));
+            actions.extend(others().map(|peer| Action::Exchange(id, peer)));
         }
         if !node.leads() {
             // Add one `Timeout` action for each epoch from this replica's own to the newest. A candidate could learn of
@@ -186,11 +200,11 @@ impl State {
         actions
     }
 
-    pub fn after(&self, action: Action) -> Self {
+    fn after(&self, action: Action) -> impl Iterator<Item = Self> + use<> {
         let mut next = self.clone();
-        next.path.push(action);
+        let mut without_response = None;
         match action {
-            Action::Exchange(id, peer, responds) => next.exchange(id, peer, responds),
+            Action::Exchange(id, peer) => without_response = next.exchange(id, peer),
             Action::Timeout(id, newest) => next.time_out(id, newest),
             Action::Write(id) => next.write(id),
             Action::Change(primary, other) => next.change_replicas(primary, other),
@@ -200,18 +214,25 @@ impl State {
             }
             Action::LoseDisk(id) => {
                 next.budget.lost_disks -= 1;
-                next.change(id).disk = Disk::new(DataId(1_000 + id.0));
+                next.change(id).disk = Rc::new(Disk::new(DataId(1_000 + id.0)));
                 next.restart(id);
             }
         }
-        next.sent = Vec::new();
-        if next.options.mode == Mode::Raft {
-            next.check_future();
-        }
-        next
+        let without_response = without_response.map(|state| state.finish(action, true));
+        without_response.into_iter().chain([next.finish(action, false)])
     }
 
-    fn exchange(&mut self, id: NodeId, peer: NodeId, responds: bool) {
+    fn finish(mut self, action: Action, is_response_lost: bool) -> Self {
+        self.path.push((action, is_response_lost));
+        self.sent = Vec::new();
+        if self.options.mode == Mode::Raft {
+            self.check_future();
+        }
+        self
+    }
+
+    /// Runs an exchange to its end. If the peer has changed, also returns the state before its last response arrives.
+    fn exchange(&mut self, id: NodeId, peer: NodeId) -> Option<Self> {
         let before = [id, peer].map(|id| self.node(id).key());
         let has_changed = |state: &Self| [id, peer].map(|id| state.node(id).key()) != before;
         for _ in 0..ROUND_TRIPS {
@@ -220,14 +241,13 @@ impl State {
                 self.step(id, Input::Tick { disk_healthy: true });
             }
             self.deliver(id, peer);
-            if has_changed(self) && !responds {
-                return;
-            }
+            let without_response = has_changed(self).then(|| self.clone());
             self.deliver(peer, id);
-            if has_changed(self) {
-                return;
+            if without_response.is_some() || has_changed(self) {
+                return without_response;
             }
         }
+        None
     }
 
     /// Delivers the messages of the last step to one replica. Stops after the first message that changes the end of
@@ -335,11 +355,11 @@ impl State {
             let mut effects = Vec::new();
             node.core.step(node.now(), input, &mut effects);
             let status = node.core.status(node.now());
-            let before = std::mem::replace(&mut node.status, status).configuration.in_sync;
+            let before = std::mem::replace(&mut node.status, Rc::new(status));
             if let Err(broken) = node.core.check_invariants() {
                 self.fail(format!("{id}: {broken}"));
             }
-            inputs.extend(effects.into_iter().filter_map(|effect| self.run(id, effect, &before)));
+            inputs.extend(effects.into_iter().filter_map(|effect| self.run(id, effect, &before.configuration.in_sync)));
         }
         self.check_primary(id);
     }
@@ -351,7 +371,7 @@ impl State {
             Effect::Write { id: through, change } => {
                 match change {
                     LogChange::HardState(_) | LogChange::Append(_) | LogChange::Truncate { .. } => {
-                        self.change(id).disk.apply(&change, None);
+                        Rc::make_mut(&mut self.change(id).disk).apply(&change, None);
                     }
                     other => self.fail(format!("{id} must not need {other:?}")),
                 }

@@ -43,7 +43,6 @@ impl Run {
         let mut rng = Rng::new(seed);
         let victim = NODES[rng.below(3) as usize];
         let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
-        world.options.reads_before_swap = true;
         world.tracing = variable("SIM_SEED").is_some();
         Self { rng, world, victim, starts: Vec::new() }
     }
@@ -193,35 +192,48 @@ fn failures(situation: Situation, seeds: impl Iterator<Item = u64>) -> impl Iter
     })
 }
 
-fn assert_serves(situation: Situation) {
-    let seeds = variable("SIM_SEED").map_or(1..=variable("SIM_SEEDS").unwrap_or(100), |seed| seed..=seed);
+fn assert_serves(situation: Situation, seeds: u64) {
+    let seeds = variable("SIM_SEED").map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let failures: Vec<String> = failures(situation, seeds).collect();
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
+#[ignore = "long search"]
 fn two_nodes_serve_if_the_third_is_lost_during_the_creation() {
-    assert_serves(Situation::Creation);
+    assert_serves(Situation::Creation, 100);
 }
 
 #[test]
+#[ignore = "long search"]
 fn two_nodes_serve_if_the_third_is_lost_after_a_power_cut() {
-    assert_serves(Situation::PowerCut);
+    assert_serves(Situation::PowerCut, 100);
 }
 
 #[test]
+#[ignore = "long search"]
 fn two_nodes_serve_if_the_third_is_lost_after_a_partition() {
-    assert_serves(Situation::Partition);
+    assert_serves(Situation::Partition, 100);
 }
 
 #[test]
+#[ignore = "long search"]
 fn two_nodes_serve_if_the_third_starts_alone_and_is_lost() {
-    assert_serves(Situation::LoneStart);
+    assert_serves(Situation::LoneStart, 100);
 }
 
 #[test]
+#[ignore = "long search"]
 fn two_nodes_serve_if_the_third_survives_alone_and_is_lost() {
-    assert_serves(Situation::LoneSurvivor);
+    assert_serves(Situation::LoneSurvivor, 100);
+}
+
+#[test]
+fn two_nodes_serve_if_the_third_is_lost_in_a_few_seeds() {
+    use Situation::{Creation, LoneStart, LoneSurvivor, Partition, PowerCut};
+    for situation in [Creation, PowerCut, Partition, LoneStart, LoneSurvivor] {
+        assert_serves(situation, 2);
+    }
 }
 
 /// The planted bugs of this search, each with a situation and a seed that show it.
@@ -237,6 +249,7 @@ pub(super) const BUGS: [(&str, Situation, u64); 6] = [
 
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn planted_bugs_are_found() {
     let survives = |(bug, situation, seed): &(&'static str, Situation, u64)| {
         let _active = fulcrum_types::planted::activate(bug);

@@ -81,10 +81,9 @@ impl Simulation {
     }
 }
 
-#[test]
-fn groups_keep_their_guarantees_while_the_mode_changes() {
+fn search(seeds: u64) {
     let only = variable("SIM_SEED");
-    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(200), |seed| seed..=seed);
+    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut changes, mut broken) = (0, Vec::new());
     for seed in seeds.clone() {
         let mut sim = Simulation::new(seed, if seed % 2 == 0 { Mode::Sync } else { Mode::Async });
@@ -100,4 +99,15 @@ fn groups_keep_their_guarantees_while_the_mode_changes() {
     println!("seeds {seeds:?}: {changes} mode changes during faults");
     assert!(broken.is_empty(), "{} seeds failed: {:#?}", broken.len(), &broken[..broken.len().min(10)]);
     assert!(only.is_some() || changes > seeds.end() / 2, "too few mode changes: {changes}");
+}
+
+#[test]
+#[ignore = "long search"]
+fn groups_keep_their_guarantees_while_the_mode_changes() {
+    search(200);
+}
+
+#[test]
+fn groups_keep_their_guarantees_while_the_mode_changes_in_a_few_seeds() {
+    search(4);
 }

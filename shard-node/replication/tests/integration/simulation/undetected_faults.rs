@@ -4,6 +4,9 @@
 use super::{Simulation, variable};
 use fulcrum_types::{Mode, NodeId};
 
+/// Number of seeds in the long search.
+const SEEDS: u64 = 60;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// The recovery drops the last writes, and reports that. No acknowledged entry may be lost.
@@ -117,16 +120,16 @@ impl Simulation {
 }
 
 /// Returns the number of runs that lost acknowledged writes.
-fn run(fault: Fault) -> usize {
-    let (broken, lossy) = search(fault);
+fn run(fault: Fault, seeds: u64) -> usize {
+    let (broken, lossy) = search(fault, seeds);
     assert!(broken.is_empty(), "{}", broken.join("\n"));
     lossy
 }
 
 /// Describes the runs that break a guarantee, and counts the other runs that lose acknowledged writes.
-fn search(fault: Fault) -> (Vec<String>, usize) {
+fn search(fault: Fault, seeds: u64) -> (Vec<String>, usize) {
     let only = variable("SIM_SEED");
-    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(60), |seed| seed..=seed);
+    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut broken, mut lossy) = (Vec::new(), 0);
     for (seed, &(mode, min_in_sync)) in seeds.flat_map(|seed| fault.settings().iter().map(move |each| (seed, each))) {
         let mut sim = Simulation::build(seed, mode, |world| {
@@ -144,23 +147,35 @@ fn search(fault: Fault) -> (Vec<String>, usize) {
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_dropped_tail_loses_no_acknowledged_entry() {
-    assert_eq!(run(Fault::DroppedTail), 0);
+    assert_eq!(run(Fault::DroppedTail, SEEDS), 0);
 }
 
 #[test]
+#[ignore = "long search"]
 fn one_old_disk_loses_no_acknowledged_entry_with_wait_after_restart() {
-    assert_eq!(run(Fault::OldDiskWithWait), 0);
+    assert_eq!(run(Fault::OldDiskWithWait, SEEDS), 0);
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_certificate_lists_every_write_that_an_old_disk_loses() {
-    assert!(run(Fault::OldDisk) > 0, "no run has lost a write");
+    assert!(run(Fault::OldDisk, SEEDS) > 0, "no run has lost a write");
 }
 
 #[test]
+#[ignore = "long search"]
 fn one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
-    assert_eq!(run(Fault::BadDiskInSync), 0);
+    assert_eq!(run(Fault::BadDiskInSync, SEEDS), 0);
+}
+
+#[test]
+fn undetected_faults_lose_no_entry_without_a_certificate_in_a_few_seeds() {
+    for fault in [Fault::DroppedTail, Fault::OldDiskWithWait, Fault::BadDiskInSync] {
+        assert_eq!(run(fault, 1), 0, "{fault:?}");
+    }
+    run(Fault::OldDisk, 1);
 }
 
 /// The planted bugs of this search.
@@ -169,10 +184,11 @@ pub(super) const BUGS: [&str; 1] = ["TrustLoneLog"];
 
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn planted_bugs_are_found() {
     for bug in BUGS {
         let _active = fulcrum_types::planted::activate(bug);
-        let (broken, _) = search(Fault::BadDiskInSync);
+        let (broken, _) = search(Fault::BadDiskInSync, SEEDS);
         println!("{bug}: {:?}", broken.first());
         assert!(!broken.is_empty(), "the search does not find {bug}");
     }

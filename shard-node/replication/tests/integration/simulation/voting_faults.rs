@@ -114,10 +114,8 @@ impl Simulation {
     }
 
     pub fn newest_primary(&self) -> Option<NodeId> {
-        let w = &self.world;
-        let leads = |id: &NodeId| w.nodes[id].status(w.time).filter(|s| s.role == Role::Primary);
-        let primaries = self.ids.iter().filter_map(|id| Some((leads(id)?.epoch, *id)));
-        primaries.max().map(|(_, id)| id)
+        let primaries = self.world.nodes.values().filter(|n| n.standing.role == Role::Primary);
+        primaries.max_by_key(|n| (n.standing.epoch, n.id)).map(|n| n.id)
     }
 
     /// Changes the list of replicas like placement, but adds and removes several nodes at once. Does nothing while a

@@ -1,7 +1,7 @@
 //! Checks that span the whole cluster.
 
 use super::World;
-use fulcrum_replication::{Input, LogChange, ReadAnswer, ReadId, ReadPermit, ReadWanted, Replica, Status};
+use fulcrum_replication::{Input, LogChange, ReadAnswer, ReadId, ReadPermit, ReadWanted, Status};
 use fulcrum_types::{
     ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, ModeChange, NodeId, Payload,
 };
@@ -26,6 +26,8 @@ pub struct Checks {
     /// Reads in flight: the node, the highest acknowledged index when the read arrived, and the requested consistency.
     pub reads: BTreeMap<ReadId, (NodeId, Index, ReadWanted)>,
     pub served: u64,
+    /// Number of compare-and-swaps with an unknown outcome.
+    pub unknown_swaps: u64,
     /// Acknowledged entries that were already lost when the group left `async`.
     pub lost_in_async: BTreeSet<(Index, Epoch)>,
     /// `voter_changes` counts changes of the voters. `fetches` counts how often a voter has sent missing entries to the
@@ -69,7 +71,7 @@ impl Checks {
 
     /// Checks the entries that a replica commits. All replicas must commit the same ones. In `async`, this holds only
     /// up to the last [`TRANSACTION_STEP`].
-    pub fn committed(&mut self, mode: Mode, id: NodeId, through: Index, mut log: Vec<Entry>) {
+    pub fn committed(&mut self, mode: Mode, id: NodeId, through: Index, mut log: &[&Entry]) {
         if log.last().map(|e| e.position.index) != Some(through) {
             self.fail(format!("{id} commits {through} beyond its log"));
         }
@@ -80,11 +82,11 @@ impl Checks {
             return;
         }
         if mode.may_lose_writes() {
-            let is_protected = |e: &Entry| matches!(&e.payload, Payload::Command(c) if c == TRANSACTION_STEP);
-            log.truncate(log.iter().rposition(is_protected).map_or(0, |at| at + 1));
+            let is_protected = |e: &&Entry| matches!(&e.payload, Payload::Command(c) if c == TRANSACTION_STEP);
+            log = &log[..log.iter().rposition(is_protected).map_or(0, |at| at + 1)];
         }
         for (ours, theirs) in log.iter().zip(&self.history) {
-            if ours != theirs {
+            if *ours != theirs {
                 self.fail(format!(
                     "{id} commits {}, but another replica has committed {} at this index",
                     ours.position, theirs.position
@@ -92,9 +94,8 @@ impl Checks {
                 return;
             }
         }
-        if log.len() > self.history.len() {
-            self.history = log;
-        }
+        let new = log.iter().skip(self.history.len());
+        self.history.extend(new.copied().cloned());
     }
 
     pub fn forget_reads(&mut self, node: NodeId) {
@@ -162,7 +163,7 @@ impl World {
     /// Records which acknowledged entries the primary lacks when its group leaves `async`.
     pub fn leave_async(&mut self, primary: NodeId) {
         let log = self.nodes[&primary].volatile.history_to(Index(u64::MAX));
-        let kept: BTreeSet<_> = log.iter().map(|e| (e.position.index, e.position.epoch)).collect();
+        let kept: BTreeSet<_> = log.map(|e| (e.position.index, e.position.epoch)).collect();
         let lost = self.checks.acknowledged.keys().filter(|at| !kept.contains(at));
         self.checks.lost_in_async = lost.copied().collect();
         // Lower the index that each pending read must see, because reads that began in `async` need not see the lost
@@ -207,7 +208,7 @@ impl World {
             if *index > self.nodes[&id].commit {
                 self.checks.fail(format!("{id} acknowledges {index}, which is not committed"));
             }
-            let position = self.nodes[&id].volatile.history_to(*index).last().map(|entry| entry.position);
+            let position = self.nodes[&id].volatile.history_to(*index).next_back().map(|entry| entry.position);
             let lacking = by.iter().find(|node| !position.is_some_and(|at| self.nodes[node].durable.holds(at)));
             if let Some(node) = lacking {
                 self.checks.fail(format!("{id} reports {index} as durable on {node}, but it is not"));
@@ -216,13 +217,12 @@ impl World {
     }
 
     pub fn acknowledged(&mut self, id: NodeId, through: Index, by: &[NodeId]) {
-        let time = self.time;
-        let entries = self.nodes[&id].volatile.history_to(through);
+        let last = self.nodes[&id].volatile.history_to(through).next_back();
         for node in by {
             let durable = &self.nodes[node].durable;
             // Skip a node that has since lost its disk.
             let listed = self.configuration.in_sync.iter().any(|m| m.node == *node && m.data == durable.data);
-            if let Some(last) = entries.last()
+            if let Some(last) = last
                 && listed
                 && self.checks.undetected != Some(*node)
                 && !durable.holds(last.position)
@@ -233,34 +233,51 @@ impl World {
         if by.len() < self.options.min_in_sync && !self.mode_of(id).may_lose_writes() {
             self.checks.fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
         }
-        let epoch = self.nodes[&id].core.as_ref().map(|c| c.status(self.now(id)).epoch);
+        let epoch = self.nodes[&id].standing.epoch;
         // A deposed primary may still acknowledge an entry that all members held before the newer epoch began. That is
         // safe, because the new primary keeps the entry. Fail only if a newer epoch has acknowledged one of its own
         // entries at or below the same index.
-        let mut newer = self.checks.acknowledged.keys().filter(|(_, e)| Some(*e) > epoch);
+        let mut newer = self.checks.acknowledged.keys().filter(|(_, e)| *e > epoch);
         if let Some((index, newer)) = newer.find(|(i, _)| *i <= through).copied()
             && !self.checks.forced
         {
             self.checks.fail(format!("{id} acknowledges {through}, although {newer} has acknowledged {index}"));
         }
-        for entry in entries.iter().rev().take_while(|e| Some(e.position.epoch) == epoch) {
-            let key = (entry.position.index, entry.position.epoch);
-            let same_index = self.checks.acknowledged.range((key.0, Epoch::ZERO)..(key.0.next(), Epoch::ZERO));
-            let rival = same_index.map(|(at, _)| *at).find(|at| *at != key && !self.checks.lost_in_async.contains(at));
-            if let (Some(rival), false, false) = (rival, self.mode_of(id).may_lose_writes(), self.checks.forced) {
-                self.checks.fail(format!("{:?} and {:?} were both acknowledged", rival, key));
+        self.note_acknowledged(id, epoch, through);
+    }
+
+    /// Records the entries of the primary's epoch. No other entry may be acknowledged at one of their indexes.
+    fn note_acknowledged(&mut self, id: NodeId, epoch: Epoch, through: Index) {
+        let may_have_rivals = self.mode_of(id).may_lose_writes() || self.checks.forced;
+        let checks = &mut self.checks;
+        let newest_first = || self.nodes[&id].volatile.history_to(through).rev().map(|e| e.position);
+        let own = || newest_first().take_while(|at| at.epoch == epoch).map(|at| at.index);
+        let (Some(last), Some(first)) = (own().next(), own().last()) else { return };
+
+        let mut same_indexes = checks.acknowledged.range((first, Epoch::ZERO)..(last.next(), Epoch::ZERO));
+        let rival = same_indexes.find(|(at, _)| at.1 != epoch && !checks.lost_in_async.contains(at));
+        if let Some((&rival, _)) = rival.filter(|_| !may_have_rivals) {
+            checks.fail(format!("{rival:?} and {:?} were both acknowledged", (rival.0, epoch)));
+        }
+
+        for index in own() {
+            if checks.acknowledged.contains_key(&(index, epoch)) {
+                return;
             }
-            self.checks.acknowledged.entry(key).or_insert(time);
+            checks.acknowledged.insert((index, epoch), self.time);
         }
     }
 
     /// Checks that at most one replica has a lease. Two lease holders could serve reads, or acknowledge writes in
     /// `async`, at the same time.
     pub fn check_leases(&mut self) {
-        let time = self.time;
-        let holds = |s: &Status| s.ready && s.lease_left.is_some();
-        let holders: Vec<_> =
-            self.nodes.values().filter(|n| n.status(time).is_some_and(|s| holds(&s))).map(|n| n.id).collect();
+        let ready = || self.nodes.values().filter(|n| n.standing.ready);
+        if ready().count() < 2 {
+            return;
+        }
+
+        let holds = |s: Status| s.lease_left.is_some();
+        let holders: Vec<_> = ready().filter(|n| n.status(self.time).is_some_and(holds)).map(|n| n.id).collect();
         if holders.len() > 1 && !self.checks.forced {
             self.checks.fail(format!("{holders:?} hold a lease at once"));
         }

@@ -49,7 +49,7 @@ impl Disk {
     }
 
     pub fn position_at(&self, index: Index) -> LogPosition {
-        let found = self.history_to(index).last().map(|e| e.position);
+        let found = self.history_to(index).next_back().map(|e| e.position);
         found.unwrap_or_default()
     }
 
@@ -62,28 +62,23 @@ impl Disk {
     /// Returns up to two compacted entries.
     pub fn read_kept(&self, first: Index) -> Vec<Entry> {
         assert!(self.kept_after.is_some_and(|after| after < first), "entry {first} was not kept");
-        self.history_to(self.compacted.index).into_iter().filter(|e| e.position.index >= first).take(2).collect()
+        self.history_to(self.compacted.index).filter(|e| e.position.index >= first).take(2).cloned().collect()
     }
 
     /// All entries up to an index. Applied ones come from the state, the others from the log.
-    pub fn history_to(&self, through: Index) -> Vec<Entry> {
-        let applied = self.applied();
-        let rest = self.log.iter().filter(|e| e.position.index > applied);
-        let all = self.state.iter().chain(rest);
-        all.filter(|e| e.position.index <= through).cloned().collect()
+    pub fn history_to(&self, through: Index) -> impl DoubleEndedIterator<Item = &Entry> {
+        let applied = &self.state[..count_through(&self.state, through)];
+        applied.iter().chain(between(&self.log, self.applied(), through))
     }
 
     pub fn holds(&self, position: LogPosition) -> bool {
-        self.log.iter().chain(&self.state).any(|e| e.position == position)
+        self.state.iter().chain(&self.log).rev().any(|e| e.position == position)
     }
 
     pub fn apply_to(&mut self, through: Index) {
-        let applied = self.applied();
-        let due = |e: &&Entry| e.position.index > applied && e.position.index <= through;
-        let entries: Vec<_> = self.log.iter().filter(due).cloned().collect();
-        for entry in entries {
+        for entry in between(&self.log, self.applied(), through) {
             assert_eq!(entry.position.index, self.applied().next(), "entries must be applied in order");
-            self.state.push(entry);
+            self.state.push(entry.clone());
         }
     }
 
@@ -95,7 +90,10 @@ impl Disk {
         }
         let reach = self.last().min(volatile.applied());
         if reach > self.applied() {
-            self.state = volatile.state.iter().filter(|e| e.position.index <= reach).cloned().collect();
+            let adopted = &volatile.state[..count_through(&volatile.state, reach)];
+            let common = self.state.iter().zip(adopted).take_while(|(ours, theirs)| ours == theirs).count();
+            self.state.truncate(common);
+            self.state.extend_from_slice(&adopted[common..]);
         }
     }
 
@@ -168,4 +166,13 @@ impl Disk {
             applied: self.applied(),
         }
     }
+}
+
+/// Counts the entries up to an index. They must be in order.
+fn count_through(entries: &[Entry], through: Index) -> usize {
+    entries.partition_point(|e| e.position.index <= through)
+}
+
+fn between(entries: &[Entry], after: Index, through: Index) -> &[Entry] {
+    entries.get(count_through(entries, after)..count_through(entries, through)).unwrap_or_default()
 }

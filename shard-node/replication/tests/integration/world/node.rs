@@ -3,13 +3,37 @@
 use super::disk::Disk;
 use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_replication::{CasOutcome, Input, LogChange, Message, ReadId, ReadPermit, Replica, Status, TransferId};
-use fulcrum_types::{DataId, GroupConfiguration, Index, Mono, NodeId, Now, WriteId};
+use fulcrum_types::{
+    ConfigVersion, DataId, Epoch, GroupConfiguration, Index, Member, Mono, NodeId, Now, Role, WriteId,
+};
 use std::collections::{BTreeMap, VecDeque};
+
+/// The parts of a core's status that only a step changes.
+#[derive(Clone)]
+pub struct Standing {
+    pub role: Role,
+    pub epoch: Epoch,
+    pub version: ConfigVersion,
+    pub members: Vec<Member>,
+    pub ready: bool,
+}
+
+impl Standing {
+    const STOPPED: Self =
+        Self { role: Role::Learner, epoch: Epoch::ZERO, version: ConfigVersion(0), members: Vec::new(), ready: false };
+
+    pub fn of(status: &Status) -> Self {
+        let Status { role, epoch, version, ready, .. } = *status;
+        Self { role, epoch, version, members: status.configuration.in_sync.clone(), ready }
+    }
+}
 
 #[derive(Clone)]
 pub struct Node {
     pub id: NodeId,
     pub core: Option<OrderedReplica>,
+    /// As of the last step. Asking the core for its status costs as much as a step.
+    pub standing: Standing,
     pub volatile: Disk,
     pub durable: Disk,
     pub writes: VecDeque<(WriteId, LogChange, Option<Disk>)>,
@@ -38,6 +62,7 @@ impl Node {
         Self {
             id,
             core: None,
+            standing: Standing::STOPPED,
             volatile: Disk::new(DataId::ZERO),
             durable: Disk::new(DataId::ZERO),
             writes: VecDeque::new(),
@@ -59,8 +84,7 @@ impl Node {
     }
 
     pub fn now(&self, time: u64) -> Now {
-        let real = i128::from(time - self.since) * 1_000_000;
-        let passed = real + real * i128::from(self.ppm) / 1_000_000;
+        let passed = (time - self.since) as i64 * (1_000_000 + self.ppm);
         Now { mono: Mono(self.base + passed as u64), wall_ms: (time as i64 + self.wall_offset) as u64 }
     }
 
@@ -86,6 +110,7 @@ impl Node {
 
     pub fn crash(&mut self) {
         self.core = None;
+        self.standing = Standing::STOPPED;
         self.volatile = self.durable.clone();
         self.writes.clear();
         self.durable_through = WriteId::ZERO;
@@ -95,6 +120,12 @@ impl Node {
         self.staged = None;
         self.record = None;
         self.reads.clear();
+    }
+
+    /// Whether inputs, disk writes or messages wait, or the durable state lags behind.
+    pub fn has_work(&self) -> bool {
+        let has_queued = !self.inbox.is_empty() || !self.writes.is_empty() || !self.outbox.is_empty();
+        has_queued || self.durable.applied() < self.volatile.applied()
     }
 
     pub fn status(&self, time: u64) -> Option<Status> {

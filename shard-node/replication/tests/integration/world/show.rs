@@ -30,8 +30,8 @@ pub fn entry(e: &Entry) -> String {
     }
 }
 
-pub fn entries(all: &[Entry]) -> String {
-    all.iter().map(entry).collect::<Vec<_>>().join(", ")
+pub fn entries<'a>(all: impl IntoIterator<Item = &'a Entry>) -> String {
+    all.into_iter().map(entry).collect::<Vec<_>>().join(", ")
 }
 
 fn change(change: &LogChange) -> Option<String> {

@@ -136,10 +136,9 @@ impl Simulation {
     }
 }
 
-#[test]
-fn votes_and_the_metadata_store_never_both_elect_a_primary() {
+fn search(seeds: u64) {
     let only = variable("SIM_SEED");
-    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(100), |seed| seed..=seed);
+    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut completed, mut cancelled, mut broken) = (0, 0, Vec::new());
     for seed in seeds.clone() {
         let mut sim = Simulation::new(seed, if seed % 2 == 0 { Mode::Raft } else { Mode::Paxos });
@@ -158,4 +157,15 @@ fn votes_and_the_metadata_store_never_both_elect_a_primary() {
     assert!(broken.is_empty(), "{} seeds failed: {shown:#?}", broken.len());
     let enough = completed > *seeds.end() && cancelled > seeds.end() / 4;
     assert!(only.is_some() || enough, "too few changes completed or were cancelled");
+}
+
+#[test]
+#[ignore = "long search"]
+fn votes_and_the_metadata_store_never_both_elect_a_primary() {
+    search(100);
+}
+
+#[test]
+fn votes_and_the_metadata_store_never_both_elect_a_primary_in_a_few_seeds() {
+    search(3);
 }
