@@ -48,8 +48,6 @@ const CALLS_PER_TRANSACTION: usize = 8;
 /// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
 const CONCURRENT_LISTS: usize = 4;
 
-/// A consistent read takes read locks after this many failed validations. A commit without writes is aborted instead.
-const VALIDATIONS_WITHOUT_LOCKS: u32 = 4;
 /// A consistent read takes its locks no earlier than this. Reads in a loop thus leave most of the time to the writers.
 const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
@@ -113,12 +111,8 @@ impl Coordinator {
         transactions_max: usize,
         metrics: Metrics,
     ) -> Self {
-        let options = Options {
-            open_max: transactions_max,
-            failed_validations_max: Some(VALIDATIONS_WITHOUT_LOCKS),
-            read_bytes_max: MAX_TRANSACTION_BYTES,
-            ..Options::default()
-        };
+        let options =
+            Options { open_max: transactions_max, read_bytes_max: MAX_TRANSACTION_BYTES, ..Options::default() };
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let load = Arc::<Load>::default();
         let metrics = Arc::new(metrics);

@@ -12,7 +12,7 @@
 
 mod intents;
 
-use crate::contract::{CallId, Ending, Observation, Options, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
+use crate::contract::{CallId, Ending, Observation, Phase, Plan, PlannedPart, PlannedRead, Reply, RequestId};
 use crate::core::{GroupResponse, TwoPhase, is_final, record_retry_reason, unexpected_response};
 use crate::outbox::{Outbox, PendingCall};
 use crate::timers::{Timer, Timers, Wait};
@@ -22,6 +22,9 @@ use fulcrum_types::{
     TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
 use std::collections::BTreeSet;
+
+/// A request ends as `Aborted` after this many failed validations, so that its caller can lock the keys.
+const FAILED_VALIDATIONS_MAX: u32 = 4;
 
 /// A read in flight.
 #[derive(Clone, Debug)]
@@ -142,9 +145,9 @@ impl MultiGroupRead {
     }
 
     /// Returns whether one more failed validation of a part reaches the limit.
-    fn is_starving(&self, part: usize, options: &Options) -> bool {
+    fn is_starving(&self, part: usize) -> bool {
         let failures = self.restarts + self.parts[part].blocker_count + 1;
-        options.failed_validations_max.is_some_and(|limit| failures >= limit)
+        failures >= FAILED_VALIDATIONS_MAX
     }
 
     /// Takes the response of a read that has completed its last round.
@@ -336,7 +339,7 @@ impl TwoPhase {
     fn on_invalidated(&mut self, request: RequestId, index: usize, cause: AbortCause) {
         let Some(read) = self.reads.get_mut(&request) else { return };
         let can_restart = matches!(read.purpose, Purpose::Values { .. });
-        if !can_restart || read.is_starving(index, &self.options) {
+        if !can_restart || read.is_starving(index) {
             return self.abort_read(request, cause);
         }
 

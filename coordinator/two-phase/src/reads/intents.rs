@@ -21,7 +21,7 @@ impl TwoPhase {
     pub(super) fn on_intents(&mut self, request: RequestId, index: usize, intents: Vec<IntentSeen>) {
         let Some(deadline) = self.deadline_of(request) else { return };
         let Some(read) = self.reads.get_mut(&request) else { return };
-        let is_starving = read.is_starving(index, &self.options);
+        let is_starving = read.is_starving(index);
         let part = &mut read.parts[index];
 
         // Waiting for one transaction counts as one failure, however many validations find it.

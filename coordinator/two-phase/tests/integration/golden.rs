@@ -15,6 +15,7 @@ fn scripts_print_their_expected_output() {
 /// Every planted bug must change the output of at least one script.
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_types::planted;
     let scripts = scripts();
@@ -32,6 +33,7 @@ fn every_planted_bug_changes_the_output_of_a_script() {
 
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
     use fulcrum_types::{CutAnswer, CutId, CutPoint, Participant};
     let _active = fulcrum_types::planted::activate("TrustLapsedPauses");

@@ -5,3 +5,7 @@ mod property;
 mod script;
 mod simulation;
 mod world;
+
+/// The searches spend a fifth of their time in the allocator of the system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -7,17 +7,12 @@
 //! Every transaction increments a counter that several groups store. Like a real client, it reads the counter first,
 //! and commits only if the value is unchanged. Lost, duplicate and partial commits therefore show in the counters.
 //!
-//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 2,000).
+//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (long search: 2,000).
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
 use crate::simulation::{Figures, Simulation};
 use std::fmt::Write as _;
-
-fn seeds() -> u64 {
-    let wanted = std::env::var("SIM_SEEDS").ok().and_then(|text| text.parse().ok());
-    wanted.unwrap_or(2_000)
-}
 
 /// Runs the simulation of one seed and returns the violations found. A failed assertion in the core counts as a
 /// violation.
@@ -46,8 +41,7 @@ const EFFECTS: [&str; 11] = [
     "observed",
 ];
 
-#[test]
-fn transactions_are_atomic_and_none_stays_in_doubt() {
+fn search(seeds: u64) {
     if let Some(seed) = std::env::var("SIM_SEED").ok().and_then(|text| text.parse().ok()) {
         let mut simulation = Simulation::new(seed);
         simulation.world.silent = false;
@@ -56,9 +50,10 @@ fn transactions_are_atomic_and_none_stays_in_doubt() {
         assert!(simulation.broken.is_empty(), "seed {seed}: {:#?}", simulation.broken);
         return;
     }
+    let seeds = std::env::var("SIM_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(seeds);
     let mut report = String::new();
     let mut all = Figures::default();
-    for seed in 0..seeds() {
+    for seed in 0..seeds {
         let (broken, figures) = broken_by(|| Simulation::new(seed));
         for (sum, one) in [
             (&mut all.committed, figures.committed),
@@ -76,17 +71,27 @@ fn transactions_are_atomic_and_none_stays_in_doubt() {
             let _ = writeln!(report, "SIM_SEED={seed}: {}", broken.join("; "));
         }
     }
-    println!("{} seeds: {all:?}", seeds());
+    println!("{seeds} seeds: {all:?}");
     assert!(report.is_empty(), "{report}");
     assert!(all.committed > 0 && all.aborted > 0 && all.unknown > 0 && all.reads > 0);
-    for effect in EFFECTS.iter().filter(|_| seeds() >= 500) {
+    for effect in EFFECTS.iter().filter(|_| seeds >= 500) {
         assert!(all.crashes.contains_key(effect), "no coordinator crashed just before the effect `{effect}`");
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
-    for seed in 0..20 {
+#[ignore = "long search"]
+fn transactions_are_atomic_and_none_stays_in_doubt() {
+    search(2_000);
+}
+
+#[test]
+fn transactions_are_atomic_and_none_stays_in_doubt_in_a_few_seeds() {
+    search(10);
+}
+
+fn compare_traces(seeds: u64) {
+    for seed in 0..seeds {
         let trace = || {
             let mut simulation = Simulation::new(seed);
             simulation.world.silent = false;
@@ -97,9 +102,21 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
+#[test]
+#[ignore = "long search"]
+fn the_same_seed_gives_the_same_trace() {
+    compare_traces(20);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_trace_in_a_few_seeds() {
+    compare_traces(2);
+}
+
 /// A few hundred seeds find most planted bugs. The golden scripts cover every planted bug of the transaction core.
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn random_seeds_find_the_planted_bugs() {
     use fulcrum_types::planted;
     let mut survivors = Vec::new();

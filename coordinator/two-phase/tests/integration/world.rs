@@ -8,18 +8,16 @@ use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Options, Reply, Reque
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decide, Decision, Epoch, Index, Level, MapVersion, Mode, Mono, NodeId, Receipt,
     RequestError, Resolution, Resolved, Role, StalenessBasis, TransactionAnswer, TransactionId, TransactionOperation,
-    TransactionState, Verdict,
+    TransactionState, Verdict, in_doubt,
 };
 use group::{Group, Outcome, Record, intended, place, values};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Timeouts in milliseconds. A participant asks the home group for the decision after `IN_DOUBT_TIMEOUT` without a
-/// heartbeat, and at the latest `IN_DOUBT_MAX` after it prepared. A home group sends its decision to unresolved
-/// participants after `HOME_TIMEOUT`.
-const IN_DOUBT_TIMEOUT: u64 = 1_000;
-const IN_DOUBT_MAX: u64 = 4_000;
-const HOME_TIMEOUT: u64 = 2_000;
+/// The timeouts of the groups, in milliseconds.
+const IN_DOUBT_TIMEOUT: u64 = in_doubt::IN_DOUBT_TIMEOUT.as_millis() as u64;
+const IN_DOUBT_MAX: u64 = in_doubt::IN_DOUBT_MAX.as_millis() as u64;
+const HOME_TIMEOUT: u64 = in_doubt::RESEND_COMMIT_AFTER.as_millis() as u64;
 /// The time at which a simulation starts, in milliseconds.
 const EPOCH_MS: u64 = 1_000_000;
 
@@ -150,19 +148,18 @@ impl World {
 
     /// Executes a call at its group. The call stays in flight until [`Self::pass`] delivers the response.
     pub fn apply(&mut self, at: usize) {
-        let Some(flight) = self.flights.get(at).cloned() else {
+        if at >= self.flights.len() {
             return;
-        };
+        }
+        let mut flight = self.flights.remove(at);
         let answer = self.execute(flight.to, &flight.operation);
         self.note(|| {
             let (from, to) = (show::source(flight.from), show::group(flight.to));
             format!("{to} answers {from} with {}", show::answer(&answer))
         });
-        let index = self.groups.get(&flight.to).map_or(0, |group| group.index);
-        if let Some(flight) = self.flights.get_mut(at) {
-            flight.answer = Some(answer);
-            flight.index = index;
-        }
+        flight.index = self.groups.get(&flight.to).map_or(0, |group| group.index);
+        flight.answer = Some(answer);
+        self.flights.insert(at, flight);
     }
 
     /// Delivers the response of the call at index `at` to its caller. If the call has no response, the caller receives
@@ -171,9 +168,9 @@ impl World {
         if at >= self.flights.len() {
             return;
         }
-        let flight = self.flights.remove(at);
+        let mut flight = self.flights.remove(at);
         let unknown = || Err(RequestError::Unknown { reason: "no response".into() });
-        let answer = flight.answer.clone().unwrap_or_else(unknown);
+        let answer = flight.answer.take().unwrap_or_else(unknown);
         match flight.from {
             Source::Core(name, incarnation) => {
                 if self.cores.get(&name).is_some_and(|core| core.incarnation == incarnation) {
@@ -237,7 +234,7 @@ impl World {
             return;
         }
         for (id, record) in &group.records {
-            if group.asking.contains(id) {
+            if !record.is_open() || group.asking.contains(id) {
                 continue;
             }
             match record {
@@ -366,7 +363,7 @@ impl World {
                 continue;
             }
             for (key, seen) in keys.iter().zip(&mut observed) {
-                if let Some(value) = intended(&held, key) {
+                if let Some(value) = intended(held, key) {
                     *seen = value;
                 }
             }
@@ -377,9 +374,7 @@ impl World {
     /// Returns transactions that are in doubt or unresolved in any group.
     pub fn unfinished(&self) -> BTreeSet<TransactionId> {
         let records = self.groups.values().flat_map(|group| &group.records);
-        let open = records
-            .filter(|(_, record)| matches!(record, Record::Prepared(_) | Record::Committed { unresolved: true, .. }));
-        open.map(|(id, _)| *id).collect()
+        records.filter(|(_, record)| record.is_open()).map(|(id, _)| *id).collect()
     }
 
     pub fn deadline(&self, ms: u64) -> Mono {

@@ -20,6 +20,13 @@ pub enum Record {
     Aborted(AbortCause),
 }
 
+impl Record {
+    /// Whether the transaction is in doubt or unresolved.
+    pub fn is_open(&self) -> bool {
+        matches!(self, Self::Prepared(_) | Self::Committed { unresolved: true, .. })
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Prepared {
     pub fingerprint: Fingerprint,
@@ -89,20 +96,16 @@ impl Group {
     /// Deletes the records of transactions that are older than the maximum transaction age. Keeps prepared transactions
     /// and unresolved commits.
     pub fn sweep(&mut self, now_ms: u64) {
-        let time = now_ms + self.ahead_ms;
-        let max_age = self.max_age_ms;
-        self.records.retain(|id, record| match record {
-            Record::Prepared(_) | Record::Committed { unresolved: true, .. } => true,
-            _ => time <= id.begun_at_ms + max_age,
-        });
+        // Ids are ordered by age.
+        let oldest_kept = TransactionId::new((now_ms + self.ahead_ms).saturating_sub(self.max_age_ms), 0, 0);
+        self.records.extract_if(..oldest_kept, |_, record| !record.is_open()).for_each(drop);
     }
 
     /// Returns the oldest transaction that holds a conflicting lock, with its priority.
     fn conflict(&self, part: &Part, own: TransactionId) -> Option<(TransactionId, Priority)> {
-        let holders = self.records.iter().filter(|(id, _)| **id != own);
-        let conflicts = holders.filter_map(|(id, record)| {
+        let conflicts = self.records.iter().filter_map(|(id, record)| {
             let Record::Prepared(held) = record else { return None };
-            collide(&held.part, part).then_some((*id, held.priority))
+            (*id != own && collide(&held.part, part)).then_some((*id, held.priority))
         });
         conflicts.min_by_key(|(_, priority)| *priority)
     }
@@ -359,10 +362,10 @@ impl Group {
     }
 
     /// Returns the transactions with an intent on a key that `is_read` selects.
-    pub fn intents(&self, is_read: impl Fn(&Bytes) -> bool) -> Vec<(TransactionId, Prepared)> {
+    pub fn intents(&self, is_read: impl Fn(&Bytes) -> bool) -> Vec<(TransactionId, &Prepared)> {
         let records = self.records.iter();
         let held = records.filter_map(|(id, record)| match record {
-            Record::Prepared(held) => Some((*id, (**held).clone())),
+            Record::Prepared(held) => Some((*id, &**held)),
             _ => None,
         });
         held.filter(|(_, held)| held.part.writes.iter().any(|write| is_read(&write.key))).collect()
@@ -400,15 +403,17 @@ fn covers(ranges: &[RangeCheck], key: &[u8]) -> bool {
 }
 
 fn collide(held: &Part, wanted: &Part) -> bool {
-    let all = |part: &Part| -> BTreeSet<Bytes> {
-        let shared = part.reads.iter().map(|r| r.key.clone());
-        let tested = part.conditions.iter().map(|c| c.key.clone());
-        let written = part.writes.iter().map(|w| w.key.clone());
-        shared.chain(tested).chain(written).collect()
-    };
-    let (all_held, all_wanted) = (all(held), all(wanted));
-    held.writes.iter().any(|write| all_wanted.contains(&write.key) || covers(&wanted.ranges, &write.key))
-        || wanted.writes.iter().any(|write| all_held.contains(&write.key) || covers(&held.ranges, &write.key))
+    writes_into(held, wanted) || writes_into(wanted, held)
+}
+
+/// Whether `writer` writes a key that `other` reads, tests or writes.
+fn writes_into(writer: &Part, other: &Part) -> bool {
+    writer.writes.iter().any(|write| {
+        other.reads.iter().any(|read| read.key == write.key)
+            || other.conditions.iter().any(|condition| condition.key == write.key)
+            || other.writes.iter().any(|theirs| theirs.key == write.key)
+            || covers(&other.ranges, &write.key)
+    })
 }
 
 /// Builds the answer to a read. `met_intents` is true if the group looked up intents on these keys.
