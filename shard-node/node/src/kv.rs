@@ -49,7 +49,7 @@ mod writes;
 
 pub(crate) use apply::{open_empty_machine, open_machine};
 #[cfg(test)]
-pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
+pub(crate) use cuts::SNAPSHOTS_MAX;
 pub(crate) use hot_slots::HotSlots;
 pub(crate) use replica::scan_bounds;
 
@@ -186,13 +186,11 @@ impl KeyValueService {
     /// Tells the core how much of its log may stay in memory, if the node hosts this many replicas.
     fn limit_log_memory(&mut self, node: &NodeContext, replicas: usize) {
         // A halted replica may not know the size of its data, so it keeps its limits.
-        if let Some(bytes) = node.settings.log_bytes
-            && !self.replica.log.is_halted()
-        {
+        if !self.replica.log.is_halted() {
             // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
-            let bytes = (bytes / replicas.max(1)).min(RETAIN_BYTES);
+            let bytes = (node.settings.log_bytes / replicas.max(1)).min(RETAIN_BYTES);
             self.replica.log.input(Input::Retain { bytes, catch_up_bytes });
         }
         if node.io.logs.bytes > node.settings.log_bytes_max {

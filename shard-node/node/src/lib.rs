@@ -8,6 +8,7 @@
 //! - `log` replicates the log of one group, without knowing keys.
 //! - `kv` serves keys on such a log. Its [`state_machine`] applies the entries.
 //! - `leaderless` serves keys in a group that has no log.
+//! - `timers` has the timers that depend on each other.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "some tests use real files"))]
 
@@ -18,6 +19,7 @@ mod kv;
 mod leaderless;
 mod log;
 mod node;
+mod timers;
 
 pub use kv::state_machine;
 pub use node::{

@@ -238,7 +238,7 @@ impl SharedParts {
 
         let settings = NodeSettings {
             cache_bytes: memory.hot_records,
-            log_bytes: Some(memory.logs),
+            log_bytes: memory.logs,
             log_bytes_max: 2 * memory.logs,
             staged_bytes_max: memory.staged,
             failover_pause: config.times.failover_pause,

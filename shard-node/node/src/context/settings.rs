@@ -1,7 +1,9 @@
 //! Node settings, and the protocol core options derived from them and from the keyspace options.
 
+use crate::timers::LOCK_WAIT;
 use fulcrum_cluster::keyspace::{CAMPAIGN_INTERVAL, Keyspace, RATE_DRIFT_PPM};
 use fulcrum_replication::{Options, SlowLimits, leaderless};
+use fulcrum_types::in_doubt::{IN_DOUBT_MAX, IN_DOUBT_TIMEOUT};
 use fulcrum_types::{Conflicts, GroupId, NodeId};
 use std::time::Duration;
 
@@ -18,9 +20,9 @@ pub struct NodeSettings {
     pub cache_bytes: usize,
     /// Interval between syncs of keyspaces with `fsync = interval`.
     pub sync_interval: Duration,
-    /// How many bytes of applied entries the logs retain in memory. The replicas share them equally. With `None`, each
-    /// log retains what the options of its core say.
-    pub log_bytes: Option<usize>,
+    /// How many bytes of applied entries the logs retain in memory. The replicas share them equally, up to
+    /// [`RETAIN_BYTES`](fulcrum_replication::RETAIN_BYTES) each.
+    pub log_bytes: usize,
     /// Above this many bytes in all logs, the replicas evict the entries that only lagging peers need.
     pub log_bytes_max: usize,
     /// Maximum number of waiting watch polls per group. The group rejects further polls with `Overloaded`.
@@ -31,8 +33,7 @@ pub struct NodeSettings {
     pub watch_log_bytes: usize,
     /// How long a group counts as watched after the last poll.
     pub watched_for: Duration,
-    /// How long a request waits for locks before it fails and the router retries it. Must be shorter than the router's
-    /// timeout for an unresponsive node.
+    /// How long a request waits for locks before it fails and the router retries it.
     pub lock_wait: Duration,
     /// Maximum number of requests per group that wait for locks. The group rejects further requests with `Overloaded`.
     pub lock_waiters_max: usize,
@@ -50,8 +51,8 @@ pub struct NodeSettings {
     /// Maximum number of permits that one read requests. A read needs a new permit if the lease expires during its
     /// evaluation.
     pub read_tries: u32,
-    /// An idle primary becomes quiescent after this time without a request. `None` keeps all primaries active.
-    pub quiesce_after: Option<Duration>,
+    /// An idle primary becomes quiescent after this time without a request.
+    pub quiesce_after: Duration,
     /// All quiescent replicas resume at this interval. Their own heartbeats then synchronise replicated time.
     pub resume_every: Duration,
     /// Timeouts and limits of leaderless replicas. The keyspace determines their other options.
@@ -89,7 +90,7 @@ impl NodeSettings {
             staged_bytes_max: 64 * 1024 * 1024,
             cache_bytes: 32 * 1024 * 1024,
             sync_interval: Duration::from_secs(1),
-            log_bytes: None,
+            log_bytes: usize::MAX,
             log_bytes_max: usize::MAX,
 
             // Watches.
@@ -99,17 +100,17 @@ impl NodeSettings {
             watched_for: Duration::from_secs(600),
 
             // Transactions.
-            lock_wait: Duration::from_millis(600),
+            lock_wait: LOCK_WAIT,
             lock_waiters_max: 10_000,
-            in_doubt_timeout: Duration::from_secs(1),
-            in_doubt_max: Duration::from_secs(4),
+            in_doubt_timeout: IN_DOUBT_TIMEOUT,
+            in_doubt_max: IN_DOUBT_MAX,
 
             // Replication and reads.
             failover_pause: Duration::from_secs(2),
             failover_pause_max: Duration::from_secs(30),
             slow_replicas: SlowLimits::default(),
             read_tries: 3,
-            quiesce_after: Some(Duration::from_secs(1)),
+            quiesce_after: Duration::from_secs(1),
             resume_every: Duration::from_secs(60),
             // `leaderless_options` replaces the group, the conflicts and the replication factor.
             leaderless: leaderless::Options::new(GroupId::ZERO, node, Conflicts::default(), 1),

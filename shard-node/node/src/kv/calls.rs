@@ -2,12 +2,9 @@
 
 use crate::context::NodeContext;
 use crate::event::{CallId, Output};
+use crate::timers::CALL_TIMEOUT;
 use fulcrum_types::{GroupId, Operation, Participant, TransactionId, TransactionOperation};
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// Timeout of a call to another group.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Why another group is called.
 #[derive(Debug)]
@@ -35,7 +32,7 @@ impl GroupCalls {
         self.purposes.is_empty()
     }
 
-    /// Calls another group. The service receives the result within [`ANSWER_WITHIN`].
+    /// Calls another group. The service receives the result within [`CALL_TIMEOUT`].
     pub(super) fn start(
         &mut self,
         node: &mut NodeContext,
@@ -47,7 +44,7 @@ impl GroupCalls {
         self.purposes.insert(call, purpose);
 
         let operation = Operation::Transaction(operation);
-        node.emit(Output::Call { call, to, operation, deadline: ANSWER_WITHIN });
+        node.emit(Output::Call { call, to, operation, deadline: CALL_TIMEOUT });
         call
     }
 

@@ -21,21 +21,17 @@
 use super::replica::{LocalReplica, check_ids, invalid};
 use super::state_machine::{Command, PinnedState};
 use crate::log::ReplicatedLog;
+use crate::timers::{PAUSE_MAX, SNAPSHOT_LEASE};
 use fulcrum_storage::{Fullness, Generation, PinId, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
     CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono, PAUSE_FOREVER, Payload,
     RequestError, codec,
 };
-use std::time::Duration;
 
-/// How long a snapshot stays pinned unless a `Keep` entry renews it.
-pub(crate) const SNAPSHOT_LEASE: Duration = Duration::from_secs(60);
 /// Maximum number of snapshots that one replica pins.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
 /// Maximum number of those snapshots with a restricted id. The others remain for backups of the whole cluster.
 const RESTRICTED_SNAPSHOTS_MAX: usize = 2;
-/// Maximum duration of a group's pause. Transactions wait until the pause ends.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The largest page that a backup can read, in bytes.
 const PAGE_BYTES_MAX: u32 = 1024 * 1024;
 

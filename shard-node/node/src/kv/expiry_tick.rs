@@ -6,7 +6,7 @@
 //! **Protocol.** Only log entries carry replicated time, because all replicas must expire values by the same time. If
 //! an expiry is due and no write is queued, the primary asks its core to append a no-op (`Input::ExpiryTick`). The core
 //! does so if replicated time has reached the due time, nothing else is in flight, and it could accept a write now. The
-//! primary checks every [`CHECK_EVERY`], which limits how often it repeats a refused request. An entry removes a
+//! primary checks every [`EXPIRY_CHECK_EVERY`], which limits how often it repeats a refused request. An entry removes a
 //! bounded number of values. If expired values remain, the next no-op follows immediately. One tick checks at most
 //! [`GROUPS_PER_TICK`] groups, so that many simultaneous expiries cannot delay lease renewals.
 //!
@@ -19,13 +19,9 @@
 use super::KeyValueService;
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
+use crate::timers::EXPIRY_CHECK_EVERY;
 use fulcrum_storage::Applied;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
-use std::time::Duration;
-
-/// Time between two checks for due expiries. The primary checks sooner if expired values remain after the last applied
-/// entry.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// How many groups of a node are checked in one tick.
 const GROUPS_PER_TICK: usize = 16;
@@ -66,7 +62,8 @@ impl KeyValueService {
         if !self.expiry.wants_check(now.mono, self.replica.machine.applied(), due) {
             return Ok(());
         }
-        self.expiry = ExpiryTicker { next_check: now.mono + CHECK_EVERY, checked_index: self.replica.applied().index };
+        self.expiry =
+            ExpiryTicker { next_check: now.mono + EXPIRY_CHECK_EVERY, checked_index: self.replica.applied().index };
 
         // A queued write will advance the time by itself.
         if self.writes.is_queued() {

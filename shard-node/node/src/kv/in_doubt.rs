@@ -23,6 +23,7 @@ use super::lock_turns::LockTurns;
 use super::replica::LocalReplica;
 use crate::context::NodeContext;
 use crate::node::NodeSettings;
+use crate::timers::DECIDE_RETRY_AFTER;
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
 use fulcrum_types::{
     AbortCause, Answer, Answered, Decide, Decision, GroupId, Mono, PrepareRequest, Priority, RequestError, Resolution,
@@ -35,8 +36,6 @@ use std::time::Duration;
 /// Maximum number of calls in flight to one home group. The limit is per group, so an unresponsive home group does not
 /// delay transactions with other home groups.
 const CALLS_PER_HOME: usize = 256;
-/// Delay before the primary asks the home group for the decision again after a failed call.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// A transaction in doubt.
 struct Doubt {
@@ -271,7 +270,7 @@ impl InDoubt {
         // Read locks name this group as their home, and a drained home group no longer exists.
         let home = prepared.home;
         if home.group == replica.id || node.is_drained(home.group) {
-            self.reschedule(id, NextStep::Check(now + RETRY_AFTER));
+            self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
             self.abort_without_home(replica, id);
         } else if self.schedule.room_at(home.group) == 0 {
             self.reschedule(id, NextStep::Queued(home.group));
@@ -305,7 +304,7 @@ impl InDoubt {
         result: Result<Answered, RequestError>,
     ) {
         // The check repeats the call, unless the decision is applied before then.
-        self.reschedule(id, NextStep::Check(now + RETRY_AFTER));
+        self.reschedule(id, NextStep::Check(now + DECIDE_RETRY_AFTER));
         let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Decision(decision)), .. }) = result else {
             return;
         };

@@ -17,15 +17,11 @@
 
 use super::state_machine::{Command, LockKeys, Rank, waits_for_any_holder};
 use crate::event::RequestId;
+use crate::timers::PREPARE_PRECEDENCE_AFTER;
 use bytes::Bytes;
 use fulcrum_types::{KeyRange, Mono, PrepareRequest, TransactionId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// How long a prepare waits before it gets precedence. Precedence aborts other transactions, and is needless if commits
-/// are fast. This time therefore exceeds that of a commit within one zone.
-const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
 
 /// Returns the keys that a plain write or one-group transaction needs. These requests hold no locks while they wait.
 pub(super) fn keys_of_writer(command: Command) -> LockKeys {

@@ -9,18 +9,10 @@
 //! - **The shared locks of commits** count only while a writer waits for them. Commits have a debt of their own, so
 //!   that a long turn does not stop the commits of other readers afterwards. During a turn, all commits are admitted.
 
+use crate::timers::{ABORT_DEBT_MAX, COMMIT_DEBT_MAX, DEBT_ALLOWED, DEBT_MAX};
 use fulcrum_types::{Mono, TransactionId};
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// The highest debt at which the primary grants limited locks. Ordinary conflicts stay below it.
-const DEBT_ALLOWED: Duration = Duration::from_millis(200);
-/// The debt stops growing after the longest turn and the longest commit. Only an outage blocks writers for longer, and
-/// readers must not pay for that.
-const DEBT_MAX: Duration = Duration::from_secs(35);
-const COMMIT_DEBT_MAX: Duration = Duration::from_secs(5);
-/// The highest debt that an abort of a writer causes. It covers the pause before the writer's next attempt.
-const ABORT_DEBT_MAX: Duration = Duration::from_secs(2);
 
 /// The time in which writers were blocked, less the time in which they were not.
 #[derive(Default)]

@@ -36,12 +36,10 @@ use super::state_machine::{ApplyOutcome, Command, LockKeys, Transactions, waits_
 use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
+use crate::timers::PRECEDENCE_AFTER;
 use bytes::Bytes;
 use fulcrum_types::{AbortCause, Mono, Now, PrepareRequest, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
-
-/// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
-const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 
 /// Moves requests between the lock queue and the write path, according to the locks in the replica's state.
 pub(super) struct LockWaits<'a> {

@@ -15,36 +15,46 @@ use std::time::Duration;
 const SILENT_GRACE_PERIODS: u32 = 2;
 
 impl KeyValueService {
+    /// The replica's part of the node's status.
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
-        let mut core = self.replica.log.status(now);
-        if self.replica.log.is_halted() {
-            // The core knows only the log. The replica serves no request.
-            core.ready = false;
-            core.staleness = None;
-        }
+        let replica = &self.replica;
+        let keyspace = replica.keyspace();
+        let last_status = replica.log.last_status();
 
         GroupStatus {
-            group: self.replica.id,
-            keyspace: self.replica.keyspace().id,
-            name: self.replica.keyspace().name.clone(),
-            mode: self.replica.log.last_status().mode,
-            min_in_sync: self.replica.keyspace().options.min_in_sync,
-            missing_voters: self.replica.log.last_status().missing_voters.clone(),
-            core,
-            size: self.replica.machine.applied().size,
+            group: replica.id,
+            keyspace: keyspace.id,
+            name: keyspace.name.clone(),
+            mode: last_status.mode,
+            min_in_sync: keyspace.options.min_in_sync,
+            missing_voters: last_status.missing_voters.clone(),
+            core: self.core_status(now),
+            size: replica.machine.applied().size,
             traffic: self.hot_slots.traffic(now.mono),
-            transactions: TransactionsStatus {
-                in_doubt: self.transactions.in_doubt.len(),
-                oldest: self.transactions.in_doubt.oldest_age(now.mono),
-                unresolved: self.transactions.unresolved.len(),
-                locked_keys: self.replica.transactions().locked_keys(),
-                waiting: self.transactions.lock_queue.len(),
-            },
-            cluster_version: Some(self.replica.machine.cluster_version()),
+            transactions: self.transactions_status(now.mono),
+            cluster_version: Some(replica.machine.cluster_version()),
             leaderless: None,
         }
     }
 
+    /// The status of the protocol core. The core knows only the log, and not that a halted replica serves no request.
+    fn core_status(&self, now: Now) -> Status {
+        let status = self.replica.log.status(now);
+        if self.replica.log.is_halted() { Status { ready: false, staleness: None, ..status } } else { status }
+    }
+
+    fn transactions_status(&self, now: Mono) -> TransactionsStatus {
+        let transactions = &self.transactions;
+        TransactionsStatus {
+            in_doubt: transactions.in_doubt.len(),
+            oldest: transactions.in_doubt.oldest_age(now),
+            unresolved: transactions.unresolved.len(),
+            locked_keys: self.replica.transactions().locked_keys(),
+            waiting: transactions.lock_queue.len(),
+        }
+    }
+
+    /// The status, and the history of the log. The other fields belong to `leaderless` groups.
     pub(crate) fn view(&self, now: Now) -> ReplicaView {
         ReplicaView {
             status: self.status(now),
@@ -57,7 +67,8 @@ impl KeyValueService {
 
     /// The time by which the group expires ids now, if known.
     pub(crate) fn id_time(&self, now: Mono) -> Option<ReplicatedTime> {
-        self.replica.log.replicated_time(now).map(|time| self.replica.machine.moves().id_time(time))
+        let time = self.replica.log.replicated_time(now)?;
+        Some(self.replica.machine.moves().id_time(time))
     }
 
     /// Describes the replica if its log needs only heartbeats.
@@ -68,59 +79,63 @@ impl KeyValueService {
     /// Whether the service needs ticks or iterations of the event loop. A primary also needs them if a record expires
     /// within `expiry_within`.
     pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
-        // A value that is due soon needs an entry, which only an active primary proposes.
-        if self.replica.log.is_primary()
-            && let Some(due) = self.replica.machine.next_due()
-        {
-            let time = self.replica.log.replicated_time(now).unwrap_or(due);
-            if Duration::from_millis(due.0.saturating_sub(time.0)) <= expiry_within {
-                return true;
-            }
-        }
-
         let has_requests = !self.writes.is_empty() || !self.reads.is_empty() || self.watches.len() > 0;
-        has_requests || !self.transactions.is_empty() || self.cuts.len() > 0 || self.replica.log.has_leftovers()
+        let has_open_work = !self.transactions.is_empty() || self.cuts.len() > 0 || self.replica.log.has_leftovers();
+        has_requests || has_open_work || self.must_expire_within(now, expiry_within)
+    }
+
+    /// Whether this replica is the primary, and must propose an entry for an expiry within this time.
+    fn must_expire_within(&self, now: Mono, within: Duration) -> bool {
+        if !self.replica.log.is_primary() {
+            return false;
+        }
+        let Some(due) = self.replica.machine.next_due() else { return false };
+
+        let time = self.replica.log.replicated_time(now).unwrap_or(due);
+        Duration::from_millis(due.0.saturating_sub(time.0)) <= within
     }
 
     /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
     /// the reason.
     pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
-        // These conditions need a repair, an operator or another member, in any role.
-        let id = self.replica.id;
-        if self.replica.log.awaits_repair() {
-            return Err(format!("{id}: the replica on this node is damaged, and waits for an intact copy"));
-        }
-
         let status = self.replica.log.status(now);
-        if status.needs_forced_start {
-            return Err(format!(
-                "{id}: no replica is known to have all of the group's data; an operator must run \
-                 `fulcrum failover force`"
-            ));
-        }
-        if let Some(member) = status.waits_for.first() {
-            return Err(format!("{id}: the restarted replica waits for {member}, which may hold writes that it lacks"));
-        }
-
-        // Otherwise the role decides.
-        if status.role == Role::Primary {
-            return if status.ready { Ok(()) } else { Err(format!("{id}: this node is taking over as primary")) };
-        }
-        self.backup_readiness(node, &status).map_err(|reason| format!("{id}: {reason}"))
+        self.check_unblocked(&status)
+            .and_then(|()| self.check_role(node, &status))
+            .map_err(|reason| format!("{}: {reason}", self.replica.id))
     }
 
-    /// A backup is ready if it is in sync, and has heard from its primary recently.
-    fn backup_readiness(&self, node: NodeId, status: &Status) -> Result<(), String> {
+    /// Checks that the replica waits for no repair, operator or other member.
+    fn check_unblocked(&self, status: &Status) -> Result<(), String> {
+        if self.replica.log.awaits_repair() {
+            return Err("the replica on this node is damaged, and waits for an intact copy".to_owned());
+        }
+        if status.needs_forced_start {
+            let advice = "an operator must run `fulcrum failover force`";
+            return Err(format!("no replica is known to have all of the group's data; {advice}"));
+        }
+        if let Some(member) = status.waits_for.first() {
+            return Err(format!("the restarted replica waits for {member}, which may hold writes that it lacks"));
+        }
+        Ok(())
+    }
+
+    /// Checks that a primary has taken over, or that a backup is in sync and has heard from its primary recently.
+    fn check_role(&self, node: NodeId, status: &Status) -> Result<(), String> {
+        if status.role == Role::Primary {
+            return if status.ready { Ok(()) } else { Err("this node is taking over as primary".to_owned()) };
+        }
+
         let heard_within = self.replica.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
         if status.staleness.is_none_or(|staleness| staleness > heard_within) {
             return Err("no contact with the primary".to_owned());
         }
-        if status.configuration.is_in_sync(node) {
-            Ok(())
-        } else {
-            Err("the replica on this node is not in sync yet".to_owned())
+        if !status.configuration.is_in_sync(node) {
+            return Err("the replica on this node is not in sync yet".to_owned());
         }
+        Ok(())
     }
+
+    // ---- accessors for the node ----
 
     pub(crate) fn keyspace(&self) -> &Arc<Keyspace> {
         self.replica.keyspace()

@@ -2,12 +2,14 @@
 //! primary of the home group sends it to the participants.
 //!
 //! A live coordinator reports a commit to all participants within milliseconds. The home group then marks the commit as
-//! resolved. If that has not happened after [`RESEND_AFTER`], the primary sends the commit itself, and retries until
-//! every participant has answered. A new primary takes over all unresolved commits in the replicated state.
+//! resolved. If that has not happened after [`RESEND_COMMIT_AFTER`], the primary sends the commit itself, and retries
+//! until every participant has answered. A new primary takes over all unresolved commits in the replicated state.
 
-use super::calls::{ANSWER_WITHIN, CallPurpose, GroupCalls};
+use super::calls::{CallPurpose, GroupCalls};
 use super::replica::LocalReplica;
 use crate::context::NodeContext;
+use crate::timers::CALL_TIMEOUT;
+use fulcrum_types::in_doubt::RESEND_COMMIT_AFTER;
 use fulcrum_types::{
     Answer, Answered, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,
@@ -15,9 +17,6 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the home group's primary waits for the coordinator to resolve a commit before it notifies the participants
-/// itself.
-const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Maximum number of commits that one tick resends.
 const RESENDS_PER_TICK: usize = 256;
 
@@ -76,7 +75,7 @@ impl UnresolvedCommits {
 
         let participants = record.parts.iter().map(|part| part.participant);
         let remaining = participants.filter(|participant| participant.group != replica.id).collect();
-        let resend_at = now + RESEND_AFTER;
+        let resend_at = now + RESEND_COMMIT_AFTER;
         self.due.insert((resend_at, id));
         self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining });
     }
@@ -85,7 +84,7 @@ impl UnresolvedCommits {
     pub(super) fn tick(&mut self, replica: &LocalReplica, calls: &mut GroupCalls, node: &mut NodeContext, now: Mono) {
         let mut resolves: BTreeMap<Participant, Vec<Resolution>> = BTreeMap::new();
         // The next resend comes after this call has timed out.
-        let resend_at = now + ANSWER_WITHIN + ANSWER_WITHIN / 2;
+        let resend_at = now + CALL_TIMEOUT + CALL_TIMEOUT / 2;
 
         // Collect the commits that are due, by the participants that must still resolve them.
         for _ in 0..RESENDS_PER_TICK {

@@ -21,7 +21,7 @@
 
 mod state;
 
-pub(super) use state::{Damage, REPORT_LIFETIME};
+pub(super) use state::Damage;
 
 use super::Node;
 use super::hosted::HostedReplica;

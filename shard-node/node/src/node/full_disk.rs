@@ -8,15 +8,11 @@
 
 use super::Node;
 use crate::context::{FullPeer, NodeContext};
+use crate::timers::{ANNOUNCE_FULL_EVERY, FULL_FOR};
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::Fullness;
 use fulcrum_types::{GroupId, Mono, NodeId};
-use std::time::Duration;
 
-/// Interval at which a node repeats that its disk is full.
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
-/// A peer counts as full for this long after its last message. A node that is down thus blocks no write.
-const FULL_FOR: Duration = Duration::from_secs(1);
 /// With [`Fullness::Exhausted`], the node still accepts this much data per message. It covers the entries
 /// that were on their way, and those of the replicas themselves.
 const SMALL_BYTES: usize = 64 * 1024;
@@ -37,7 +33,7 @@ impl FullDiskAnnouncer {
         if fullness == Fullness::Normal || (now < self.next_announcement && !has_changed) {
             return;
         }
-        self.next_announcement = now + ANNOUNCE_EVERY;
+        self.next_announcement = now + ANNOUNCE_FULL_EVERY;
 
         let Some(map) = context.map.clone() else { return };
         let own = context.settings.node;

@@ -261,11 +261,7 @@ impl Node {
 
     /// Makes the idle primaries quiescent that have had no request for `quiesce_after`.
     fn quiesce_primaries(&mut self, now: Now) {
-        let Some(after) = self.context.settings.quiesce_after else {
-            return;
-        };
-
-        for group in self.quiescence.unused_for(now.mono, after) {
+        for group in self.quiescence.unused_for(now.mono, self.context.settings.quiesce_after) {
             let Some(idle) = self.idle(now, group) else { continue };
             if idle.primary == self.context.settings.node && !self.has_tasks(now, group, &idle) {
                 self.quiescence.quiesce(now.mono, group, idle);

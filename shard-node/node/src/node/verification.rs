@@ -7,7 +7,7 @@
 //!
 //! The store's background scan for damage is too slow for this: it may not have reached this replica yet.
 
-use super::damage::REPORT_LIFETIME;
+use crate::timers::REPORT_LIFETIME;
 use fulcrum_storage::{BYTES_PER_WORK, Fetch, Reader, Space, StorageError, Store, group_range};
 use fulcrum_types::range::successor;
 use fulcrum_types::{GroupId, KeyRange, Mono};

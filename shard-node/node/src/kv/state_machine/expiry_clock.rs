@@ -7,7 +7,8 @@
 //! goes back. It shows replicated time again once the leases from before the last jump have run out.
 //!
 //! **Protocol.** A *lease* is a renewal or a conditional put with a time to live in [`LEASE_TTL`]. While a lease runs,
-//! the primary appends an entry at least every [`TICK_MS`]. Only two kinds of *gap* between entries can contain a jump:
+//! the primary appends an entry at least every [`LEASE_TICK_MS`]. Only two kinds of *gap* between entries can contain a
+//! jump:
 //!
 //! - a gap of [`TIME_JUMP_MIN`] or more;
 //! - the first gap of an epoch, because a restarted primary takes its time from wall clocks.
@@ -22,15 +23,13 @@
 use super::limits::millis;
 use super::place::Place;
 use super::read_decoded;
+use crate::timers::LEASE_TICK_MS;
 use fulcrum_cluster::limits::LEASE_TTL;
 use fulcrum_replication::contract::TIME_JUMP_MIN;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{Condition, Epoch, Mutation, ReplicatedTime, WriteOp, codec};
 use serde::{Deserialize, Serialize};
 
-/// Longest time between two entries while a lease runs. A failover prolongs a lease by up to this time, and by its own
-/// duration.
-const TICK_MS: u64 = 1_000;
 /// Maximum number of stored gaps. A further gap joins the newest one.
 const GAPS_MAX: usize = 16;
 
@@ -143,7 +142,7 @@ impl ExpiryClock {
         if !self.has_leases() {
             return due_ms;
         }
-        let next_tick_ms = self.time.0.saturating_add(TICK_MS);
+        let next_tick_ms = self.time.0.saturating_add(LEASE_TICK_MS);
         due_ms.saturating_add(self.leases.lag_ms(self.time)).min(next_tick_ms)
     }
 

@@ -7,16 +7,13 @@
 //! ```
 
 use crate::event::CallId;
+use crate::timers::{ANNOUNCE_DAMAGE_EVERY, REPORT_LIFETIME};
 use fulcrum_types::{Mono, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A peer's report that it is damaged or intact counts for this long.
-pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// Interval at which the node checks whether a damaged replica can hand over or be isolated.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Interval at which a damaged replica tells its peers.
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 /// Timeout of the read that needs a quorum.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The pause after a failed attempt is random, between this time and twice as long.
@@ -127,7 +124,7 @@ impl Damage {
 
     /// Schedules the next announcement, and forgets the expired reports of damaged peers.
     pub(super) fn begin_announcement(&mut self, now: Mono) {
-        self.next_announcement = now + ANNOUNCE_EVERY;
+        self.next_announcement = now + ANNOUNCE_DAMAGE_EVERY;
         self.peers.retain(|_, report| report.expires > now);
     }
 

@@ -2,7 +2,8 @@
 //! time.
 
 use super::*;
-use crate::kv::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
+use crate::kv::SNAPSHOTS_MAX;
+use crate::timers::SNAPSHOT_LEASE;
 use bytes::Bytes;
 
 const PAUSE: Duration = Duration::from_secs(2);

@@ -218,6 +218,8 @@ fn a_group_becomes_quiescent_after_a_snapshot() {
     let (mut world, primary) = World::quiescent(Mode::Sync);
     world.crash(backup_of(primary));
     world.until_in_sync(2);
+    // The log for an absent replica may grow to 8 times this size, which the writes exceed.
+    world.nodes.values_mut().for_each(|node| node.context.settings.log_bytes = 500_000);
     for _ in 0..20 {
         let large = WriteOp::new(bytes::Bytes::from_static(b"k"), Mutation::put(vec![0; 500_000]));
         world.ask(primary, write(vec![large])).unwrap();

@@ -42,7 +42,7 @@ impl Rebuild {
     pub(super) fn limit_nodes(&mut self) {
         for context in self.world.nodes.values_mut().map(|node| &mut node.context) {
             context.io.transfer_bytes = VALUE_BYTES;
-            (context.settings.log_bytes, context.settings.log_bytes_max) = (Some(LOG_BYTES), 2 * LOG_BYTES);
+            (context.settings.log_bytes, context.settings.log_bytes_max) = (LOG_BYTES, 2 * LOG_BYTES);
         }
     }
 
@@ -179,7 +179,7 @@ fn a_killed_primary_catches_up_without_a_snapshot() {
 fn a_replica_that_catches_up_from_a_log_removes_its_abandoned_snapshot() {
     let mut rebuild = Rebuild::with_intact_disk(Mode::Sync);
     let (_, backup) = rebuild.world.nodes.iter_mut().find(|(id, _)| **id != rebuild.writer).unwrap();
-    backup.context.settings.log_bytes = Some(KEYS * VALUE_BYTES);
+    backup.context.settings.log_bytes = KEYS * VALUE_BYTES;
     rebuild.world.pass(100);
     for key in 0..KEYS / 4 {
         rebuild.write(key);

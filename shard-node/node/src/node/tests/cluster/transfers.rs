@@ -51,7 +51,7 @@ impl CatchUp {
     fn limit_nodes(&mut self) {
         for context in self.world.nodes.values_mut().map(|node| &mut node.context) {
             context.io.transfer_bytes = self.transfer_bytes;
-            context.settings.log_bytes = Some(LOG_BYTES);
+            context.settings.log_bytes = LOG_BYTES;
             context.settings.log_bytes_max = 2 * LOG_BYTES;
         }
     }

@@ -96,20 +96,6 @@ fn write_skew() {
     );
 }
 
-/// Without read locks, write skew would be possible.
-#[cfg(planted)]
-#[test]
-fn without_read_locks_write_skew_is_possible() {
-    let mut bench = Bench::new(Limits::default());
-    let _bug = fulcrum_types::planted::activate("ReleaseReadLocksEarly");
-    assert_eq!(bench.prepare(id(1), part().read("y", 0)), prepared(1));
-    assert_eq!(
-        bench.prepare(id(2), part().put("y", "off")),
-        prepared(2),
-        "without read locks, the prepare must succeed"
-    );
-}
-
 /// Two transactions write one key each, and two others read both keys. The readers must not see the writes in opposite
 /// orders. A reader that saw only one write holds its read locks until it commits. These locks block the write that the
 /// reader has not seen.

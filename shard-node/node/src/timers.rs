@@ -1,0 +1,93 @@
+//! The timers of a node that depend on each other, and their relations. Independent timers stay with their users.
+
+use fulcrum_cluster::limits::{LEASE_TTL, MAX_TRANSACTION_AGE};
+use fulcrum_replication::contract::TIME_JUMP_MIN;
+use fulcrum_types::in_doubt::IN_DOUBT_MAX;
+use std::time::Duration;
+
+const fn ms(duration: Duration) -> u128 {
+    duration.as_millis()
+}
+
+// ---- waits for locks and decisions ----
+
+/// How long a request waits for locks by default. Must be shorter than the router's timeout for an unresponsive node.
+pub(crate) const LOCK_WAIT: Duration = Duration::from_millis(600);
+/// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
+pub(crate) const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
+/// How long a prepare waits before it gets precedence. Precedence aborts other transactions, and is needless if commits
+/// are fast. This time therefore exceeds that of a commit within one zone.
+pub(crate) const PREPARE_PRECEDENCE_AFTER: Duration = Duration::from_millis(50);
+/// Timeout of a call to another group.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before the primary asks the home group for the decision again after a failed call.
+pub(crate) const DECIDE_RETRY_AFTER: Duration = Duration::from_millis(200);
+
+const _: () = assert!(
+    ms(PRECEDENCE_AFTER) < ms(LOCK_WAIT) && ms(PREPARE_PRECEDENCE_AFTER) < ms(LOCK_WAIT),
+    "a waiting request must get precedence before it fails"
+);
+const _: () = assert!(
+    ms(IN_DOUBT_MAX) + ms(CALL_TIMEOUT) + ms(DECIDE_RETRY_AFTER) < ms(MAX_TRANSACTION_AGE),
+    "a participant must be able to ask the home group twice within the maximum age of a transaction"
+);
+
+// ---- the debts of limited locks ----
+
+/// The highest debt at which the primary grants limited locks. Ordinary conflicts stay below it.
+pub(crate) const DEBT_ALLOWED: Duration = Duration::from_millis(200);
+/// The debt stops growing after the longest turn and the longest commit. Only an outage blocks writers for longer, and
+/// readers must not pay for that.
+pub(crate) const DEBT_MAX: Duration = Duration::from_secs(35);
+/// The same limit for the debt of commits.
+pub(crate) const COMMIT_DEBT_MAX: Duration = Duration::from_secs(5);
+/// The highest debt that an abort of a writer causes. It covers the pause before the writer's next attempt.
+pub(crate) const ABORT_DEBT_MAX: Duration = Duration::from_secs(2);
+
+const _: () = assert!(ms(IN_DOUBT_MAX) < ms(COMMIT_DEBT_MAX), "the debt must cover the longest commit");
+const _: () = assert!(
+    ms(DEBT_MAX) == ms(MAX_TRANSACTION_AGE) + ms(COMMIT_DEBT_MAX),
+    "the debt must cover the longest turn and the longest commit"
+);
+const _: () = assert!(
+    ms(DEBT_ALLOWED) < ms(ABORT_DEBT_MAX) && ms(ABORT_DEBT_MAX) <= ms(COMMIT_DEBT_MAX),
+    "the abort of a writer must be able to stop limited locks"
+);
+
+// ---- cuts for backups ----
+
+/// Maximum duration of a group's pause. Transactions wait until the pause ends.
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long a snapshot stays pinned unless a `Keep` entry renews it.
+pub(crate) const SNAPSHOT_LEASE: Duration = Duration::from_secs(60);
+
+const _: () = assert!(ms(PAUSE_MAX) < ms(SNAPSHOT_LEASE), "a snapshot must outlast the pause in which it was pinned");
+
+// ---- expiry ----
+
+/// Time between two checks for due expiries. The primary checks sooner if expired values remain after the last applied
+/// entry.
+pub(crate) const EXPIRY_CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Longest time between two entries while a lease runs. A failover prolongs a lease by up to this time, and by its own
+/// duration.
+pub(crate) const LEASE_TICK_MS: u64 = 1_000;
+
+const _: () = assert!(
+    LEASE_TICK_MS as u128 + ms(EXPIRY_CHECK_EVERY) < ms(TIME_JUMP_MIN),
+    "the gap between two ticks must not look like a jump of time"
+);
+const _: () = assert!((LEASE_TICK_MS as u128) < ms(*LEASE_TTL.start()), "the shortest lease must span a tick");
+
+// ---- reports to peers ----
+
+/// Interval at which a damaged replica tells its peers.
+pub(crate) const ANNOUNCE_DAMAGE_EVERY: Duration = Duration::from_millis(500);
+/// A peer's report that it is damaged or intact counts for this long.
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// Interval at which a node repeats that its disk is full.
+pub(crate) const ANNOUNCE_FULL_EVERY: Duration = Duration::from_millis(250);
+/// A peer counts as full for this long after its last message. A node that is down thus blocks no write.
+pub(crate) const FULL_FOR: Duration = Duration::from_secs(1);
+
+const _: () = assert!(3 * ms(ANNOUNCE_DAMAGE_EVERY) < ms(REPORT_LIFETIME), "a report must survive two lost messages");
+const _: () = assert!(3 * ms(ANNOUNCE_FULL_EVERY) < ms(FULL_FOR), "a report must survive two lost messages");
