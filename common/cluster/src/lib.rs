@@ -22,3 +22,8 @@ pub use keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, Timing
 pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup};
 pub use partitioning::{Partitioning, slot_of};
 pub use slot_table::SlotTable;
+
+/// The searches spend a fifth of their time in the allocator of the system.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

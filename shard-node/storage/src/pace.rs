@@ -14,6 +14,7 @@ use std::time::Duration;
 const SLICE: Duration = Duration::from_micros(400);
 /// Pause after a slice. Work that is not urgent thus uses about a tenth of a core.
 const PAUSE: Duration = Duration::from_micros(3_600);
+const _: () = assert!(PAUSE.as_micros() == 9 * SLICE.as_micros(), "the slices must take a tenth of the time");
 /// The urgency of work that takes no pauses, in percent.
 pub(super) const FULL_SPEED: u64 = 100;
 

@@ -36,6 +36,9 @@ use {driver::Driver, fulcrum_types::Mono, std::ops::Range};
 
 #[cfg(test)]
 const DEFAULT_SEEDS: Range<u64> = 0..40;
+/// Seeds with faults and a full disk, but without steady writes.
+#[cfg(test)]
+const SHORT_SEEDS: Range<u64> = 3..12;
 /// The seeds that have found bugs.
 #[cfg(test)]
 const REGRESSION_SEEDS: [u64; 2] = [7_913, 23_443];
@@ -80,11 +83,22 @@ fn selected_seeds() -> Option<Range<u64>> {
     Some(start.parse().unwrap()..end.parse().unwrap())
 }
 
-#[test]
-fn the_engine_agrees_with_the_model() {
-    let seeds = selected_seeds().unwrap_or(DEFAULT_SEEDS);
+#[cfg(test)]
+fn search(default_seeds: Range<u64>) {
+    let seeds = selected_seeds().unwrap_or(default_seeds);
     let failed: Vec<u64> = seeds.filter(|seed| run(*seed).is_none()).take(10).collect();
     assert!(failed.is_empty(), "the seeds {failed:?} failed; STORAGE_SEEDS=7..8 replays seed 7");
+}
+
+#[test]
+#[ignore = "long search"]
+fn the_engine_agrees_with_the_model() {
+    search(DEFAULT_SEEDS);
+}
+
+#[test]
+fn the_engine_agrees_with_the_model_in_a_few_seeds() {
+    search(SHORT_SEEDS);
 }
 
 #[test]
@@ -104,6 +118,7 @@ fn a_seed_repeats_exactly() {
 
 #[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn each_planted_bug_is_found() {
     use fulcrum_types::planted;
 

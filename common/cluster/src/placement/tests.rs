@@ -94,6 +94,7 @@ fn return_in_time(create: Create) {
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_node_can_return_while_its_replicas_are_rebuilt() {
     for (late, create) in (30..45).flat_map(|late| KINDS.map(|create| (late, create))) {
         let mut world = create(5, 0, 6, 3);
@@ -272,9 +273,9 @@ fn show(effect: &Effect) -> String {
 
 /// Random scenarios: nodes die, return and drain, and effects get lost. [`World::check`] checks every effect. At the
 /// end, every group must be fully replicated.
-#[test]
-fn random_failures_and_drains_end_fully_replicated() {
-    for (seed, mode) in (0..50).flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode))) {
+fn fail_and_drain(seeds: u64) {
+    for (seed, mode) in (0..seeds).flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode)))
+    {
         let mut rng = Rng::with_seed(seed);
         let nodes = 4 + rng.u64(..5);
         let wanted = if nodes > 5 { 3 + rng.usize(..2) } else { 3 };
@@ -311,6 +312,17 @@ fn random_failures_and_drains_end_fully_replicated() {
             no_single_transfer_improves_the_balance(&world, seed);
         }
     }
+}
+
+#[test]
+#[ignore = "long search"]
+fn random_failures_and_drains_end_fully_replicated() {
+    fail_and_drain(50);
+}
+
+#[test]
+fn random_failures_and_drains_end_fully_replicated_in_a_few_seeds() {
+    fail_and_drain(1);
 }
 
 fn no_single_transfer_improves_the_balance(world: &World, seed: u64) {

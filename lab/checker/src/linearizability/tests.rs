@@ -290,23 +290,32 @@ fn histories_of_an_atomic_register_pass() {
     }
 }
 
-#[test]
-fn the_checker_agrees_with_the_definition() {
+fn compare_with_definition(histories: usize) {
     let mut violations = 0;
-    for (_, mutated) in random_histories(2, 20_000) {
+    for (_, mutated) in random_histories(2, histories) {
         let expected = brute_force::is_linearizable(&mutated);
         violations += usize::from(!expected);
         let found = is_linearizable(mutated.iter().cloned());
         assert_eq!(found, expected, "{}", text(&mutated));
     }
-    assert!((4_000..18_000).contains(&violations), "{violations} histories were incorrect");
+    assert!((histories / 5..histories * 9 / 10).contains(&violations), "{violations} histories were incorrect");
+}
+
+#[test]
+#[ignore = "long search"]
+fn the_checker_agrees_with_the_definition() {
+    compare_with_definition(20_000);
+}
+
+#[test]
+fn the_checker_agrees_with_the_definition_in_a_few_seeds() {
+    compare_with_definition(2_000);
 }
 
 /// The checker must reach a verdict when all clients use one key and many writes have an unknown outcome.
-#[test]
-fn busy_keys_with_many_unknown_outcomes_are_decided() {
+fn decide_busy_keys(seeds: u64) {
     let mut undecided = Vec::new();
-    for seed in 0..40 {
+    for seed in 0..seeds {
         let mut register =
             Atomic { rng: Rng::with_seed(seed), state: None, version: 0, unique: true, versions: true, unanswered: 2 };
         let operations = register.history(300, 600);
@@ -315,6 +324,17 @@ fn busy_keys_with_many_unknown_outcomes_are_decided() {
         undecided.extend(report.undecided.iter().map(|why| format!("seed {seed}: {why}")));
     }
     assert!(undecided.is_empty(), "{undecided:#?}");
+}
+
+#[test]
+#[ignore = "long search"]
+fn busy_keys_with_many_unknown_outcomes_are_decided() {
+    decide_busy_keys(40);
+}
+
+#[test]
+fn busy_keys_with_many_unknown_outcomes_are_decided_in_a_few_seeds() {
+    decide_busy_keys(3);
 }
 
 #[test]

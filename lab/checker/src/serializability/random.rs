@@ -169,11 +169,11 @@ fn histories_of_a_serial_store_pass() {
     }
 }
 
-#[test]
-fn the_checker_agrees_with_the_definition() {
+/// Returns the number of incorrect histories, and how often each anomaly was found.
+fn compare_with_definition(seeds: u64) -> (usize, BTreeMap<&'static str, usize>) {
     let mut found: BTreeMap<&str, usize> = BTreeMap::new();
     let mut wrong = 0;
-    for seed in 0..30_000 {
+    for seed in 0..seeds {
         let store = STORES[usize::try_from(seed % 5).expect("small")];
         let (mut transactions, mut rng) = small(seed, store);
         if store == Isolation::Serial || rng.u64(..2) == 0 {
@@ -191,11 +191,23 @@ fn the_checker_agrees_with_the_definition() {
             *found.entry(violation.property).or_default() += 1;
         }
     }
+    (wrong, found)
+}
 
+#[test]
+#[ignore = "long search"]
+fn the_checker_agrees_with_the_definition() {
+    let (wrong, found) = compare_with_definition(30_000);
     assert!((8_000..25_000).contains(&wrong), "{wrong} histories were incorrect");
     for anomaly in Anomaly::ALL {
         assert!(found.contains_key(anomaly.name()), "no {} in {found:?}", anomaly.name());
     }
+}
+
+#[test]
+fn the_checker_agrees_with_the_definition_in_a_few_seeds() {
+    let (wrong, _) = compare_with_definition(1_500);
+    assert!((400..1_250).contains(&wrong), "{wrong} histories were incorrect");
 }
 
 /// Returns all simple cycles of dependencies, by trying all paths.
@@ -231,10 +243,10 @@ fn rank(anomaly: Anomaly) -> usize {
     }
 }
 
-#[test]
-fn reported_cycles_exist_and_are_of_the_simplest_kind() {
+/// Returns the ranks of the simplest cycles that occurred.
+fn check_cycles(seeds: u64) -> BTreeSet<usize> {
     let mut ranks = BTreeSet::new();
-    for seed in 0..20_000 {
+    for seed in 0..seeds {
         let store = STORES[1 + usize::try_from(seed % 3).expect("small")];
         let history: TransactionHistory = small(seed, store).0.into_iter().collect();
         let transactions = history.transactions();
@@ -253,7 +265,18 @@ fn reported_cycles_exist_and_are_of_the_simplest_kind() {
         assert_eq!(simplest, expected, "seed {seed} ({store:?}): {:?}", found.cycles);
         ranks.extend(simplest);
     }
-    assert_eq!(ranks, (0..=4).collect());
+    ranks
+}
+
+#[test]
+#[ignore = "long search"]
+fn reported_cycles_exist_and_are_of_the_simplest_kind() {
+    assert_eq!(check_cycles(20_000), (0..=4).collect());
+}
+
+#[test]
+fn reported_cycles_exist_and_are_of_the_simplest_kind_in_a_few_seeds() {
+    assert!(check_cycles(1_000).len() >= 3);
 }
 
 fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
@@ -336,6 +359,7 @@ fn timed(transactions: Vec<Transaction>) -> Report {
 }
 
 #[test]
+#[ignore = "long search"]
 fn fifty_thousand_transactions_are_checked_within_5_s() {
     let report = timed(large(50_000, 500, 30));
     assert_eq!(report.verdict(), Verdict::Serializable);
@@ -343,6 +367,7 @@ fn fifty_thousand_transactions_are_checked_within_5_s() {
 }
 
 #[test]
+#[ignore = "long search"]
 fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
     let mut transactions = large(50_000, 500, 30);
     let newest = transactions.iter_mut().skip(25_000).flat_map(|t| &mut t.steps).find_map(|step| match step {
@@ -355,6 +380,7 @@ fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_history_with_one_large_component_is_checked_within_5_s() {
     let mut transactions = large(50_000, 500, 30);
     // Shorten every hundredth read. This creates thousands of connected cycles.

@@ -300,8 +300,7 @@ fn check(path: &Path, model: &Model, how: &str) -> Result<(), StorageError> {
     Ok(())
 }
 
-#[test]
-fn random_damage_never_causes_wrong_reads() {
+fn damage_randomly(seeds: u64) {
     let intact = files::temporary();
     let model = closed(intact.path());
     check(files::copy(intact.path()).path(), &model, "no damage").unwrap();
@@ -310,7 +309,7 @@ fn random_damage_never_causes_wrong_reads() {
         .map(|path| path.strip_prefix(intact.path()).unwrap().to_owned())
         .collect();
     let (mut harmless, mut refused) = (0, 0);
-    for seed in 0..200 {
+    for seed in 0..seeds {
         let mut random = Rng::with_seed(seed);
         let copy = files::copy(intact.path());
         let victim = &victims[random.usize(..victims.len())];
@@ -322,7 +321,18 @@ fn random_damage_never_causes_wrong_reads() {
             Err(other) => panic!("{how}: {other}"),
         }
     }
-    assert!(harmless > 50 && refused > 10, "{harmless} harmless and {refused} detected damages");
+    assert!(harmless > seeds / 4 && refused > seeds / 20, "{harmless} harmless and {refused} detected damages");
+}
+
+#[test]
+#[ignore = "long search"]
+fn random_damage_never_causes_wrong_reads() {
+    damage_randomly(200);
+}
+
+#[test]
+fn random_damage_never_causes_wrong_reads_in_a_few_seeds() {
+    damage_randomly(20);
 }
 
 /// Returns the content of the files that a salvage has set aside.

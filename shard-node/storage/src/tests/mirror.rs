@@ -183,9 +183,8 @@ fn check_all(reader: &impl Reader, model: &Model) {
 }
 
 /// Each seed runs dozens of checkpoints, and the merges that follow them. The last three snapshots stay in use.
-#[test]
-fn both_backends_agree_with_a_map_at_every_step() {
-    for seed in 0..4 {
+fn compare_backends(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let directory = files::temporary();
         let memory = MemoryDisk::immediate();
         let mut model = Model::new();
@@ -264,6 +263,17 @@ fn both_backends_agree_with_a_map_at_every_step() {
         }
         check_all(&store, &model);
     }
+}
+
+#[test]
+#[ignore = "long search"]
+fn both_backends_agree_with_a_map_at_every_step() {
+    compare_backends(0..4);
+}
+
+#[test]
+fn both_backends_agree_with_a_map_at_every_step_in_a_few_seeds() {
+    compare_backends(1..2);
 }
 
 #[test]

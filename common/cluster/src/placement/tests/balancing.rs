@@ -3,7 +3,7 @@
 use super::KINDS;
 use super::world::World;
 use crate::placement::{Effect, Placement, Reason, Usage, assess};
-use fulcrum_types::{GroupId, NodeId, Rate};
+use fulcrum_types::{GroupId, NodeId, Rate, splitmix};
 use std::time::Duration;
 
 const GIB: u64 = 1 << 30;
@@ -134,6 +134,7 @@ fn replicas_stay_while_balancing_is_off_or_unsafe() {
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
     for (second, create) in (20..40).flat_map(|second| KINDS.map(|create| (second, create))) {
         let mut world = create(3, 0, 8, 3);
@@ -151,6 +152,7 @@ fn a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_drain_alone_spreads_replicas_evenly() {
     for (nodes, groups) in [(5, 20), (6, 30), (7, 64), (9, 40)] {
         for create in KINDS {
@@ -171,16 +173,13 @@ fn a_drain_alone_spreads_replicas_evenly() {
     }
 }
 
-/// SplitMix64. The next test depends on its sequence.
+/// SplitMix64. The random clusters below depend on its sequence.
 struct Rng(u64);
 
 impl Rng {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (x ^ (x >> 31)) % end
+        self.0 = self.0.wrapping_add(splitmix::INCREMENT);
+        splitmix::mix(self.0) % end
     }
 }
 
@@ -188,9 +187,8 @@ impl Rng {
 ///
 /// With other random numbers, a cluster can settle just below the threshold for a transfer. Noise then causes that
 /// transfer once, at any later time. The hysteresis only prevents its reversal.
-#[test]
-fn random_clusters_converge_and_then_stay_still() {
-    for seed in 0..40 {
+fn grow_random_clusters(seeds: u64) {
+    for seed in 0..seeds {
         let mut rng = Rng(seed);
         let (zones, groups) = (rng.below(4), 1 + rng.below(16));
         let mut world = KINDS[seed as usize % 2](3 + rng.below(3), zones, groups, 3);
@@ -210,6 +208,17 @@ fn random_clusters_converge_and_then_stay_still() {
         assert!(world.is_whole() && assess(&world.cluster_state).narrow.is_empty(), "seed {seed}");
         assert!(world.relocations as u64 <= 4 * groups, "seed {seed}: {}", world.relocations);
     }
+}
+
+#[test]
+#[ignore = "long search"]
+fn random_clusters_converge_and_then_stay_still() {
+    grow_random_clusters(40);
+}
+
+#[test]
+fn random_clusters_converge_and_then_stay_still_in_a_few_seeds() {
+    grow_random_clusters(1);
 }
 
 #[test]

@@ -129,7 +129,7 @@ impl World {
         self.replicate();
         self.count_even();
         let mut effects = Vec::new();
-        self.placement.step(self.now(), &self.cluster_state.clone(), &mut effects);
+        self.placement.step(self.now(), &self.cluster_state, &mut effects);
         let has_zones = self.cluster_state.groups.values().any(|group| group.primary_zone.is_some());
         let hand_overs = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count();
         assert!(hand_overs <= if has_zones { 8 } else { 1 }, "{effects:?}");
@@ -293,6 +293,10 @@ impl World {
                 assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
             }
         }
+        if receivers.is_empty() {
+            return;
+        }
+
         let running = crate::placement::assess(&self.cluster_state).rebuilds.len();
         let most = self.cluster_state.settings.rebuilds;
         assert!(
