@@ -4,7 +4,7 @@ use super::{MODES, Simulation, lost_node, play, undetected_faults, variable};
 
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
 /// the protocol core. The simulation of whole nodes or a golden script finds them.
-const TOO_RARE: [&str; 23] = [
+const TOO_RARE: [&str; 22] = [
     "CompleteLostSnapshot",
     "StallEndsSnapshot",
     "BackupForgetsAbsentPeer",
@@ -31,8 +31,6 @@ const TOO_RARE: [&str; 23] = [
     "TrustOldCopy",
     // The simulation of whole nodes finds this bug at once, because it checks each vote against the disk.
     "RequestBeforeDurable",
-    // The simulation of whole nodes checks each commit of a new primary, and finds this bug at once.
-    "CommitInherited",
 ];
 
 /// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
@@ -45,7 +43,7 @@ fn has_own_search(bug: &str) -> bool {
 }
 
 /// Seeds that have found rare bugs. The search tries them first.
-const FIRST_SEEDS: [u64; 12] = [39, 56, 68, 98, 140, 155, 166, 266, 432, 711, 979, 2113];
+const FIRST_SEEDS: [u64; 13] = [39, 56, 68, 98, 140, 155, 166, 266, 432, 711, 979, 1536, 2113];
 
 #[test]
 #[ignore = "long search"]
