@@ -106,9 +106,8 @@ fn replicas_that_come_to_share_a_machine_are_separated() {
     }
 }
 
-#[test]
-fn random_failures_and_drains_keep_replicas_apart() {
-    for (seed, create) in (0..10).flat_map(|seed| KINDS.map(|create| (seed, create))) {
+fn fail_and_drain(seeds: u64) {
+    for (seed, create) in (0..seeds).flat_map(|seed| KINDS.map(|create| (seed, create))) {
         let mut rng = Rng::with_seed(seed);
         let machines = rng.u64(3..=4);
         let mut world = grown(create, machines);
@@ -126,4 +125,15 @@ fn random_failures_and_drains_keep_replicas_apart() {
         run_apart(&mut world, 400);
         assert!(is_settled(&mut world), "seed {seed}: {:#?}", world.cluster_state.groups);
     }
+}
+
+#[test]
+#[ignore = "long search"]
+fn random_failures_and_drains_keep_replicas_apart() {
+    fail_and_drain(10);
+}
+
+#[test]
+fn random_failures_and_drains_keep_replicas_apart_in_a_few_seeds() {
+    fail_and_drain(2);
 }
