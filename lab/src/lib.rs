@@ -27,6 +27,7 @@ pub mod local_cluster;
 pub mod recorded;
 pub mod recorder;
 pub mod scenarios;
+mod timers;
 pub mod tradeoff;
 pub mod ycsb;
 

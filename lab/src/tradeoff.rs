@@ -23,6 +23,8 @@ pub use figures::{FaultFigures, Latency, Matrix, ModeFigures, ReadFigures, Write
 
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
 use crate::local_cluster::{Topology, Zone, ZoneFault};
+use crate::timers::FAILOVER_WAIT_MAX;
+use crate::timers::FAILOVER_WAIT_MIN;
 use crate::workload::{Sample, Workload, levels};
 use figures::acknowledged;
 use fulcrum_client::Client;
@@ -42,10 +44,6 @@ const CLIENTS: u32 = 2;
 const STAGGER: Duration = Duration::from_millis(10);
 /// The workload runs for this long before each step, so that connections are open and no group is idle.
 const WARM_UP: Duration = Duration::from_millis(700);
-/// Shortest wait for the failovers after a fault. It is longer than a failover takes.
-const FAILOVER_WAIT_MIN: Duration = Duration::from_secs(2);
-/// Longest such time, for an overloaded machine.
-const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The workloads continue for this long after that wait. These writes show whether a client can write during a fault.
 const OBSERVE_FOR: Duration = Duration::from_millis(400);
 const POLL_EVERY: Duration = Duration::from_millis(100);

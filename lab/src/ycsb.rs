@@ -22,18 +22,12 @@ pub use workload::{MixCaller, OperationOutcome, Store, StoreError, Workload, Wor
 
 use bytes::Bytes;
 use fastrand::Rng;
-
-/// The mixing function of SplitMix64. It is a bijection that maps neighbouring numbers far apart.
-const fn scramble(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
-}
+use fulcrum_types::splitmix::mix;
 
 /// Creates an independent generator for stream `number`, so that clients with the same seed send different requests.
 #[must_use]
 pub fn random_stream(seed: u64, number: u64) -> Rng {
-    Rng::with_seed(scramble(seed).wrapping_add(scramble(number.wrapping_add(1))))
+    Rng::with_seed(mix(seed).wrapping_add(mix(number.wrapping_add(1))))
 }
 
 /// Returns `length` random printable bytes, which compress poorly.

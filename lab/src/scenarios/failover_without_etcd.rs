@@ -3,8 +3,8 @@
 use super::stage::{Failure, Stage};
 use super::words::span;
 use super::{Chapter, Scenario};
+use crate::timers::OUTAGE_CONTINUES;
 use fulcrum_types::Role;
-use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -26,9 +26,6 @@ pub(super) const SCENARIO: Scenario = Scenario {
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
-
-/// How long the store stays down after the voting groups have recovered. It is longer than any failover.
-const OUTAGE_CONTINUES: Duration = Duration::from_millis(1500);
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // One kill hits a primary of each ordered mode.

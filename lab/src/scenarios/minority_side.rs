@@ -7,6 +7,7 @@ use super::stage::{Failure, Stage};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
+use crate::timers::ISOLATED_WRITE_WITHIN;
 use fulcrum_types::{Level, NodeId, Role};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -35,8 +36,6 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The lease of an `async` primary.
 const LEASE: Duration = Duration::from_secs(1);
-/// Deadline of a write at the isolated node. It is longer than the lease and than a failover.
-const WRITE_WITHIN: Duration = Duration::from_secs(2);
 /// Pause between two writes at the isolated node.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 
@@ -137,7 +136,7 @@ async fn write_while_isolated(
     let error = loop {
         let key = target.new_key("y");
         let sent = cut.elapsed();
-        match stage.lab.write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN).await {
+        match stage.lab.write_at(node, &target.keyspace, &key, "1", ISOLATED_WRITE_WITHIN).await {
             Ok(_) if sent >= allowed => {
                 let sent = span(sent);
                 return Err(Failure::broken(format!("{node} acknowledged a write to {target} {sent} after the cut")));

@@ -5,6 +5,7 @@ use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::Link;
 use crate::recorder::{Kind, Message, Party};
+use crate::timers::OLD_EPOCH_DELAY;
 use fulcrum_types::{Level, Role};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,16 +29,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The delay is longer than a failover after silence, in every topology.
-const DELAY: Duration = Duration::from_secs(3);
-
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
     let (old_primary, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
 
     stage.next_step();
-    lab.set_links(lab.links_from(old_primary), Link::Slow(DELAY));
+    lab.set_links(lab.links_from(old_primary), Link::Slow(OLD_EPOCH_DELAY));
     let sent = Instant::now();
 
     // The third step runs while the old primary's write is still in flight.

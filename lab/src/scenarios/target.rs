@@ -8,6 +8,7 @@
 use super::stage::{Failure, Stage, Wait};
 use super::words::{self, list};
 use crate::Lab;
+use crate::timers::FAILOVER_WITHIN;
 use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, RequestError, Role};
@@ -20,8 +21,6 @@ use tokio::time::{Instant, sleep};
 
 /// Deadline of one request. It exceeds the 2 s after which a primary without a quorum answers with an error.
 pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum duration of a failover, from the moment at which the faults allow it.
-const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// The name of the keys that a script uses only to wait for a state. Diagrams hide them, like those of the workload.
 pub(super) const POLL: &str = "item/poll";

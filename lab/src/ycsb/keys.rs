@@ -1,9 +1,9 @@
 //! Selects the keys of synthetic operations.
 
-use super::scramble;
 use super::zipfian::Zipfian;
 use bytes::Bytes;
 use fastrand::Rng;
+use fulcrum_types::splitmix::mix;
 
 /// Distribution of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl KeyChooser {
         match self.distribution {
             KeyDistribution::Uniform => rng.u64(..self.records),
             KeyDistribution::Latest => self.records - 1 - self.zipfian.draw(rng),
-            KeyDistribution::Zipfian => scramble(self.zipfian.draw(rng).wrapping_add(1)) % self.records,
+            KeyDistribution::Zipfian => mix(self.zipfian.draw(rng).wrapping_add(1)) % self.records,
         }
     }
 }
@@ -66,7 +66,7 @@ impl KeyChooser {
 /// Returns the key of a benchmark record. Consecutive records have keys that are spread over the key space.
 #[must_use]
 pub fn key_name(record: u64) -> Bytes {
-    Bytes::from(format!("user{:020}", scramble(record.wrapping_add(1))))
+    Bytes::from(format!("user{:020}", mix(record.wrapping_add(1))))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(latest.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key), Some(999));
         let zipfian = histogram(KeyDistribution::Zipfian, 1000);
         let favourite = zipfian.iter().max_by_key(|(_, count)| **count).map(|(key, _)| *key);
-        assert_eq!(favourite, Some(scramble(1) % 1000));
+        assert_eq!(favourite, Some(mix(1) % 1000));
     }
 
     #[test]
