@@ -18,6 +18,7 @@
 use super::format::{decode_configuration, decode_tokens, encode};
 use super::store_error::StoreError;
 use super::stored_map::{MapKeys, MapReader, changes, put_head};
+use super::timers::{START_RETRY, START_TIMEOUT};
 use super::upgrade::put_process;
 use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
@@ -33,11 +34,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a starting process waits for the cluster map.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts of a starting process to read the cluster map.
-const START_RETRY: Duration = Duration::from_millis(200);
 
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
 pub(super) const MAP_ATTEMPTS: u32 = 16;

@@ -46,6 +46,7 @@ mod store_file;
 mod stored_map;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod token_table;
 mod tokens;
 mod upgrade;

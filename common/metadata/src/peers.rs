@@ -27,6 +27,7 @@ pub use service::MetadataPeerService;
 
 use super::GuardedMetadata;
 use super::rollback::Stamp;
+use super::timers::{DESCRIBE_TIMEOUT, KEEP_ALIVE, ROUND_EVERY, WATCH_DELAY};
 use fulcrum_api::recipient::CallHeaders;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::metadata_peer_client::MetadataPeerClient;
@@ -42,15 +43,9 @@ use tokio::time::{sleep, timeout};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
-/// Minimum time between the starts of two rounds of the exchange.
-const ROUND_EVERY: Duration = Duration::from_millis(500);
 /// Number of shard-nodes in a round, in addition to the current relay.
 const NODES_PER_ROUND: usize = 3;
-/// How long a difference must last before a copy is sent. The store's watch normally removes it sooner.
-const WATCH_DELAY: Duration = Duration::from_millis(50);
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Maximum size of a response. A copy or a listing can contain the whole cluster map and every configuration.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 

@@ -1,5 +1,6 @@
 //! Connection settings for etcd: the section `[etcd]` of a service's configuration.
 
+use crate::timers::{ETCD_CONNECT_TIMEOUT, ETCD_REQUEST_TIMEOUT};
 use fulcrum_api::config::{ConfigError, Validate, duration, invalid, list};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -55,8 +56,8 @@ impl Default for EtcdConfig {
             certificate_file: None,
             key_file: None,
             server_name: None,
-            connect_timeout: Duration::from_secs(1),
-            request_timeout: Duration::from_secs(2),
+            connect_timeout: ETCD_CONNECT_TIMEOUT,
+            request_timeout: ETCD_REQUEST_TIMEOUT,
             quota_bytes: 2 << 30,
         }
     }

@@ -8,6 +8,7 @@
 use crate::etcd::config::EtcdConfig;
 use crate::etcd::errors::{ErrorClass, classify, explained, for_read, for_write, is_stale_token};
 use crate::etcd::tls;
+use crate::timers::{PING_EVERY, PONG_WITHIN};
 use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
@@ -18,9 +19,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// Interval between keep-alive pings. etcd closes connections of clients that ping more often than every 5 s.
-const PING_EVERY: Duration = Duration::from_secs(10);
-const PONG_WITHIN: Duration = Duration::from_secs(5);
 /// A member that does not list its peers within this time counts as unreachable.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
 

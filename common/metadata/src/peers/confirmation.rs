@@ -5,9 +5,10 @@
 //! is not newer. A revocation waits until a majority has saved it (`saved_tokens`), so one node is in both majorities. A
 //! single running node proves nothing, because it may have been cut off.
 
-use super::{DESCRIBE_TIMEOUT, Occupant, Peers};
+use super::{Occupant, Peers};
 use crate::GuardedMetadata;
 use crate::rollback::Stamp;
+use crate::timers::DESCRIBE_TIMEOUT;
 use fulcrum_api::wire::internal::DescribeResponse;
 use fulcrum_types::NodeId;
 use futures::future::join_all;

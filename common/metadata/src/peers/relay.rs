@@ -10,6 +10,7 @@
 
 use super::confirmation::Confirmation;
 use super::{Peer, Peers};
+use crate::timers::{CALL_TIMEOUT, PROBE_EVERY};
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
     WatchError, WatchStream,
@@ -25,11 +26,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-/// Pause between two probes of the direct connection.
-const PROBE_EVERY: Duration = Duration::from_millis(500);
-/// Time limit of a probe or a relayed call. The store's own time limit is normally shorter.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The path of calls to the store.
 #[derive(Clone)]

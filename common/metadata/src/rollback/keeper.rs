@@ -11,6 +11,7 @@ use super::copy::StoreCopy;
 use super::guard::GuardState;
 use super::saved::mark_revision;
 use super::{file, parse_counter, revision_of};
+use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use fulcrum_os::entropy::random_u64;
 use std::sync::Arc;
@@ -18,15 +19,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Minimum pause between two writes of the copy.
-const SAVE_PAUSE: Duration = Duration::from_millis(50);
 /// After a slow write of the copy, the pause is this many times as long as that write.
 const SAVE_PAUSE_FACTOR: u32 = 5;
 /// Pause before a failed write of the copy is repeated.
 const SAVE_RETRY: Duration = Duration::from_secs(3);
-/// Minimum time from a change to the increment of the witness.
-const WITNESS_PAUSE: Duration = Duration::from_millis(200);
-/// After a slow increment, that time is this many times as long as the increment.
+/// After a slow increment of the witness, the next one waits this many times as long as that increment.
 const WITNESS_PAUSE_FACTOR: u32 = 10;
 /// A node does not increment its witness for a change that this many others have witnessed. Each increment stays in
 /// the history of the store, so their number must not grow with the cluster.

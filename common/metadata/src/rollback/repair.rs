@@ -14,12 +14,10 @@
 use super::copy::StoreCopy;
 use super::saved::{OPS_IN_A_TRANSACTION, SavedCopy, find_saved, remove_leftovers};
 use super::{Keys, REMOVED, find, key_of, parse_counter};
+use crate::timers::{REPAIR_LEASE, REPAIR_RENEWAL};
 use crate::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use futures::future::try_join_all;
-use std::time::Duration;
 
-/// Duration of the repair's lease. If the repair dies, groups cannot fail over for up to this long.
-const LEASE: Duration = Duration::from_secs(10);
 /// Safety margin in revisions. The repair raises the store's revision this far above the highest one in the saved copy,
 /// because processes may have seen slightly higher revisions.
 const MARGIN: u64 = 200;
@@ -63,7 +61,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
     check_distance(listing.revision, target_revision(&saved, &saved.current(keys, &listing)))?;
 
     // The lease blocks other changes. The repair stops if it loses the lease.
-    let lease = store.grant_lease(LEASE).await?;
+    let lease = store.grant_lease(REPAIR_LEASE).await?;
     let repaired = tokio::select! {
         repaired = write_back(store, keys, &saved, lease) => repaired,
         () = keep_lease_alive(store, lease) => Err(interrupted()),
@@ -76,7 +74,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
 /// Renews the lease. Returns only when the lease has ended.
 async fn keep_lease_alive(store: &dyn Metadata, lease: LeaseId) {
     while !matches!(store.keep_alive(lease).await, Err(MetadataError::NoSuchLease { .. })) {
-        tokio::time::sleep(LEASE / 5).await;
+        tokio::time::sleep(REPAIR_RENEWAL).await;
     }
 }
 
