@@ -10,9 +10,11 @@
 //!   The processes therefore agree on one map even if none of them reaches the store.
 //!
 //! `confirmation` decides when a process may start from its copy. `occupant` finds a second process of a node.
-//! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it.
+//! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it, through
+//! `network`.
 
 mod confirmation;
+mod network;
 mod occupant;
 mod relay;
 mod saved_tokens;
@@ -20,6 +22,8 @@ mod service;
 #[cfg(test)]
 mod tests;
 
+pub use network::Peers;
+pub(super) use network::{Connection, Network};
 pub use occupant::Occupant;
 pub(super) use relay::Relay;
 pub use saved_tokens::UnsavedTokens;
@@ -27,12 +31,8 @@ pub use service::MetadataPeerService;
 
 use super::GuardedMetadata;
 use super::rollback::Stamp;
-use super::timers::{DESCRIBE_TIMEOUT, KEEP_ALIVE, ROUND_EVERY, WATCH_DELAY};
-use fulcrum_api::recipient::CallHeaders;
-use fulcrum_api::secret::Internal;
-use fulcrum_api::wire::internal::metadata_peer_client::MetadataPeerClient;
+use super::timers::{DESCRIBE_TIMEOUT, ROUND_EVERY, WATCH_DELAY};
 use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse, ReadCopyRequest};
-use fulcrum_os::entropy::random_u64;
 use fulcrum_types::NodeId;
 use futures::future::join_all;
 use relay::Route;
@@ -40,25 +40,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::Request;
 
 /// Number of shard-nodes in a round, in addition to the current relay.
 const NODES_PER_ROUND: usize = 3;
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a response. A copy or a listing can contain the whole cluster map and every configuration.
-const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
-
-/// How a process reaches the shard-nodes.
-#[derive(Clone)]
-pub struct Peers {
-    /// Returns a connection that opens on first use.
-    pub dial: Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>,
-    /// The secret that the process sends with its calls.
-    pub secret: Internal,
-    /// Addresses of shard-nodes, for a process that has no cluster map yet.
-    pub seeds: Vec<String>,
-}
 
 /// A connection to a shard-node.
 #[derive(Clone)]
@@ -66,7 +52,7 @@ struct Peer {
     /// `None` for a seed, which can be any node of the cluster.
     node: Option<NodeId>,
     address: String,
-    client: MetadataPeerClient<InterceptedService<Channel, CallHeaders>>,
+    client: Connection,
 }
 
 impl Peer {
@@ -76,32 +62,34 @@ impl Peer {
     }
 
     /// Asks the node for the state of its copy and of its route to the store. Returns `None` if it does not answer.
-    async fn describe(&mut self) -> Option<DescribeResponse> {
-        let described = timeout(DESCRIBE_TIMEOUT, self.client.describe(DescribeRequest {})).await;
+    async fn describe(&self) -> Option<DescribeResponse> {
+        let described = timeout(DESCRIBE_TIMEOUT, self.client.describe(Request::new(DescribeRequest {}))).await;
         Some(described.ok()?.ok()?.into_inner())
     }
 }
 
 impl GuardedMetadata {
     /// Returns a connection that opens on first use, or `None` if the address is invalid.
-    fn connect(&self, peers: &Peers, node: Option<NodeId>, address: &str) -> Option<Peer> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .ok()?
-            .connect_timeout(DESCRIBE_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE);
-
-        let credentials = self.credentials(peers.secret.clone());
-        let headers = node.map_or_else(|| credentials.to_any_node(), |node| credentials.to(node));
-        let client = MetadataPeerClient::with_interceptor((peers.dial)(&endpoint), headers);
-        Some(Peer { node, address: address.to_owned(), client: client.max_decoding_message_size(MAX_RESPONSE_BYTES) })
+    fn connect(&self, network: &dyn Network, node: Option<NodeId>, address: &str) -> Option<Peer> {
+        Some(Peer { node, address: address.to_owned(), client: network.connect(self, node, address)? })
     }
 
     /// Runs the relay and the exchange of copies forever. Calls `on_addresses` whenever the addresses of the other
     /// shard-nodes in the cluster map have changed.
     pub async fn follow_peers(self, peers: Peers, on_addresses: impl Fn(&[String]) + Send + Sync) {
-        self.relay().peers.get_or_init(|| peers.clone());
-        tokio::join!(self.relay().probe(), self.exchange_copies(peers, on_addresses));
+        let seeds = peers.seeds.clone();
+        self.follow_peers_over(Arc::new(peers), seeds, on_addresses).await;
+    }
+
+    /// Like [`Self::follow_peers`], for any network.
+    pub(crate) async fn follow_peers_over(
+        self,
+        network: Arc<dyn Network>,
+        seeds: Vec<String>,
+        on_addresses: impl Fn(&[String]) + Send + Sync,
+    ) {
+        self.relay().network.get_or_init(|| network.clone());
+        tokio::join!(self.relay().probe(), self.exchange_copies(&*network, &seeds, on_addresses));
     }
 
     /// Describes the problem if this process has no connection of its own to the store.
@@ -116,11 +104,11 @@ impl GuardedMetadata {
 
     /// Runs one round of the exchange every 500 ms, each with the next few nodes. A process that needs a majority asks
     /// all nodes, because the answer of an earlier round may predate a revocation.
-    async fn exchange_copies(&self, peers: Peers, on_addresses: impl Fn(&[String])) {
+    async fn exchange_copies(&self, network: &dyn Network, seeds: &[String], on_addresses: impl Fn(&[String])) {
         let mut connections: BTreeMap<NodeId, Peer> = BTreeMap::new();
         let mut known = BTreeMap::new();
         // Start at a random node, so that the processes do not all ask the same ones.
-        let mut rotation = usize::from(random_u64() as u16);
+        let mut rotation = usize::from(self.relay().process as u16);
         loop {
             // Report changes of the other nodes' addresses.
             let (_, in_map) = self.node_addresses();
@@ -130,7 +118,7 @@ impl GuardedMetadata {
             known = in_map;
 
             connections.retain(|node, peer| known.get(node) == Some(&peer.address));
-            let candidates = self.nodes_to_ask(&known, &peers.seeds);
+            let candidates = self.nodes_to_ask(&known, seeds);
 
             // The current relay comes first, so it stays selected while it works. The other nodes take turns.
             let mut round = Vec::from_iter(self.relay().route().into_peer());
@@ -139,7 +127,7 @@ impl GuardedMetadata {
                 rotation += 1;
                 let (node, address) = candidates[rotation % candidates.len()];
                 let open = node.and_then(|node| connections.get(&node).cloned());
-                let Some(peer) = open.or_else(|| self.connect(&peers, node, address)) else { continue };
+                let Some(peer) = open.or_else(|| self.connect(network, node, address)) else { continue };
                 if round.iter().any(|other| other.is_same(&peer)) {
                     continue;
                 }
@@ -151,7 +139,7 @@ impl GuardedMetadata {
                 round.push(peer);
             }
 
-            tokio::join!(self.run_round(&peers, round), sleep(ROUND_EVERY));
+            tokio::join!(self.run_round(network, round), sleep(ROUND_EVERY));
         }
     }
 
@@ -170,8 +158,8 @@ impl GuardedMetadata {
     }
 
     /// Exchanges copies with the nodes. Then selects the first of them that reaches the store as the relay.
-    async fn run_round(&self, peers: &Peers, round: Vec<Peer>) {
-        let results = join_all(round.iter().map(|peer| self.exchange(peers, peer.clone()))).await;
+    async fn run_round(&self, network: &dyn Network, round: Vec<Peer>) {
+        let results = join_all(round.iter().map(|peer| self.exchange(network, peer))).await;
         let mut relay = None;
         let mut vouchers = BTreeSet::new();
         for (peer, theirs) in round.into_iter().zip(results) {
@@ -184,7 +172,7 @@ impl GuardedMetadata {
             }
         }
 
-        self.try_confirm(peers, &vouchers).await;
+        self.try_confirm(network, &vouchers).await;
         let has_lost_last_route = self.relay().fall_back(relay);
         if has_lost_last_route {
             self.announce_copy();
@@ -193,27 +181,27 @@ impl GuardedMetadata {
 
     /// Takes the node's copy or passes this process's copy, whichever is newer. Returns what the node said before
     /// that, or `None` if it does not answer.
-    async fn exchange(&self, peers: &Peers, mut peer: Peer) -> Option<DescribeResponse> {
+    async fn exchange(&self, network: &dyn Network, peer: &Peer) -> Option<DescribeResponse> {
         let described = peer.describe().await?;
         let theirs = Stamp::of(&described);
         if theirs.is_ahead_of(self.stamp()) {
-            self.pull_copy(&mut peer, theirs).await?;
+            self.pull_copy(peer, theirs).await?;
         } else if described.is_offline && described.instance == self.instance() && self.stamp().is_ahead_of(theirs) {
-            self.offer_copy(peers, &mut peer, theirs).await;
+            self.offer_copy(network, peer, theirs).await;
         }
         Some(described)
     }
 
     /// Takes a node's newer copy, unless the store's watch delivers the changes first. Returns `None` if the node does
     /// not answer.
-    async fn pull_copy(&self, peer: &mut Peer, theirs: Stamp) -> Option<()> {
+    async fn pull_copy(&self, peer: &Peer, theirs: Stamp) -> Option<()> {
         sleep(WATCH_DELAY).await;
         let known = self.stamp();
         if !theirs.is_ahead_of(known) {
             return Some(());
         }
 
-        let request = ReadCopyRequest { known: Some(known.into()) };
+        let request = Request::new(ReadCopyRequest { known: Some(known.into()) });
         let Ok(Ok(copy)) = timeout(COPY_TIMEOUT, peer.client.read_copy(request)).await else { return None };
         self.learn_copy(copy.into_inner()).await;
         Some(())
@@ -221,10 +209,10 @@ impl GuardedMetadata {
 
     /// Passes this process's copy to a node that is behind. The node cannot ask a router for it, and a node that has lost
     /// its copy knows no address at all. The next round repeats an offer that fails.
-    async fn offer_copy(&self, peers: &Peers, peer: &mut Peer, theirs: Stamp) {
+    async fn offer_copy(&self, network: &dyn Network, peer: &Peer, theirs: Stamp) {
         let has_copy = theirs != Stamp::default();
-        if has_copy || self.may_replace_lost_copy(peers).await {
-            let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(self.copy_for(theirs))).await;
+        if has_copy || self.may_replace_lost_copy(network).await {
+            let _ = timeout(COPY_TIMEOUT, peer.client.offer_copy(Request::new(self.copy_for(theirs)))).await;
         }
     }
 }

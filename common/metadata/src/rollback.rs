@@ -24,6 +24,7 @@ mod exchange;
 mod file;
 mod frozen;
 mod guard;
+mod host;
 mod keeper;
 mod own_claim;
 mod repair;

@@ -222,6 +222,7 @@ impl Watcher {
     ) -> Result<Interruption, ReceiverDropped> {
         loop {
             let change = tokio::select! {
+                biased;
                 () = self.sender.closed() => return Err(ReceiverDropped),
                 change = changes.next() => change,
             };

@@ -5,7 +5,7 @@
 //! is not newer. A revocation waits until a majority has saved it (`saved_tokens`), so one node is in both majorities. A
 //! single running node proves nothing, because it may have been cut off.
 
-use super::{Occupant, Peers};
+use super::{Network, Occupant};
 use crate::GuardedMetadata;
 use crate::rollback::Stamp;
 use crate::timers::DESCRIBE_TIMEOUT;
@@ -49,27 +49,27 @@ impl GuardedMetadata {
 
     /// Confirms this process's copy if the store or enough nodes show that it is recent. `vouchers` has the nodes that
     /// have vouched for it in one round.
-    pub(super) async fn try_confirm(&self, peers: &Peers, vouchers: &BTreeSet<NodeId>) {
+    pub(super) async fn try_confirm(&self, network: &dyn Network, vouchers: &BTreeSet<NodeId>) {
         if self.is_confirmed() {
             return;
         }
 
         let is_recent = self.has_read_store() || self.is_majority(vouchers);
-        if is_recent && !self.is_address_taken(peers).await {
+        if is_recent && !self.is_address_taken(network).await {
             self.relay().confirmation.0.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether this process's copy may replace one that a node has lost. That node may have saved a revocation, and it
     /// will confirm the copies of others. The store or a majority without it must therefore vouch for this copy now.
-    pub(super) async fn may_replace_lost_copy(&self, peers: &Peers) -> bool {
+    pub(super) async fn may_replace_lost_copy(&self, network: &dyn Network) -> bool {
         if self.has_read_store() && self.relay().reaches_store() == Some(true) {
             return true;
         }
 
         let (_, others) = self.node_addresses();
         let answers = others.into_iter().map(|(node, address)| async move {
-            let described = self.connect(peers, Some(node), &address)?.describe().await?;
+            let described = self.connect(network, Some(node), &address)?.describe().await?;
             self.is_vouched_for_by(&described).then_some(node)
         });
         let vouchers = join_all(answers).await.into_iter().flatten().collect();
@@ -87,8 +87,8 @@ impl GuardedMetadata {
 
     /// Whether another process answers at this node's address. A second process with the same node id would make the
     /// peers close their links to the first one.
-    async fn is_address_taken(&self, peers: &Peers) -> bool {
+    async fn is_address_taken(&self, network: &dyn Network) -> bool {
         let (Some(own), _) = self.node_addresses() else { return false };
-        self.ask_occupant(peers, &own, DESCRIBE_TIMEOUT).await == Occupant::Duplicate
+        self.ask_occupant(network, &own, DESCRIBE_TIMEOUT).await == Occupant::Duplicate
     }
 }

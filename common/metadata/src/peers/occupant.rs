@@ -1,10 +1,11 @@
 //! Finds out whether another process runs as this shard-node, for example on a clone of its machine.
 
-use super::Peers;
+use super::Network;
 use crate::GuardedMetadata;
 use fulcrum_api::wire::internal::DescribeRequest;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::Request;
 
 /// What a shard-node finds when it calls its own id at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,15 +23,15 @@ pub enum Occupant {
 impl GuardedMetadata {
     /// Calls this shard-node's own id at `address`. [`Self::follow_peers`] must be running.
     pub async fn occupant_of(&self, address: &str, time_limit: Duration) -> Occupant {
-        match self.relay().peers.get() {
-            Some(peers) => self.ask_occupant(peers, address, time_limit).await,
+        match self.relay().network.get() {
+            Some(network) => self.ask_occupant(&**network, address, time_limit).await,
             None => Occupant::Silent,
         }
     }
 
-    pub(super) async fn ask_occupant(&self, peers: &Peers, address: &str, time_limit: Duration) -> Occupant {
-        let Some(mut peer) = self.connect(peers, self.own_node(), address) else { return Occupant::Absent };
-        match timeout(time_limit, peer.client.describe(DescribeRequest {})).await {
+    pub(super) async fn ask_occupant(&self, network: &dyn Network, address: &str, time_limit: Duration) -> Occupant {
+        let Some(peer) = self.connect(network, self.own_node(), address) else { return Occupant::Absent };
+        match timeout(time_limit, peer.client.describe(Request::new(DescribeRequest {}))).await {
             Ok(Ok(found)) if found.get_ref().process == self.relay().process => Occupant::ThisProcess,
             Ok(Ok(_)) => Occupant::Duplicate,
             Ok(Err(_)) => Occupant::Absent,

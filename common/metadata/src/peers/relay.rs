@@ -9,7 +9,7 @@
 //! | `Lost` | the last probe has failed, and none of the nodes just asked reaches the store |
 
 use super::confirmation::Confirmation;
-use super::{Peer, Peers};
+use super::{Network, Peer};
 use crate::timers::{CALL_TIMEOUT, PROBE_EVERY};
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
@@ -17,7 +17,6 @@ use crate::{
 };
 use async_trait::async_trait;
 use fulcrum_api::wire::internal::{RelayWatchRequest, Relayed};
-use fulcrum_os::entropy::random_u64;
 use fulcrum_types::codec;
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
@@ -26,10 +25,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use tonic::Request;
 
 /// The path of calls to the store.
 #[derive(Clone)]
-#[expect(clippy::large_enum_variant, reason = "a process has only one route")]
 pub(super) enum Route {
     Direct,
     Through(Peer),
@@ -56,7 +55,7 @@ pub(crate) struct Relay {
     /// Whether this process may serve from its copy of the metadata while no route works.
     pub(super) confirmation: Confirmation,
     /// How this process reaches the shard-nodes. It is set when the exchange of copies starts.
-    pub(super) peers: OnceLock<Peers>,
+    pub(super) network: OnceLock<Arc<dyn Network>>,
     /// The result of the latest probe.
     last_probe: watch::Sender<Option<Result<(), String>>>,
     /// Every notification ends the open watches, because a watch on a failed route can stay silent for 15 s.
@@ -64,13 +63,13 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) fn new(direct: Arc<dyn Metadata>, root: String) -> Self {
+    pub(crate) fn new(direct: Arc<dyn Metadata>, root: String, process: u64) -> Self {
         Self {
             direct,
             root,
-            process: random_u64(),
+            process,
             confirmation: Confirmation::default(),
-            peers: OnceLock::new(),
+            network: OnceLock::new(),
             last_probe: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),
         }
@@ -163,14 +162,14 @@ pub(super) fn relayed(value: &impl Serialize) -> Relayed {
 
 impl Peer {
     /// Relays one call. If the response is lost, a write has an unknown outcome.
-    async fn call<T: DeserializeOwned>(mut self, call: Call) -> Result<T, MetadataError> {
+    async fn call<T: DeserializeOwned>(self, call: Call) -> Result<T, MetadataError> {
         let is_read = matches!(call, Call::Get(_) | Call::List(_) | Call::Counter(_) | Call::Space);
         let lost = |reason: &str| {
             let reason = format!("no response from the relay {}: {reason}", self.address);
             if is_read { MetadataError::Unavailable(reason) } else { MetadataError::Unknown(reason) }
         };
 
-        match timeout(CALL_TIMEOUT, self.client.relay(relayed(&call))).await {
+        match timeout(CALL_TIMEOUT, self.client.relay(Request::new(relayed(&call)))).await {
             Ok(Ok(response)) => codec::decode_versioned(&response.get_ref().encoded)
                 .unwrap_or_else(|error| Err(lost(&error.to_string()))),
             Ok(Err(status)) => Err(lost(status.message())),
@@ -178,9 +177,9 @@ impl Peer {
         }
     }
 
-    async fn watch(mut self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+    async fn watch(self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
         let request = RelayWatchRequest { prefix: prefix.to_owned(), from: from.0 };
-        let Ok(Ok(changes)) = timeout(CALL_TIMEOUT, self.client.relay_watch(request)).await else {
+        let Ok(Ok(changes)) = timeout(CALL_TIMEOUT, self.client.relay_watch(Request::new(request))).await else {
             let reason = format!("the relay {} cannot open a watch", self.address);
             return Err(MetadataError::Unavailable(reason));
         };

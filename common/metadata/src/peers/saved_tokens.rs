@@ -73,7 +73,8 @@ impl GuardedMetadata {
     /// Returns only when `node` has saved the token table of this revision, or a later one.
     async fn wait_until_saved(&self, node: NodeId, address: &str, revision: Revision) {
         // A node that cannot be asked never counts. The caller's deadline ends the wait.
-        let Some(mut peer) = self.relay().peers.get().and_then(|peers| self.connect(peers, Some(node), address)) else {
+        let network = self.relay().network.get();
+        let Some(peer) = network.and_then(|network| self.connect(&**network, Some(node), address)) else {
             return std::future::pending().await;
         };
 

@@ -6,6 +6,7 @@
 //! A caller borrows the node's credentials for the store, which other applications may share. It can therefore renew
 //! and revoke only leases that it got from this relay, and it cannot change the tokens or repair the store.
 
+use super::network::RelayedEvents;
 use super::relay::{Call, relayed};
 use crate::{GuardedMetadata, LeaseId, Metadata, MetadataError, Op, Revision};
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeer;
@@ -15,7 +16,6 @@ use fulcrum_api::wire::internal::{
 use fulcrum_cluster::limits::MAX_NODES;
 use fulcrum_types::codec;
 use futures::StreamExt;
-use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -139,7 +139,7 @@ fn unavailable(error: impl ToString) -> Status {
 
 #[tonic::async_trait]
 impl MetadataPeer for MetadataPeerService {
-    type RelayWatchStream = BoxStream<'static, Result<Relayed, Status>>;
+    type RelayWatchStream = RelayedEvents;
 
     async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         let relay = self.metadata.relay();

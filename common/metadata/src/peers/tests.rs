@@ -6,6 +6,7 @@ use crate::{
     Revision, TxnOutcome, WatchStream, store_file,
 };
 use async_trait::async_trait;
+use fulcrum_api::secret::Internal;
 use fulcrum_api::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::{ClusterId, NodeInfo};
@@ -19,6 +20,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Endpoint;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -456,9 +458,9 @@ async fn a_node_that_reaches_the_store_ignores_an_offered_copy() {
     let repairs = Op::put("/fulcrum/test/repairs", "1");
     forger.txn(Vec::new(), vec![repairs]).await.unwrap();
     let forger = Process::start(&forger, None, false).await;
-    let mut peer = forger.guarded.connect(&peers_of(Vec::new()), None, &node.address).unwrap();
+    let peer = forger.guarded.connect(&peers_of(Vec::new()), None, &node.address).unwrap();
     let copy = forger.guarded.copy_for(Stamp::default());
-    peer.client.offer_copy(copy).await.unwrap();
+    peer.client.offer_copy(Request::new(copy)).await.unwrap();
     node.guarded.list("/fulcrum/test/").await.unwrap();
     assert_eq!(node.guarded.rollback(), None);
 }

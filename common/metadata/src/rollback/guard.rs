@@ -18,11 +18,12 @@ mod check;
 
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
+use super::host::{Host, SystemHost};
 use super::keeper::Keeper;
 use super::own_claim::OwnClaim;
 use super::repair::{Repair, repair};
 use super::saved::mark_revision;
-use super::{Keys, file, find, revision_of};
+use super::{Keys, find, revision_of};
 use crate::peers::Relay;
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
@@ -57,6 +58,7 @@ pub(super) struct GuardState {
     pub(super) keys: Keys,
     /// The shard-node and its data directory. `None` for routers and coordinators, which keep the copy only in memory.
     pub(super) node: Option<(NodeId, PathBuf)>,
+    pub(super) host: Arc<dyn Host>,
     pub(super) memory: Mutex<KnownState>,
     mode: Mutex<Mode>,
     claim: Mutex<OwnClaim>,
@@ -95,6 +97,30 @@ pub(super) struct KnownState {
     pub(super) bound_instance: Bytes,
 }
 
+impl KnownState {
+    /// Reads what a node has saved in its data directory.
+    fn read(host: &dyn Host, data_dir: &Path, keys: &Keys) -> Self {
+        match host.read_copy(data_dir) {
+            Ok(Some((witness, copy))) => {
+                let saved_tokens = copy.tokens_revision(keys);
+                let saved_cluster_size = copy.cluster_size(keys);
+                Self { copy, witness, saved_tokens, saved_cluster_size, ..Self::default() }
+            }
+            Ok(None) => Self::default(),
+            Err(error) => {
+                let path = data_dir.display();
+                tracing::error!(
+                    %path,
+                    %error,
+                    "cannot read the local copy of the metadata; cannot detect a rollback that happened before \
+                     this start"
+                );
+                Self::default()
+            }
+        }
+    }
+}
+
 /// The result of the latest check. It decides what serves the calls.
 #[derive(Clone)]
 enum Mode {
@@ -114,33 +140,14 @@ impl GuardedMetadata {
     /// Wraps `store` for a router or coordinator.
     #[must_use]
     pub fn new(store: Arc<dyn Metadata>, cluster: &ClusterId) -> Self {
-        Self::with(store, cluster, None, KnownState::default())
+        Self::with(store, cluster, None, Arc::new(SystemHost))
     }
 
     /// Wraps `store` for a shard-node, which keeps a copy of the metadata in its data directory. Blocks while it reads
     /// the copy from disk.
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
-        let memory = match file::read(data_dir) {
-            Ok(Some((witness, copy))) => {
-                let keys = Keys::of(cluster);
-                let saved_tokens = copy.tokens_revision(&keys);
-                let saved_cluster_size = copy.cluster_size(&keys);
-                KnownState { copy, witness, saved_tokens, saved_cluster_size, ..KnownState::default() }
-            }
-            Ok(None) => KnownState::default(),
-            Err(error) => {
-                let path = data_dir.display();
-                tracing::error!(
-                    %path,
-                    %error,
-                    "cannot read the local copy of the metadata; cannot detect a rollback that happened before \
-                     this start"
-                );
-                KnownState::default()
-            }
-        };
-        Self::with(store, cluster, Some((node, data_dir.to_owned())), memory)
+        Self::with(store, cluster, Some((node, data_dir.to_owned())), Arc::new(SystemHost))
     }
 
     /// Whether this process has compared its copy with the store.
@@ -148,22 +155,24 @@ impl GuardedMetadata {
         !matches!(*self.shared.mode.lock(), Mode::Unchecked)
     }
 
-    /// Builds the state for both kinds of processes. `memory` is what the process has read from its disk.
-    fn with(
+    /// Builds the state for both kinds of processes.
+    pub(super) fn with(
         store: Arc<dyn Metadata>,
         cluster: &ClusterId,
         node: Option<(NodeId, PathBuf)>,
-        memory: KnownState,
+        host: Arc<dyn Host>,
     ) -> Self {
-        // Only a node has a claim. The empty key matches no key of the store.
         let keys = Keys::of(cluster);
+        let memory = node.as_ref().map(|(_, data_dir)| KnownState::read(&*host, data_dir, &keys)).unwrap_or_default();
+        // Only a node has a claim. The empty key matches no key of the store.
         let claimed = node.as_ref().map_or_else(String::new, |(node, _)| keys.claim(*node));
 
         let shared = GuardState {
-            store: Arc::new(Relay::new(store, keys.root.clone())),
+            store: Arc::new(Relay::new(store, keys.root.clone(), host.random())),
             cluster: cluster.clone(),
             keys,
             node,
+            host,
             memory: Mutex::new(memory),
             mode: Mutex::new(Mode::Unchecked),
             claim: Mutex::new(OwnClaim::new(claimed)),

@@ -10,10 +10,9 @@
 use super::copy::StoreCopy;
 use super::guard::GuardState;
 use super::saved::mark_revision;
-use super::{file, parse_counter, revision_of};
+use super::{parse_counter, revision_of};
 use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
-use fulcrum_os::entropy::random_u64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -129,7 +128,7 @@ fn witnesses_after(shared: &GuardState, revision: Revision) -> usize {
 /// Spreads the increments of a large cluster over time, so that the later nodes see those of the earlier ones.
 fn random_delay(shared: &GuardState) -> Duration {
     let extra_nodes = witnesses_after(shared, Revision::ABSENT).saturating_sub(WITNESSES_PER_CHANGE) as u64;
-    Duration::from_millis(random_u64() % (extra_nodes * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
+    Duration::from_millis(shared.host.random() % (extra_nodes * SPREAD_PER_NODE_MS).clamp(1, SPREAD_MAX_MS))
 }
 
 /// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
@@ -168,9 +167,8 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
 
 /// Writes the copy to disk if it has changed, on another thread.
 pub(super) async fn save_copy(shared: &Arc<GuardState>) {
-    let shared = shared.clone();
-    // `save_copy_blocking` logs its errors.
-    let _ = tokio::task::spawn_blocking(move || save_copy_blocking(&shared)).await;
+    let state = shared.clone();
+    shared.host.run_blocking(Box::new(move || save_copy_blocking(&state))).await;
 }
 
 /// Writes the copy to disk if it has changed. Blocks.
@@ -189,7 +187,7 @@ fn save_copy_blocking(shared: &GuardState) {
         memory.clone()
     };
 
-    if let Err(error) = file::write(data_dir, memory.witness, &memory.copy) {
+    if let Err(error) = shared.host.write_copy(data_dir, memory.witness, &memory.copy) {
         shared.memory.lock().is_unsaved = true;
         let path = data_dir.display();
         tracing::error!(

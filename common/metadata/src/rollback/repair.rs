@@ -63,6 +63,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
     // The lease blocks other changes. The repair stops if it loses the lease.
     let lease = store.grant_lease(REPAIR_LEASE).await?;
     let repaired = tokio::select! {
+        biased;
         repaired = write_back(store, keys, &saved, lease) => repaired,
         () = keep_lease_alive(store, lease) => Err(interrupted()),
     };
