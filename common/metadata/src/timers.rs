@@ -33,6 +33,8 @@ pub(crate) const SAVE_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum time from a change to the increment of the witness.
 pub(crate) const WITNESS_PAUSE: Duration = Duration::from_millis(200);
 
+/// Pause before a process tries again to write the rollback mark.
+pub(crate) const MARK_RETRY: Duration = Duration::from_secs(1);
 /// Duration of the repair's lease. If the repair dies, groups cannot fail over for up to this long.
 pub(crate) const REPAIR_LEASE: Duration = Duration::from_secs(10);
 /// Pause between two renewals of the repair's lease.

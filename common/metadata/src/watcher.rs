@@ -130,6 +130,8 @@ impl Watcher {
 
             self.reported.retain(|key, _| copy.entries.binary_search_by(|found| found.key.cmp(key)).is_ok());
             self.report_all(&copy, Source::Copy).await?;
+            // The copy can come from a check during the start. Without a watch of the store, nothing else saves it.
+            guarded.save_copy().await;
         }
     }
 

@@ -164,6 +164,11 @@ impl GuardedMetadata {
         self.shared.memory.lock().copy.listing()
     }
 
+    /// Writes a node's copy to its disk, if it has changed.
+    pub(crate) async fn save_copy(&self) {
+        save_copy(&self.shared).await;
+    }
+
     /// Returns the keys with a prefix in this process's copy.
     pub(crate) fn copy_of(&self, prefix: &str) -> Vec<KeyValue> {
         self.shared.memory.lock().copy.with_prefix(prefix).cloned().collect()
@@ -195,7 +200,7 @@ impl GuardedMetadata {
             return;
         }
         self.announce_copy();
-        save_copy(&self.shared).await;
+        self.save_copy().await;
         // The store's watch has missed these changes, so it is probably broken. End it only now, because a watch that
         // ends writes an unsaved copy on the event loop's thread.
         self.relay().end_watches();

@@ -23,6 +23,7 @@ use super::copy::StoreCopy;
 use super::saved::{Mark, SavedCopy};
 use super::{Keys, key_of, revision_of};
 use crate::cluster_store::configuration_from;
+use crate::timers::MARK_RETRY;
 use crate::{
     Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent, WatchStream,
 };
@@ -31,6 +32,7 @@ use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::time::Instant;
 
 /// A detected rollback of the metadata store. It holds the copy of the metadata that callers read until the store is
 /// repaired.
@@ -47,6 +49,7 @@ pub(super) struct Rollback {
     copy: StoreCopy,
     /// Set when the rollback mark in the store may have changed. The next call then checks the store again.
     is_stale: AtomicBool,
+    detected_at: Instant,
 }
 
 /// What a caller's comparison means during a rollback.
@@ -71,7 +74,14 @@ impl Rollback {
 
     /// Creates a rollback that has no mark in the store yet. Only this process knows about it.
     pub(super) fn unmarked(reason: String, copy: StoreCopy) -> Self {
-        Self { reason, is_other_cluster: false, mark: None, copy, is_stale: AtomicBool::new(false) }
+        Self {
+            reason,
+            is_other_cluster: false,
+            mark: None,
+            copy,
+            is_stale: AtomicBool::new(false),
+            detected_at: Instant::now(),
+        }
     }
 
     /// Creates the state for a store that holds another cluster of the same name. It is never marked.
@@ -82,18 +92,23 @@ impl Rollback {
         }
     }
 
-    /// Returns the revision of the mark, or [`Revision::ABSENT`] if the store is not marked.
-    pub(super) fn marked_at(&self) -> Revision {
-        self.mark.as_ref().map_or(Revision::ABSENT, |(_, marked_at)| *marked_at)
+    /// Whether `found` is the mark of this rollback. After a second restore, another mark can have the same revision.
+    pub(super) fn has_mark(&self, found: Option<KeyValue>) -> bool {
+        let (Some((mark, marked_at)), Some(found)) = (&self.mark, found) else { return false };
+        found.mod_revision == *marked_at
+            && serde_json::from_slice(&found.value).is_ok_and(|stored: Mark| stored == *mark)
     }
 
     /// Whether the store has the mark of this rollback. Otherwise only this process knows about it.
     pub(super) fn is_marked(&self) -> bool {
-        self.marked_at() != Revision::ABSENT
+        self.mark.is_some()
     }
 
+    /// Whether the next call must check the store again. Without a mark, that is due after 1 s. A watch cannot decide
+    /// that, because a starting process has none.
     pub(super) fn is_stale(&self) -> bool {
-        self.is_stale.load(Ordering::Relaxed)
+        let is_retry_due = !self.is_marked() && self.detected_at.elapsed() >= MARK_RETRY;
+        is_retry_due || self.is_stale.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_stale(&self) {

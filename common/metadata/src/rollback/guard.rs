@@ -25,6 +25,7 @@ use super::repair::{Repair, repair};
 use super::saved::mark_revision;
 use super::{Keys, find, revision_of};
 use crate::peers::Relay;
+use crate::timers::MARK_RETRY;
 use crate::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, StoreMember, StoreSpace, TxnOutcome,
     WatchError, WatchEvent, WatchStream,
@@ -42,8 +43,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// Retry interval for writing the rollback mark to the store.
-const MARK_RETRY: Duration = Duration::from_secs(1);
+const RESTORED_STORE_APPLIED: &str = "the store was restored from an older state; read the current state, then retry";
 
 /// A metadata store that is checked for rollbacks. Clones share their state.
 #[derive(Clone)]
@@ -226,13 +226,13 @@ impl GuardState {
         self: Arc<Self>,
         rollback: Arc<Rollback>,
         from: Revision,
+        keeper: Option<Keeper>,
     ) -> Result<WatchStream, MetadataError> {
         if !rollback.is_marked() {
-            return Ok(Self::watch_until_retry(rollback));
+            return Ok(Self::watch_until_retry());
         }
 
         let changes = rollback.watch(&*self.store, self.keys.clone(), from).await?;
-        let keeper = Keeper::start(&self);
         let learned = changes.inspect(move |change| {
             // The keeper writes the copy to disk for as long as the watch lasts.
             let _owned_by_stream = &keeper;
@@ -245,13 +245,22 @@ impl GuardState {
 
     /// Returns a placeholder watch that ends with an error after 1 s. The error makes the caller read again, and that
     /// read retries writing the rollback mark.
-    fn watch_until_retry(rollback: Arc<Rollback>) -> WatchStream {
-        let end = async move {
+    fn watch_until_retry() -> WatchStream {
+        let end = async {
             tokio::time::sleep(MARK_RETRY).await;
-            rollback.set_stale();
             Err(WatchError::Unavailable("the rollback is not yet recorded in the metadata store".into()))
         };
         stream::once(end).boxed()
+    }
+
+    /// Lists keys during a rollback, and adds their new values to this process's copy.
+    async fn list_during_rollback(&self, rollback: &Rollback, prefix: &str) -> Result<Listing, MetadataError> {
+        let listing = rollback.list(&*self.store, &self.keys, prefix).await?;
+        self.check_mark_unchanged(rollback).await?;
+        for entry in &listing.entries {
+            self.learn_change(entry);
+        }
+        Ok(listing)
     }
 
     /// Reads a key, and checks the store if the value is older than the known one.
@@ -279,6 +288,8 @@ impl GuardState {
     /// Applies a transaction, and checks the store if the outcome suggests a rollback.
     async fn apply(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         if let Some(rollback) = self.detect_rollback().await? {
+            // The transaction compares only the revision of the mark, which can recur after a second restore.
+            self.check_mark_unchanged(&rollback).await?;
             let outcome = rollback.txn(&*self.store, &self.keys, compare, ops).await?;
             if let TxnOutcome::Failed { .. } = outcome {
                 self.check_mark_unchanged(&rollback).await?;
@@ -286,13 +297,16 @@ impl GuardState {
             return Ok(outcome);
         }
 
-        // The additional comparison keeps the transaction out of a store that another process has marked.
+        // A put creates a revision, so a current store responds with a higher one than this process knows.
         let known = self.known_revision();
+        let has_put = ops.iter().any(|op| matches!(op, Op::Put { .. }));
+        let lowest = if has_put { known.next() } else { known };
+
+        // The additional comparison keeps the transaction out of a store that another process has marked.
         compare.push(self.mark_is_absent());
         let outcome = self.store.txn(compare, ops).await?;
-
         let is_suspect = match outcome {
-            TxnOutcome::Succeeded { revision } => revision < known,
+            TxnOutcome::Succeeded { revision } => revision < lowest,
             TxnOutcome::Failed { revision } => {
                 revision < known || mark_revision(&*self.store, &self.keys).await? != Revision::ABSENT
             }
@@ -301,11 +315,10 @@ impl GuardState {
             return Ok(outcome);
         }
 
-        // A transaction that has succeeded must not be reported as not applied, whatever the check finds.
         match (self.check().await, outcome) {
-            (Ok(Verdict::RolledBack(rollback)), TxnOutcome::Failed { .. }) => {
-                Err(MetadataError::RolledBack(rollback.explain()))
-            }
+            // The store has applied the transaction, but the saved copy lacks it. The caller must not rely on it.
+            (_, TxnOutcome::Succeeded { .. }) => Err(MetadataError::Unknown(RESTORED_STORE_APPLIED.to_owned())),
+            (Ok(Verdict::RolledBack(rollback)), _) => Err(MetadataError::RolledBack(rollback.explain())),
             _ => Ok(outcome),
         }
     }
@@ -313,7 +326,7 @@ impl GuardState {
     /// Fails if the rollback mark has changed, because the values that the caller just read could then be a mix of old
     /// and new state.
     async fn check_mark_unchanged(&self, rollback: &Rollback) -> Result<(), MetadataError> {
-        if !rollback.is_marked() || mark_revision(&*self.store, &self.keys).await? == rollback.marked_at() {
+        if !rollback.is_marked() || rollback.has_mark(self.store.get(&self.keys.mark()).await?) {
             return Ok(());
         }
         rollback.set_stale();
@@ -349,12 +362,7 @@ impl Metadata for GuardedMetadata {
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
         let shared = &self.shared;
         if let Some(rollback) = shared.detect_rollback().await? {
-            let listing = rollback.list(&*shared.store, &shared.keys, prefix).await?;
-            shared.check_mark_unchanged(&rollback).await?;
-            for entry in &listing.entries {
-                shared.learn_change(entry);
-            }
-            return Ok(listing);
+            return shared.list_during_rollback(&rollback, prefix).await;
         }
 
         // A partial listing needs the full check only if its revision is too old.
@@ -373,7 +381,7 @@ impl Metadata for GuardedMetadata {
                 listing.entries.retain(is_wanted);
                 Ok(listing)
             }
-            Verdict::RolledBack(rollback) => rollback.list(&*shared.store, &shared.keys, prefix).await,
+            Verdict::RolledBack(rollback) => shared.list_during_rollback(&rollback, prefix).await,
         }
     }
 
@@ -410,19 +418,21 @@ impl Metadata for GuardedMetadata {
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
+        // Only a watch of all keys can keep the copy current. Its keeper starts first, because the caller's listing must
+        // reach the disk even if the watch cannot open.
         let shared = self.shared.clone();
+        let is_of_all_keys = prefix == shared.keys.root;
+        let keeper = if is_of_all_keys { Keeper::start(&shared) } else { None };
         if let Some(rollback) = shared.detect_rollback().await? {
-            return shared.watch_during_rollback(rollback, from).await;
+            return shared.watch_during_rollback(rollback, from, keeper).await;
         }
 
-        // Only a watch of all keys can keep the copy current.
         let changes = shared.store.watch(prefix, from).await?;
-        if prefix != shared.keys.root {
+        if !is_of_all_keys {
             return Ok(changes);
         }
 
         // The stream owns the keeper, so the copy is written to disk for as long as the watch lasts.
-        let keeper = Keeper::start(&shared);
         let learned = changes.filter_map(move |change| {
             let _owned_by_stream = &keeper;
             std::future::ready(match change {

@@ -67,6 +67,11 @@ impl GuardState {
             }
 
             self.write_report(&saved, &listing).await?;
+
+            // A peer can have passed a newer copy meanwhile. The next attempt merges it.
+            if self.memory.lock().copy.version(&self.keys) != known.copy.version(&self.keys) {
+                continue;
+            }
             self.adopt_saved_copy(current);
             return Ok(self.enter_rollback(Rollback::of(saved)));
         }
@@ -186,14 +191,21 @@ impl GuardState {
 
     /// Replaces this process's copy with `current`: the copy saved in the rolled-back store, plus later changes. The
     /// process needs these changes if the store is restored a second time.
-    fn adopt_saved_copy(&self, current: StoreCopy) {
+    fn adopt_saved_copy(&self, mut current: StoreCopy) {
         let mut claim = self.claim.lock();
         if let Some(found) = current.get(claim.key()) {
             claim.record_revision(found);
         }
         drop(claim);
 
+        // The watch can have delivered changes that are newer than the listing. Only they exceed the copy's revision.
         let mut memory = self.memory.lock();
+        let saved = current.version(&self.keys);
+        if memory.copy.version(&self.keys) == saved {
+            for change in memory.copy.entries().filter(|entry| entry.mod_revision > saved.revision) {
+                current.put_newer(change);
+            }
+        }
         if memory.copy != current {
             memory.copy = current;
             self.note_change(&mut memory);
