@@ -35,8 +35,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
     let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
-    // The storage engine has a simulation of its own.
-    let bugs = planted::ALL.iter().filter(|bug| bug.part != "storage");
+    // The storage engine and the metadata crate have simulations of their own.
+    let bugs = planted::ALL.iter().filter(|bug| !["storage", "metadata"].contains(&bug.part));
     let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
 
     // A search can take minutes, so each result is printed at once.

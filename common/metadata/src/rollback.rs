@@ -30,6 +30,8 @@ mod own_claim;
 mod repair;
 mod saved;
 #[cfg(test)]
+mod simulation;
+#[cfg(test)]
 mod tests;
 
 pub(super) use exchange::Stamp;

@@ -418,8 +418,8 @@ impl Metadata for GuardedMetadata {
     }
 
     async fn watch(&self, prefix: &str, from: Revision) -> Result<WatchStream, MetadataError> {
-        // Only a watch of all keys can keep the copy current. Its keeper starts first, because the caller's listing must
-        // reach the disk even if the watch cannot open.
+        // Only a watch of all keys can keep the copy current. Its keeper starts first, because the caller's listing
+        // must reach the disk even if the watch cannot open.
         let shared = self.shared.clone();
         let is_of_all_keys = prefix == shared.keys.root;
         let keeper = if is_of_all_keys { Keeper::start(&shared) } else { None };
