@@ -11,7 +11,6 @@ use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
-use crate::internal_attempts::needs_internal_attempts;
 use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
@@ -25,7 +24,7 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
-use fulcrum_two_phase::{Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
+use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
     RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
@@ -268,7 +267,7 @@ impl Coordinator {
 
             // Commits on the same counter start in sequence.
             let _permits = self.0.counters.enter(&plan, until).await;
-            let reply = if needs_internal_attempts(&plan) {
+            let reply = if InternalAttempts::are_needed(&plan) {
                 Box::pin(self.run_internal_attempts(plan, until, trace)).await
             } else {
                 self.ask(ClientOperation::Commit(plan), until, trace).await

@@ -21,7 +21,8 @@
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
-//! makes the consistent cuts of backups. `invariants` checks the state after every step.
+//! makes the consistent cuts of backups. `internal_attempts` repeats commits of increments. `invariants` checks the
+//! state after every step.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
@@ -30,6 +31,7 @@ pub mod contract;
 mod core;
 pub mod cut;
 mod home;
+mod internal_attempts;
 mod invariants;
 mod look_up;
 mod outbox;
@@ -41,3 +43,4 @@ mod votes;
 
 pub use contract::*;
 pub use core::{TwoPhase, is_final};
+pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
