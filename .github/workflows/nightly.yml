@@ -17,14 +17,14 @@ jobs:
       fail-fast: false
       matrix:
         kind:
-          - --profile mixed
-          - --mode raft
-          - --mode paxos
-          - --mode leaderless
-          - --transactions
-          - --moves
-          - --applications
-          - --distant
+          - --kind default
+          - --kind raft
+          - --kind paxos
+          - --kind leaderless
+          - --kind transactions
+          - --kind moves
+          - --kind applications
+          - --with zones
     steps:
       - uses: actions/checkout@v5
         with:

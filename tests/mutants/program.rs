@@ -2,13 +2,14 @@
 //! workspace has this file as the program `mutants`, which `cargo xtask mutants` calls.
 
 use clap::Parser;
-use fulcrum_sim::sim::judge::UNDECIDED;
-use fulcrum_sim::sim::plan::PlanOptions;
-use fulcrum_sim::sim::pool::each;
-use fulcrum_sim::sim::run::{SeedReport, quiet_panics, run};
-use fulcrum_sim::sim::transactions;
+use fulcrum_sim::plan::PlanOptions;
+use fulcrum_sim::run::kinds::Kind;
+use fulcrum_sim::run::{SeedReport, pool, quiet_panics};
 use fulcrum_types::planted::{self, Bug};
 use std::process::ExitCode;
+
+/// The folder of the bugs. `CARGO_MANIFEST_DIR` names the original of the simulation, not its copy.
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../mutants");
 
 /// Plants bugs and counts the seeds that the simulation needs to find each.
 #[derive(Parser)]
@@ -23,9 +24,12 @@ struct Arguments {
     /// Run only bugs with this text in their names
     #[arg(long)]
     only: Option<String>,
-    /// Start with the seed that is known to find each bug; skip bugs that only golden scripts find
+    /// Start with the seed that is known to find each bug; skip bugs that only other tests find
     #[arg(long)]
     quick: bool,
+    /// Write the seed that finds each bug to its file in tests/mutants
+    #[arg(long)]
+    record: bool,
     /// Number of threads [default: number of processors]
     #[arg(long)]
     threads: Option<usize>,
@@ -34,72 +38,100 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
-    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
     // The storage engine has a simulation of its own.
     let bugs = planted::ALL.iter().filter(|bug| bug.part != "storage");
     let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
 
     // A search can take minutes, so each result is printed at once.
-    let mut killed = 0;
-    let mut survived = 0;
-    let mut hidden = 0;
+    let mut found = 0;
+    let mut missed = 0;
+    let mut not_found = 0;
     for bug in bugs {
-        if let (true, Some(why)) = (arguments.quick, bug.missed) {
-            hidden += 1;
-            println!("{}: found only by other tests: {why}", bug.name);
-            continue;
-        }
-        match hunt(bug, &arguments, threads.unwrap_or(2)) {
-            (Some(report), tried) => {
-                killed += 1;
-                let by = report.failure.map_or("", |f| f.property);
-                println!("{}: found by {by}, with seed {} ({tried} tried)", bug.name, report.seed);
+        let (report, tried) = search(bug, &arguments);
+        match (report, bug.missed) {
+            (Some(report), _) => {
+                found += 1;
+                let property = report.failure.map_or("", |failure| failure.property);
+                println!("{}: found by {property}, with seed {} ({tried} tried)", bug.name, report.seed);
+                if arguments.record {
+                    record_seed(bug, report.seed);
+                }
             }
-            (None, tried) if bug.missed.is_some() => {
-                hidden += 1;
-                let why = bug.missed.unwrap_or_default();
+            (None, Some(why)) => {
+                missed += 1;
                 println!("{}: found only by other tests ({tried} seeds): {why}", bug.name);
             }
-            (None, tried) => {
-                survived += 1;
+            (None, None) => {
+                not_found += 1;
                 println!("{}: NOT FOUND ({tried} seeds)", bug.name);
             }
         }
     }
-    println!("{killed} found by simulation, {hidden} only by other tests, {survived} not found");
-    println!("{killed} passed, {survived} failed");
-    if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+
+    println!("{found} found by simulation, {missed} only by other tests, {not_found} not found");
+    println!("{found} passed, {not_found} failed");
+    if not_found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns the kind of run that executes the code of a bug.
+fn kind_of(bug: &Bug) -> Kind {
+    match bug.part {
+        "leaderless" | "leaderless-node" => Kind::Leaderless,
+        "participant" | "coordinator" | "limited-locks" => Kind::Transactions,
+        "applications" | "increments" => Kind::Applications,
+        "moves" => Kind::Moves,
+        _ => Kind::Default,
+    }
 }
 
 /// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
-fn hunt(bug: &Bug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
-    let first = bug.seed.filter(|_| arguments.quick);
-    let fresh = arguments.start..arguments.start + arguments.seeds;
-    let seeds: Vec<u64> = first.into_iter().chain(fresh).collect();
-    let mut found = None;
-    let mut tried = 0;
-    let mode = if bug.part.starts_with("leaderless") { Some("leaderless") } else { bug.mode };
-    let choice = PlanOptions {
-        mode: mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
-        transactions: ["participant", "coordinator"].contains(&bug.part),
-        moves: bug.part == "moves",
-        applications: bug.part == "applications",
+fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
+    if arguments.quick && bug.missed.is_some() {
+        return (None, 0);
+    }
+
+    let options = PlanOptions {
+        mode: bug.mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
+        with: bug.with.unwrap_or_default().parse().expect("the features of a bug must exist"),
         ..PlanOptions::default()
     };
-    let one = |seed| {
+    let run = |seed: u64| {
         let _active = planted::activate(bug.name);
-        run(seed, choice, false)
+        kind_of(bug).run(seed, options, false)
     };
-    each(&seeds, threads, one, |report| {
-        tried += 1;
-        if report
-            .failure
-            .as_ref()
-            .is_some_and(|f| f.property != UNDECIDED && f.property != transactions::judge::UNDECIDED)
-        {
-            found = Some(report);
+
+    // The recorded seed runs alone, so that no other seed can finish first and replace it.
+    let recorded = Vec::from_iter(bug.seed.filter(|_| arguments.quick));
+    let others = Vec::from_iter(arguments.start..arguments.start + arguments.seeds);
+    let mut found = None;
+    let mut tried = 0;
+    for seeds in [recorded, others] {
+        pool::each(&seeds, arguments.threads.unwrap_or_else(pool::processors), &run, |report: SeedReport| {
+            tried += 1;
+            if report.failure.as_ref().is_some_and(|failure| !failure.is_undecided()) {
+                found = Some(report);
+            }
+            found.is_none()
+        });
+        if found.is_some() {
+            break;
         }
-        found.is_none()
-    });
+    }
     (found, tried)
+}
+
+/// Replaces the line `seed` or `missed` of a bug.
+fn record_seed(bug: &Bug, seed: u64) {
+    let path = format!("{FOLDER}/{}.txt", bug.part);
+    let text = std::fs::read_to_string(&path).expect("the file of a bug must be readable");
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let start = 1 + lines.iter().position(|line| *line == format!("bug {}", bug.name)).expect("the bug must exist");
+
+    let is_result = |line: &String| line.starts_with("seed ") || line.starts_with("missed ");
+    let existing = lines[start..].iter().take_while(|line| !line.starts_with("bug ")).position(is_result);
+    match existing {
+        Some(offset) => lines[start + offset] = format!("seed {seed}"),
+        None => lines.insert(start, format!("seed {seed}")),
+    }
+    std::fs::write(&path, lines.join("\n") + "\n").expect("the file of a bug must be writable");
 }

@@ -12,6 +12,8 @@ pub struct Bug {
     pub part: &'static str,
     /// The replication mode in which the simulation finds the bug.
     pub mode: Option<&'static str>,
+    /// The features that the simulation needs to find the bug, separated by commas.
+    pub with: Option<&'static str>,
     /// A seed that finds the bug.
     pub seed: Option<u64>,
     /// Why the simulation misses the bug.

@@ -92,12 +92,9 @@ enum Command {
         cargo xtask sim --release --seeds 10000   10,000 seeds, in an optimised build\n  \
         cargo xtask sim --seed 42                 replay one seed. Each seed always gives the same trace hash\n  \
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
-        cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
-        cargo xtask sim --moves --seeds 5000      with slot moves: keyspaces grow and shrink\n  \
-        cargo xtask sim --applications            with ranges, counters and locks\n  \
-        cargo xtask sim --distant                 in three zones, with round trips of up to 150 ms\n  \
-        cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
-        cargo xtask sim --mode leaderless         leaderless keyspaces, which run only with this flag\n  \
+        cargo xtask sim --all-kinds --seeds 100   every kind of run, and one table of what occurred\n  \
+        cargo xtask sim --kind transactions       one kind. --seed replays one of its seeds\n  \
+        cargo xtask sim --with zones,drains       every seed has these features\n  \
         cargo xtask sim -- --help                 all flags")]
     Sim(PassThrough),
     /// Check what each replication mode promises, and show what it does not promise

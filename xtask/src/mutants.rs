@@ -32,6 +32,7 @@ struct Bug {
     name: String,
     part: String,
     mode: Option<String>,
+    with: Option<String>,
     seed: Option<u64>,
     missed: Option<String>,
 }
@@ -81,6 +82,7 @@ impl Mutants {
                 }
                 ("switch", _) => active = Some(text.to_owned()),
                 ("mode", Some(bug)) => bug.mode = Some(text.into()),
+                ("with", Some(bug)) => bug.with = Some(text.into()),
                 ("seed", Some(bug)) => bug.seed = Some(text.parse().context(origin)?),
                 ("missed", Some(bug)) => bug.missed = Some(text.into()),
                 ("-" | "before" | "after" | "insert" | "append", _) => {

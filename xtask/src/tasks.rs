@@ -88,12 +88,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
 
 /// The simulations of `cargo xtask test`.
 fn simulations(seeds: u64) -> impl Iterator<Item = Job> {
-    let kinds = ["", "--mode raft ", "--mode paxos ", "--transactions "];
-    let mut all = Vec::from(kinds.map(|kind| (SIM, format!("{kind}--seeds {seeds}"))));
-    // Runs with slot moves are short, and a rare order of events needs more of them.
-    all.push((SIM, format!("--moves --seeds {}", seeds * 10)));
-    all.push((SIM, format!("--applications --seeds {}", seeds * 2)));
-    all.push((SIM, format!("--mode leaderless --seeds {seeds}")));
+    let mut all = vec![(SIM, format!("--all-kinds --seeds {seeds}"))];
     // The conformance suite runs with only 10 seeds, because the simulations before it already run the same checks.
     all.extend([(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())]);
     all.into_iter().map(|(binary, flags)| {

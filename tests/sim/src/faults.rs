@@ -1,16 +1,30 @@
-//! The faults of a simulation run, and their names in the summary.
+//! The faults of a run.
+//!
+//! `injection` starts random faults: `crashes`, `partitions`, and faults of disks and clocks. Features add
+//! [`lasting`] faults, a node [`without_store`], and changes of the mode. Scripts aim [`scripted`] faults at requests.
 
-use std::fmt;
+pub mod lasting;
+pub mod scripted;
+pub mod without_store;
 
-/// A kind of fault.
+mod crashes;
+mod injection;
+mod mode_changes;
+mod partitions;
+
+use crate::environment::network::Endpoint;
+use fulcrum_types::NodeId;
+
+/// A kind of random fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Fault {
     /// A node crashes, loses unsynced data and restarts later.
     Crash,
     /// All nodes crash at once.
     CrashAll,
-    /// A node crashes and loses its disk. The simulation injects this fault only if the replication mode tolerates the
-    /// loss.
+    /// A node crashes and loses its disk, if the replication mode tolerates the loss.
     Wipe,
     /// A node is paused, as by `SIGSTOP`. The node receives all queued messages when it resumes.
     Pause,
@@ -24,9 +38,9 @@ pub enum Fault {
     Link,
     /// The whole network loses, duplicates and delays many messages.
     Storm,
-    /// A disk completes no requests for a while.
+    /// A disk completes no requests.
     DiskStall,
-    /// A disk is slow for a while.
+    /// A disk is 2 to 50 times slower.
     DiskSlow,
     /// A clock changes its rate, within the limit of the plan.
     ClockRate,
@@ -39,18 +53,16 @@ pub enum Fault {
     /// An operator asks a primary to hand over its role.
     HandOver,
     /// A node is asked to stop. It hands over its primaries, leaves the in-sync sets, stops and restarts later.
-    /// [`Fault::ALL`] omits this fault, so that existing seeds produce the same runs. See
-    /// [`super::plan::Plan::drains`].
     Drain,
-    /// All nodes of a zone crash, or the zone is partitioned from the other zones. Only in runs with zones.
+    /// All nodes of a zone crash, or the zone is partitioned from the other zones.
     LostZone,
-    /// Messages from one zone to another take up to 2 s longer. Only in runs with zones.
+    /// Messages from one zone to another take up to 2 s longer.
     OneWayDelay,
 }
 
 impl Fault {
-    /// The faults that a plan selects from.
-    pub const ALL: [Fault; 16] = [
+    /// The faults that the profile `swarm` selects from. Features add the others.
+    pub(crate) const SWARM: [Fault; 16] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::Wipe,
@@ -70,28 +82,15 @@ impl Fault {
     ];
 }
 
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Fault::Crash => "crash",
-            Fault::CrashAll => "crash of all nodes",
-            Fault::Wipe => "lost disk",
-            Fault::Pause => "pause",
-            Fault::Isolate => "isolated node",
-            Fault::Split => "split network",
-            Fault::OneWay => "one-way partition",
-            Fault::Link => "partitioned link",
-            Fault::Storm => "network storm",
-            Fault::DiskStall => "disk stall",
-            Fault::DiskSlow => "slow disk",
-            Fault::ClockRate => "clock rate",
-            Fault::WallJump => "wall clock jump",
-            Fault::MetadataOutage => "metadata outage",
-            Fault::MetadataPartition => "metadata partition",
-            Fault::HandOver => "hand-over",
-            Fault::Drain => "drain",
-            Fault::LostZone => "lost zone",
-            Fault::OneWayDelay => "one-way delay",
-        })
-    }
+/// The end of a fault.
+#[derive(Debug)]
+pub enum FaultEnd {
+    /// Restores these directed links.
+    Partition(Vec<(Endpoint, Endpoint)>),
+    /// Restores the network quality of the plan.
+    Storm,
+    /// Restores the disk speed of the plan.
+    DiskSlow(NodeId),
+    /// Restores the delay of the plan from the first zone to the second.
+    OneWayDelay(usize, usize),
 }

@@ -5,7 +5,7 @@ use clap::{Parser, ValueEnum};
 use fulcrum_sim::conformance::properties::{Cell, MODES, check};
 use fulcrum_sim::conformance::scenarios;
 use fulcrum_sim::conformance::{matrix, properties};
-use fulcrum_sim::sim::run::quiet_panics;
+use fulcrum_sim::run::{pool, quiet_panics};
 use fulcrum_types::Mode;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -67,8 +67,7 @@ fn modes(arguments: &Arguments) -> impl Iterator<Item = Mode> {
 /// Prints the matrix. Returns `true` if no check failed.
 fn print_matrix(arguments: &Arguments) -> bool {
     quiet_panics();
-    let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    let threads = arguments.threads.unwrap_or(processors);
+    let threads = arguments.threads.unwrap_or_else(pool::processors);
     let column = |mode| {
         eprintln!("checking {mode} with {} seeds for each property", arguments.seeds);
         (mode, check(mode, arguments.seeds, threads))

@@ -1,17 +1,31 @@
 //! Runs seeds of the simulation. Exits with 1 if one fails. `cargo xtask sim` calls this program.
 
 use clap::Parser;
-use fulcrum_sim::sim::plan::{PlanOptions, Profile};
-use fulcrum_sim::sim::pool::{Summary, each};
-use fulcrum_sim::sim::run::{REGRESSIONS, SeedReport, quiet_panics, run, seeds_of};
+use fulcrum_sim::environment::time::MS;
+use fulcrum_sim::plan::features::Features;
+use fulcrum_sim::plan::{PlanOptions, Profile};
+use fulcrum_sim::run::kinds::{Kind, SeedRun};
+use fulcrum_sim::run::summary::Summary;
+use fulcrum_sim::run::{SeedReport, pool, quiet_panics, recorded_seeds};
 use fulcrum_types::Mode;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
+use strum::VariantArray;
 
-/// Deterministic simulation of whole shard-nodes. The seed determines topology, faults and load.
+/// Deterministic simulation of whole shard-nodes. The seed determines topology, features, faults and load.
 #[derive(Parser)]
 #[command(name = "sim")]
 struct Arguments {
+    /// The kind of run [default: default]
+    #[arg(long, value_enum)]
+    kind: Option<Kind>,
+    /// Run every kind. Applications get twice as many seeds, and moves ten times as many
+    #[arg(long, conflicts_with_all = ["kind", "mode", "seed"])]
+    all_kinds: bool,
+    /// Run the seeds that found bugs before, with their recorded features. --kind and --seed select among them
+    #[arg(long, conflicts_with_all = ["all_kinds", "mode", "profile", "with", "without", "only"])]
+    recorded: bool,
+
     /// Number of seeds to run
     #[arg(long, default_value_t = 100)]
     seeds: u64,
@@ -24,135 +38,139 @@ struct Arguments {
     /// Print the plan and the trace
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Run only keyspaces in this mode: `sync`, `async`, `raft`, `paxos` or `leaderless`. With --transactions and
-    /// `raft` or `paxos`, a run can also have a keyspace in another mode
+
+    /// The mode of the first keyspace: sync, async, raft or paxos
     #[arg(long)]
     mode: Option<Mode>,
-    /// Kinds of faults: mixed, calm, swarm, network, crash, metadata, hand-over, beyond-bound
-    #[arg(long, default_value_t)]
+    /// The kinds of faults
+    #[arg(long, value_enum, default_value_t)]
     profile: Profile,
-    /// Add coordinators, and clients that commit transactions over several groups
+    /// Force these features on, such as zones,drains. The table of a run lists all features
+    #[arg(long, value_name = "FEATURES")]
+    with: Option<Features>,
+    /// Force these features off
+    #[arg(long, value_name = "FEATURES")]
+    without: Option<Features>,
+    /// Force these features on, and all others off
+    #[arg(long, value_name = "FEATURES", conflicts_with_all = ["with", "without"])]
+    only: Option<Features>,
+
+    /// Fail if a feature, a fault or a rare situation never occurred
     #[arg(long)]
-    transactions: bool,
-    /// Scale the keyspaces up and down, so that slots move between groups. Without --transactions, one seed in three
-    /// has transactions
-    #[arg(long)]
-    moves: bool,
-    /// Let the clients use ranges, counters and locks, with transactions. Slots move in three seeds of four
-    #[arg(long)]
-    applications: bool,
-    /// Run every seed in three zones with round trips of up to 150 ms. Without this flag, one seed in ten does
-    #[arg(long, conflicts_with = "applications")]
-    distant: bool,
+    require_all: bool,
     /// Number of threads [default: number of processors]
     #[arg(long)]
     threads: Option<usize>,
-    /// Skip the seeds that found bugs before
-    #[arg(long)]
-    no_regressions: bool,
+}
+
+impl Arguments {
+    fn options(&self) -> PlanOptions {
+        let options = PlanOptions {
+            mode: self.mode,
+            profile: self.profile,
+            with: self.with.unwrap_or_default(),
+            without: self.without.unwrap_or_default(),
+            ..PlanOptions::default()
+        };
+        self.only.map_or(options, |features| options.with_only(features))
+    }
+
+    fn runs(&self) -> Vec<SeedRun> {
+        if self.recorded {
+            let mut runs = recorded_seeds::all();
+            runs.retain(|run| self.kind.is_none_or(|kind| kind == run.kind));
+            runs.retain(|run| self.seed.is_none_or(|seed| seed == run.seed));
+            return runs;
+        }
+
+        let options = self.options();
+        let runs_of = |kind, start: u64, count| (start..start + count).map(move |seed| SeedRun { kind, seed, options });
+        if self.all_kinds {
+            // The weight also applies to the start, so that consecutive ranges of seeds do not overlap.
+            let start_of = |kind: &Kind| self.start.saturating_sub(1) * kind.weight() + 1;
+            let weighted = |kind: &Kind| runs_of(*kind, start_of(kind), self.seeds * kind.weight());
+            return Kind::VARIANTS.iter().flat_map(weighted).collect();
+        }
+
+        let (start, count) = self.seed.map_or((self.start, self.seeds), |seed| (seed, 1));
+        runs_of(self.kind.unwrap_or_default(), start, count).collect()
+    }
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if arguments.mode == Some(Mode::Leaderless) && (arguments.transactions || arguments.moves || arguments.applications)
-    {
-        eprintln!("error: the simulation of `leaderless` has no transactions or slot moves; omit that flag");
+    if arguments.mode == Some(Mode::Leaderless) {
+        eprintln!("error: `leaderless` has a workload of its own; use --kind leaderless");
         return ExitCode::from(2);
     }
-    let choice = PlanOptions {
-        mode: arguments.mode,
-        profile: arguments.profile,
-        transactions: arguments.transactions,
-        moves: arguments.moves,
-        applications: arguments.applications,
-        distant: arguments.distant,
-    };
     if !arguments.trace {
         quiet_panics();
     }
-    let seeds = seeds(&arguments, choice);
-    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
+
+    let summary = run_all(&arguments);
+    println!("{summary}");
+
+    let missing = if arguments.require_all { summary.coverage.missing() } else { Vec::new() };
+    for item in &missing {
+        println!("FAILED: {item} never occurred");
+    }
+    let failed = summary.failed.len() + missing.len();
+    println!("{} passed, {failed} failed", summary.seeds - summary.failed.len() as u64);
+    if failed == 0 && summary.seeds > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the selected seeds, and prints each failure at once.
+fn run_all(arguments: &Arguments) -> Summary {
+    let runs = arguments.runs();
+    let threads = arguments.threads.unwrap_or_else(pool::processors);
+    let progress = ProgressLine::new(runs.len());
     let mut summary = Summary::default();
-    let progress = ProgressLine::new(seeds.len());
-    let one = |seed| run(seed, choice, arguments.trace);
-    each(&seeds, threads.unwrap_or(2), one, |report| {
-        if report.failure.is_some() {
+
+    let execute = |run: SeedRun| (run, run.execute(arguments.trace));
+    pool::each(&runs, threads, execute, |(run, report)| {
+        if let Some(text) = describe_failure(&run, &report) {
             progress.clear();
-            println!("{}", reported(&report, &arguments));
+            println!("{text}");
         }
-        if seeds.len() == 1 {
-            println!("seed {}: trace hash {:016x}", report.seed, report.record.hash());
+        if runs.len() == 1 {
+            println!("seed {} ({}): trace hash {:016x}", run.seed, report.description, report.record.hash());
         }
         summary.add(report);
         progress.show(&summary);
         true
     });
     progress.clear();
-    for line in summary.lines() {
-        println!("{line}");
-    }
-    let failed = summary.failed.len() as u64;
-    println!("{} passed, {failed} failed", summary.seeds - failed);
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn seeds(arguments: &Arguments, choice: PlanOptions) -> Vec<u64> {
-    if let Some(seed) = arguments.seed {
-        return vec![seed];
-    }
-    let mut seeds = if arguments.no_regressions { Vec::new() } else { seeds_of(REGRESSIONS, choice.seed_prefix()) };
-    let fresh = arguments.start..arguments.start + arguments.seeds;
-    seeds.extend(fresh.filter(|seed| !seeds.contains(seed)).collect::<Vec<_>>());
-    seeds
+    summary
 }
 
 /// Describes a failed seed, with the command that replays it.
-fn reported(report: &SeedReport, arguments: &Arguments) -> String {
-    let Some(failure) = &report.failure else {
-        return String::new();
-    };
-    let mode = arguments.mode.map(|m| format!(" --mode {m}")).unwrap_or_default();
-    let profile = match arguments.profile {
-        Profile::Mixed => String::new(),
-        other => format!(" --profile {other}"),
-    };
-    let transactions = if arguments.transactions { " --transactions" } else { "" };
-    let moves = if arguments.moves { " --moves" } else { "" };
-    let applications = if arguments.applications { " --applications" } else { "" };
-    let distant = if arguments.distant { " --distant" } else { "" };
-    format!(
-        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{applications}{moves}{transactions}{distant}{mode}{profile}",
-        report.seed,
-        report.mode,
-        report.profile,
-        failure.at / 1_000_000,
-        failure.property,
-        failure.reason,
-        report.seed
-    )
+fn describe_failure(run: &SeedRun, report: &SeedReport) -> Option<String> {
+    let failure = report.failure.as_ref()?;
+    let name = format!("{} seed {} ({})", run.kind, run.seed, report.description);
+    let violation = format!("{}: {}", failure.property, failure.reason);
+    Some(format!("{name} FAILED at {} ms: {violation}\n  replay: {}", failure.at / MS, run.command()))
 }
 
-/// Progress display on a terminal.
+/// Shows the progress on a terminal.
 struct ProgressLine {
-    of: usize,
-    terminal: bool,
+    total: usize,
+    is_shown: bool,
 }
 
 impl ProgressLine {
-    fn new(of: usize) -> Self {
-        Self { of, terminal: std::io::stderr().is_terminal() && of > 1 }
+    fn new(total: usize) -> Self {
+        Self { total, is_shown: std::io::stderr().is_terminal() && total > 1 }
     }
 
     fn show(&self, summary: &Summary) {
-        if !self.terminal || !summary.seeds.is_multiple_of(8) {
-            return;
+        if self.is_shown && summary.seeds.is_multiple_of(8) {
+            eprint!("\r{} of {} seeds, {} failed ", summary.seeds, self.total, summary.failed.len());
+            let _ = std::io::stderr().flush();
         }
-        eprint!("\r{} of {} seeds, {} failed ", summary.seeds, self.of, summary.failed.len());
-        let _ = std::io::stderr().flush();
     }
 
     fn clear(&self) {
-        if self.terminal {
+        if self.is_shown {
             eprint!("\r\x1b[K");
         }
     }

@@ -91,7 +91,7 @@ pub fn hard_state(disk: &MemoryDisk, group: GroupId) -> Result<Option<HardState>
 }
 
 /// Returns whether the version on a disk is lower than the `recorded` one.
-pub(super) fn is_older(disk: &MemoryDisk, recorded: u64) -> bool {
+pub(crate) fn is_older(disk: &MemoryDisk, recorded: u64) -> bool {
     disk_version(&open(disk)).is_ok_and(|version| version < recorded)
 }
 

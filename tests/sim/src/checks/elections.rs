@@ -1,44 +1,45 @@
 //! Checks of voting groups (`raft` and `paxos`) that need more than the status of one replica.
 
-use super::inspect::hard_state;
-use super::plan::{GroupPlan, Profile};
-use super::record::FETCH;
-use super::time::MS;
-use super::world::{SimulationEvent, World};
+use crate::checks::disks::hard_state;
+use crate::environment::time::MS;
+use crate::plan::features::Feature;
+use crate::plan::{GroupPlan, Profile};
+use crate::run::situations::Situation;
+use crate::world::{SimulationEvent, World};
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Epoch, GroupId, Member, NodeId};
 
 impl World {
     /// Checks a vote or vote request that a node sends, and counts `paxos` fetches.
-    pub(super) fn watch_vote(&mut self, node: NodeId, to: NodeId, group: GroupId, message: &Message) {
+    pub(crate) fn check_vote(&mut self, node: NodeId, to: NodeId, group: GroupId, message: &Message) {
         let candidate = match &message.body {
             Body::RequestVote { .. } => node,
             Body::Vote { .. } => to,
-            Body::Fetched { .. } => return self.record.voting(FETCH),
+            Body::Fetched { .. } => return self.record.count(Situation::Fetch),
             _ => return,
         };
         let voter = Member { node, data: message.header.data };
         let verdict = match hard_state(&self.hosts[&node].disk, group) {
             Ok(hard) => {
                 let on_disk = hard.and_then(|hard| hard.voted);
-                let votes = &mut self.watch.voting;
+                let votes = &mut self.invariants.voting;
                 votes.check_vote(group, message.header.epoch, (voter, candidate), on_disk)
             }
             Err(error) => Err(error.to_string()),
         };
-        self.must("voting", verdict);
+        self.require("voting", verdict);
     }
 
     /// Returns whether a restarted replica has helped to elect a primary without verifying its log. A replica must then
     /// record the writes that it truncates. The durability checker still requires that none of them was acknowledged.
-    pub(super) fn has_unverified_epoch(&self, group: GroupId) -> bool {
+    pub(crate) fn has_unverified_epoch(&self, group: GroupId) -> bool {
         let mut on_disks = self.hosts.values().filter_map(|host| hard_state(&host.disk, group).ok().flatten());
         on_disks.any(|hard| hard.configuration.unverified > Epoch::ZERO)
     }
 
     /// Checks that no other replica has a lease when a new primary begins to serve.
-    pub(super) fn check_old_lease(&mut self, group: GroupId, new: NodeId, epoch: Epoch) {
+    pub(crate) fn check_old_lease(&mut self, group: GroupId, new: NodeId, epoch: Epoch) {
         if self.plan.profile == Profile::BeyondBound {
             return;
         }
@@ -59,7 +60,7 @@ impl World {
     ///
     /// Only the store can start a group's first epoch, so the check skips groups that have never started. It also skips
     /// groups with one replica.
-    pub(super) fn fail_over_without_store(&mut self) {
+    pub(crate) fn fail_over_without_store(&mut self) {
         let is_tested = |plan: &&GroupPlan| {
             let is_voting = self.plan.mode_of(plan.group).is_voting();
             is_voting && plan.replicas.len() > 1 && self.has_begun(plan)
@@ -67,50 +68,45 @@ impl World {
         let groups = self.plan.groups.iter().filter(is_tested);
         let groups: Vec<GroupId> = groups.map(|plan| plan.group).collect();
         // Moves and changes of the mode need the metadata store. Moves can also remove the groups.
-        if groups.is_empty() || self.plan.moves.is_some() || self.plan.mode_changes {
+        if groups.is_empty() || self.plan.moves.is_some() || self.plan.has(Feature::ModeChanges) {
             return;
         }
         self.await_first_maps();
-        self.set_store_away(true);
-        let due = self.now + self.plan.healing;
+        self.set_store_unreachable(true);
+        let due = self.now + self.plan.recovery_limit;
         let are_settled = |world: &World| groups.iter().all(|group| world.is_group_settled(*group));
         self.run_under_load(are_settled);
-        self.load &= are_settled(self);
+        self.has_load &= are_settled(self);
         self.wait("progress without the metadata store (voters)", due, are_settled);
-        let group = self.nemesis.one_of(&groups);
+        let group = self.fault_rng.one_of(&groups);
         if let Some(old) = self.newest_configuration(group).primary {
-            self.power_off(old, self.plan.healing);
-            let due = self.now + self.plan.healing;
+            self.power_off(old, self.plan.recovery_limit);
+            let due = self.now + self.plan.recovery_limit;
             let are_served = |world: &World| groups.iter().all(|group| world.is_served(*group));
             self.wait("failover without the metadata store", due, are_served);
-            self.record.reached("failover without the metadata store");
+            self.record.count(Situation::FailoverWithoutStore);
             self.queue.at(self.now + MS, SimulationEvent::Start(old));
         }
         if self.cut_power_without_store() {
-            let due = self.now + self.plan.healing;
+            let due = self.now + self.plan.recovery_limit;
             let are_served = |world: &World| groups.iter().all(|group| world.is_served(*group));
             self.wait("start without the metadata store", due, are_served);
         }
-        self.set_store_away(false);
+        self.set_store_unreachable(false);
     }
 
     /// Returns whether a replica of a voting group has the first configuration on disk.
-    pub(super) fn has_begun(&self, plan: &GroupPlan) -> bool {
+    pub(crate) fn has_begun(&self, plan: &GroupPlan) -> bool {
         plan.replicas.iter().any(|node| {
             let hard = hard_state(&self.hosts[node].disk, plan.group).ok().flatten();
             hard.is_some_and(|hard| hard.configuration.version.is_assigned_by_group())
         })
     }
 
-    fn set_store_away(&mut self, away: bool) {
-        self.metadata.is_away = away;
-        self.record.event(self.now, &[96, u64::from(away)], || {
-            if away {
-                "no node can reach the metadata store".into()
-            } else {
-                "the metadata store can be reached again".into()
-            }
-        });
+    fn set_store_unreachable(&mut self, is_unreachable: bool) {
+        self.metadata.is_unreachable = is_unreachable;
+        let state = if is_unreachable { "unreachable" } else { "reachable again" };
+        self.record.event(self.now, &[u64::from(is_unreachable)], || format!("the metadata store is {state}"));
     }
 
     /// Returns whether the group has a primary that can serve reads and writes.
@@ -122,6 +118,6 @@ impl World {
     /// Returns whether the node leads the group and is ready to serve with a valid lease.
     fn has_lease(&self, group: GroupId, node: NodeId) -> bool {
         let status = self.status(group, node);
-        status.is_some_and(|s| s.ready && s.lease_left.is_some())
+        status.is_some_and(|status| status.ready && status.lease_left.is_some())
     }
 }

@@ -1,10 +1,10 @@
 //! Checks a finished run. All checkers examine the responses to clients and the data on the disks.
 
-use super::inspect::Inspection;
-use super::moves::judge::JoinedLogs;
-use super::plan::{Plan, Profile};
-use super::watcher::Watcher;
-use super::world::RunFailure;
+use crate::checks::disks::Inspection;
+use crate::plan::{Plan, Profile};
+use crate::workloads::moves::judge::JoinedLogs;
+use crate::workloads::watches::Watcher;
+use crate::world::RunFailure;
 use bytes::Bytes;
 use fulcrum_checker::durability::Certificates;
 use fulcrum_checker::{
@@ -14,9 +14,8 @@ use fulcrum_checker::{
 use fulcrum_types::{GroupId, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The property name that a run reports if the checker cannot decide a history. The run counts as failed, although no
-/// violation is known.
-pub const UNDECIDED: &str = "linearizability (undecided)";
+/// The property that a run reports if the checker cannot decide a history.
+const UNDECIDED: &str = "linearizability (undecided)";
 
 /// The data that the checkers examine, collected at the end of a run after all faults have ended.
 pub struct Evidence<'a> {
@@ -25,7 +24,7 @@ pub struct Evidence<'a> {
     /// The operations of the clients and their responses.
     pub history: History,
     /// The final value of each key.
-    pub finals: BTreeMap<Bytes, ObservedValue>,
+    pub final_values: BTreeMap<Bytes, ObservedValue>,
     /// The data on each replica's disk.
     pub disks: BTreeMap<(GroupId, NodeId), Inspection>,
     /// The primary of each group.
@@ -41,62 +40,77 @@ pub struct Evidence<'a> {
 ///
 /// # Errors
 /// The first violation.
-pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
+pub fn check(evidence: &Evidence) -> Result<u64, RunFailure> {
     let Evidence { plan, history, disks, .. } = evidence;
-    let logs: BTreeMap<GroupId, SurvivingLog> = (evidence.primaries.iter())
-        .filter_map(|(group, node)| Some((*group, disks.get(&(*group, *node))?.surviving_log())))
-        .chain(evidence.joined.iter().flat_map(JoinedLogs::logs))
-        .collect();
-    // If clock rates differ by more than the drift limit, leases guarantee nothing. Reads that depend on leases are not
-    // checked.
-    let beyond = plan.profile == Profile::BeyondBound;
-    let leaseless =
-        beyond.then(|| history.operations().iter().filter(|o| !has_lease_proof(o)).cloned().collect::<History>());
-    let judged = leaseless.as_ref().unwrap_or(history);
+    let logs = surviving_logs(evidence);
+
+    // If clock rates differ by more than the drift limit, leases guarantee nothing.
+    let are_leases_valid = plan.profile != Profile::BeyondBound;
+    let without_leases = || history.operations().iter().filter(|read| !has_lease_proof(read)).cloned().collect();
+    let checked: &History = if are_leases_valid { history } else { &without_leases() };
 
     if !plan.mode.may_lose_writes() {
-        let report = linearizability::check(judged);
-        none(judged, "linearizability", report.violations)?;
-        if let Some(why) = report.undecided.first() {
-            return Err(broken(UNDECIDED, why.clone()));
-        }
+        check_linearizability(checked)?;
     }
     let lost = lost_writes(evidence, &logs)?;
-    let mut violations = sessions::check(judged, &logs).violations;
-    violations.retain(|violation| !is_loss_at_an_earlier_owner(judged, violation, &logs));
-    none(judged, "sessions", violations)?;
-    if !beyond {
-        let first_unseen = |read: &Operation| evidence.joined.as_ref()?.first_unseen(read);
-        let mut violations = staleness::check_with(history, &logs, &first_unseen).violations;
-        violations.retain(|violation| survived(history, violation, &logs));
-        none(history, "staleness", violations)?;
+    check_sessions(checked, &logs)?;
+    if are_leases_valid {
+        check_staleness(evidence, &logs)?;
     }
-    if !beyond || !plan.mode.may_lose_writes() {
-        none(history, "epochs", epochs::check(history))?;
+    if are_leases_valid || !plan.mode.may_lose_writes() {
+        first_violation(history, "epochs", epochs::check(history))?;
     }
-    let promise = receipts::Promise {
-        mode: plan.mode,
-        fsync: plan.fsync,
-        min_in_sync: plan.options.min_in_sync,
-        weaker_accepted: false,
-    };
-    none(judged, "receipts", receipts::check(judged, &promise).violations)?;
+    check_receipts(checked, plan)?;
+
     let states: Vec<_> = disks.iter().map(|((group, node), disk)| disk.state(*group, *node)).collect();
-    none(history, "convergence", convergence::check_settled(&states))?;
+    first_violation(history, "convergence", convergence::check_settled(&states))?;
     Ok(lost)
+}
+
+/// Returns the log of each group's last primary.
+fn surviving_logs(evidence: &Evidence) -> BTreeMap<GroupId, SurvivingLog> {
+    let log_at =
+        |(group, node): (&GroupId, &NodeId)| Some((*group, evidence.disks.get(&(*group, *node))?.surviving_log()));
+    evidence.primaries.iter().filter_map(log_at).chain(evidence.joined.iter().flat_map(JoinedLogs::logs)).collect()
+}
+
+fn check_linearizability(history: &History) -> Result<(), RunFailure> {
+    let report = linearizability::check(history);
+    first_violation(history, "linearizability", report.violations)?;
+    report.undecided.first().map_or(Ok(()), |why| Err(RunFailure::new(UNDECIDED, why.clone())))
+}
+
+fn check_sessions(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<(), RunFailure> {
+    let mut violations = sessions::check(history, logs).violations;
+    violations.retain(|violation| !is_loss_at_an_earlier_owner(history, violation, logs));
+    first_violation(history, "sessions", violations)
+}
+
+fn check_staleness(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<(), RunFailure> {
+    let history = &evidence.history;
+    let first_unseen = |read: &Operation| evidence.joined.as_ref()?.first_unseen(read);
+    let mut violations = staleness::check_with(history, logs, &first_unseen).violations;
+    violations.retain(|violation| survived(history, violation, logs));
+    first_violation(history, "staleness", violations)
+}
+
+fn check_receipts(history: &History, plan: &Plan) -> Result<(), RunFailure> {
+    let min_in_sync = plan.options.min_in_sync;
+    let promise = receipts::Promise { mode: plan.mode, fsync: plan.fsync, min_in_sync, weaker_accepted: false };
+    first_violation(history, "receipts", receipts::check(history, &promise).violations)
 }
 
 /// Checks that each watch received every surviving change once, and nothing else.
 ///
 /// # Errors
 /// The first violation.
-pub fn watches_reported_all(watchers: &[Watcher], evidence: &Evidence) -> Result<(), RunFailure> {
+pub fn check_watches(watchers: &[Watcher], evidence: &Evidence) -> Result<(), RunFailure> {
     for watcher in watchers {
         let primary = evidence.primaries.get(&watcher.group);
         let disk = primary.and_then(|node| evidence.disks.get(&(watcher.group, *node)));
         if let Some(disk) = disk {
-            let reported = watcher.judge(evidence, &disk.surviving_log());
-            reported.map_err(|reason| broken("watches", reason))?;
+            let reported = watcher.check(evidence, &disk.surviving_log());
+            reported.map_err(|reason| RunFailure::new("watches", reason))?;
         }
     }
     Ok(())
@@ -105,27 +119,27 @@ pub fn watches_reported_all(watchers: &[Watcher], evidence: &Evidence) -> Result
 /// Counts acknowledged writes that did not survive. Only `async` may lose any, and loss certificates must list all of
 /// them.
 fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<u64, RunFailure> {
-    let Evidence { plan, history, disks, finals, .. } = evidence;
+    let Evidence { plan, history, disks, final_values, .. } = evidence;
     let mut certificates = Certificates::default();
     for ((group, _), disk) in disks {
         for (taken_by, at) in &disk.diverged {
             // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch. The entry does
             // not count as lost if that epoch was discarded and the entry is in the surviving log.
-            let final_word = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
+            let is_replacement_final = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
             let survived = logs.get(group).is_some_and(|log| log.contains(*at));
-            if final_word || !survived {
+            if is_replacement_final || !survived {
                 certificates.lost.insert((*group, at.epoch, at.index));
             }
         }
     }
     certificates.open.clone_from(&evidence.wiped);
     let report = durability::check(history, plan.mode, logs, &certificates);
-    none(history, "durability", report.violations)?;
+    first_violation(history, "durability", report.violations)?;
     let known: BTreeSet<usize> = report.lost.iter().copied().collect();
-    let last = durability::check_final(history, finals, |place| !known.contains(&place));
-    none(history, "durability of values", last.altered)?;
+    let last = durability::check_final(history, final_values, |place| !known.contains(&place));
+    first_violation(history, "durability of values", last.altered)?;
     if let Some(place) = last.lost.first() {
-        return Err(broken("durability of values", format!("lost write: {}", history.operations()[*place])));
+        return Err(RunFailure::new("durability of values", format!("lost write: {}", history.operations()[*place])));
     }
     Ok(report.lost.len() as u64)
 }
@@ -158,13 +172,9 @@ fn has_lease_proof(operation: &Operation) -> bool {
     operation.seen().is_some() && matches!(basis, Some(StalenessBasis::Lease | StalenessBasis::HeartbeatAck))
 }
 
-fn none(history: &History, property: &'static str, violations: Vec<Violation>) -> Result<(), RunFailure> {
+fn first_violation(history: &History, property: &'static str, violations: Vec<Violation>) -> Result<(), RunFailure> {
     match violations.first() {
         None => Ok(()),
-        Some(violation) => Err(broken(property, violation.describe(history))),
+        Some(violation) => Err(RunFailure::new(property, violation.describe(history))),
     }
-}
-
-pub(super) fn broken(property: &'static str, reason: String) -> RunFailure {
-    RunFailure { at: 0, property, reason }
 }

@@ -21,6 +21,8 @@ pub mod primaries;
 pub mod records;
 pub mod voting;
 
+mod observer;
+
 /// The observations from which the invariants are checked.
 #[derive(Debug, Default)]
 pub struct InvariantChecker {

@@ -33,7 +33,7 @@ pub fn text(columns: &[(Mode, Vec<Cell>)]) -> String {
     let mut reasons = Vec::new();
     for (number, property) in PROPERTIES.iter().enumerate() {
         lines.extend([String::new(), property.name.to_owned()]);
-        let cells = columns.iter().map(|(_, cells)| in_words(&cells[number]));
+        let cells = columns.iter().map(|(_, cells)| describe_cell(&cells[number]));
         lines.extend(row(cells.collect()));
         for (mode, cells) in columns {
             if let Cell::Failed { reason } = &cells[number] {
@@ -47,13 +47,13 @@ pub fn text(columns: &[(Mode, Vec<Cell>)]) -> String {
 }
 
 /// Returns the lines of a cell.
-fn in_words(cell: &Cell) -> Vec<String> {
+fn describe_cell(cell: &Cell) -> Vec<String> {
     match cell {
         Cell::Holds { seeds: 1 } => vec!["holds".into(), "(1 seed)".into()],
         Cell::Holds { seeds } => vec!["holds".into(), format!("({seeds} seeds)")],
         Cell::HoldsExcept { seeds, quorums, scenario } => {
             let exception = vec![format!("not if {quorums}:"), (*scenario).into()];
-            [in_words(&Cell::Holds { seeds: *seeds }), exception].concat()
+            [describe_cell(&Cell::Holds { seeds: *seeds }), exception].concat()
         }
         Cell::NotNeeded => vec!["not needed".into()],
         Cell::NotPromised { scenario } => vec!["not promised:".into(), "shown by".into(), (*scenario).into()],

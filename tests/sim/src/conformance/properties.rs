@@ -4,10 +4,11 @@
 //! - *Scenario.* The scenario of the property runs with every seed, and must not show its anomaly.
 
 use super::scenarios::{self, Scenario};
-use crate::sim::plan::PlanOptions;
-use crate::sim::pool::each;
-use crate::sim::run::run;
-use crate::sim::world::RunFailure;
+use crate::plan::PlanOptions;
+use crate::plan::features::Feature;
+use crate::run::kinds::{Kind, SeedRun};
+use crate::run::pool::each;
+use crate::world::RunFailure;
 use fulcrum_types::Mode;
 
 /// The modes, in the order of the matrix.
@@ -278,20 +279,31 @@ struct Simulation {
 
 impl Simulation {
     fn run(mode: Mode, transactions: bool, seeds: &[u64], threads: usize) -> Self {
-        let choice = PlanOptions { mode: Some(mode), transactions, ..PlanOptions::default() };
+        let kind = if transactions {
+            Kind::Transactions
+        } else if mode.is_ordered() {
+            Kind::Default
+        } else {
+            Kind::Leaderless
+        };
+        // A change of the mode would check another column.
+        let options = PlanOptions { mode: Some(mode).filter(|mode| mode.is_ordered()), ..PlanOptions::default() };
+        let options = options.without(Feature::ModeChanges);
+
         let mut results = Self::default();
-        let one = |seed| run(seed, choice, false);
-        each(seeds, threads, one, |report| {
-            match report.failure {
-                None => results.passed += 1,
-                Some(failure) => {
-                    let flag = if transactions { " --transactions" } else { "" };
-                    let replay = format!("cargo xtask sim --seed {} --trace --mode {mode}{flag}", report.seed);
-                    results.failures.push((failure, replay));
+        let run = |seed| SeedRun { kind, seed, options };
+        each(
+            seeds,
+            threads,
+            |seed| run(seed).execute(false),
+            |report| {
+                match report.failure {
+                    None => results.passed += 1,
+                    Some(failure) => results.failures.push((failure, run(report.seed).command())),
                 }
-            }
-            true
-        });
+                true
+            },
+        );
         results
     }
 

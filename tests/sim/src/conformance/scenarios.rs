@@ -43,7 +43,7 @@ pub struct Scenario {
 }
 
 /// One run of a scenario.
-pub struct Played {
+pub struct ScenarioRun {
     /// The printed transcript of the run: topology, requests, responses and faults.
     pub lines: Vec<String>,
     /// The result.
@@ -162,7 +162,7 @@ pub fn find(id: &str, mode: Mode) -> Option<&'static Scenario> {
 impl Scenario {
     /// Plays the scenario in a new cluster.
     #[must_use]
-    pub fn play(&self, mode: Mode, seed: u64) -> Played {
+    pub fn play(&self, mode: Mode, seed: u64) -> ScenarioRun {
         let mut stage = Stage::new(mode, seed, self);
         let ended = catch_unwind(AssertUnwindSafe(|| {
             stage.start()?;
@@ -173,6 +173,6 @@ impl Scenario {
             (Ok(_), Some(failure)) => Err(format!("{}: {}", failure.property, failure.reason)),
             (Ok(outcome), None) => outcome,
         };
-        Played { lines: stage.into_lines(), outcome }
+        ScenarioRun { lines: stage.into_lines(), outcome }
     }
 }

@@ -1,9 +1,9 @@
 //! A simulated machine: its clocks, its disk, its inbox, and the node while it runs. The disk survives restarts of the
 //! node.
 
-use super::coalesced::CoalescedWrites;
 use super::rng::Rng;
 use super::time::{NodeClock, Time};
+use crate::world::coalescing::CoalescedWrites;
 use fulcrum_node::event::{Event, RequestId};
 use fulcrum_node::{Boot, Cores, Node, NodeSettings};
 use fulcrum_storage::{Backend, BatchDone, BatchId, MemoryBackend, MemoryDisk, StorageError, Store};
@@ -34,7 +34,7 @@ pub trait Engine {
 #[derive(Clone, Copy, Debug)]
 pub enum Caller {
     /// The caller is a client session or a watch.
-    Lane(LaneAttempt),
+    Session(SessionAttempt),
     /// A call to the primary of a group.
     GroupCall {
         /// The number of the call.
@@ -53,12 +53,12 @@ pub enum Caller {
     },
 }
 
-/// Identifies one attempt of a request from a client session (a lane) or from a watch. Sessions are numbered from 0.
+/// Identifies one attempt of a request from a session or from a watch. Sessions are numbered from 0.
 /// Watches are numbered after the last session.
 #[derive(Clone, Copy, Debug)]
-pub struct LaneAttempt {
+pub struct SessionAttempt {
     /// Index of the client session or watch.
-    pub lane: usize,
+    pub session: usize,
     /// Number of the attempt.
     pub attempt: u64,
 }
@@ -74,7 +74,7 @@ pub struct Host {
     /// The real engine, if the plan has one and a node has started on this disk.
     pub engine: Option<Box<dyn Engine>>,
     /// An older copy of the disk, and the node's disk version in the metadata store when the copy was taken.
-    pub copy: Option<(MemoryDisk, u64)>,
+    pub disk_copy: Option<(MemoryDisk, u64)>,
     /// The disk version in the metadata store.
     pub disk_version: u64,
     /// Data ids of replicas whose disk was rolled back to an older copy. These replicas lack writes that they
@@ -89,18 +89,18 @@ pub struct Host {
     /// Events for the next iteration of the event loop.
     pub inbox: VecDeque<Event>,
     /// Whether an iteration is scheduled or in progress.
-    pub busy: bool,
+    pub is_busy: bool,
     /// The clock reading that the event loop took at the start of an iteration that then stalled. Requests that arrive
     /// during the stall are handled with this outdated reading.
-    pub read_early: Option<Now>,
+    pub stale_clock: Option<Now>,
     /// The time until which the node is paused.
     pub paused_until: Time,
     /// The time until which the disk is stalled.
     pub stalled_until: Time,
     /// Factor by which a slow-disk fault multiplies the duration of each sync.
-    pub slow: u64,
+    pub disk_slowdown: u64,
     /// The batch that the disk is writing, and the start time of the write.
-    pub at_disk: Option<(BatchId, Time)>,
+    pub syncing: Option<(BatchId, Time)>,
     /// When the machine last lost power.
     pub off_at: Option<Time>,
     /// The incarnation of the node during which the disk was most recently lost.
@@ -122,18 +122,18 @@ impl Host {
             rng,
             disk: MemoryDisk::new(),
             engine: None,
-            copy: None,
+            disk_copy: None,
             disk_version: 0,
             reverted: BTreeSet::new(),
             boot: BootId::ZERO,
             node: None,
             inbox: VecDeque::new(),
-            busy: false,
-            read_early: None,
+            is_busy: false,
+            stale_clock: None,
             paused_until: 0,
             stalled_until: 0,
-            slow: 1,
-            at_disk: None,
+            disk_slowdown: 1,
+            syncing: None,
             off_at: None,
             wiped_in: None,
             callers: BTreeMap::new(),
@@ -163,8 +163,8 @@ impl Host {
         // A machine corrects its wall clock at startup.
         self.clock.set_wall_offset(0);
         let (backend, clean) = self.disk.open(Arc::new(|_| {}));
-        let mut chance = self.rng.fork();
-        let entropy = move || chance.next();
+        let mut entropy_rng = self.rng.fork();
+        let entropy = move || entropy_rng.next();
         let start = Boot { id: boot, clean };
         let store = Store::new(match &mut self.engine {
             Some(engine) => engine.open(backend),
@@ -185,13 +185,25 @@ impl Host {
     /// Returns whether the node has taken this call from its inbox but has not answered it yet.
     #[must_use]
     pub fn has_taken(&self, call: u64) -> bool {
-        let waits = |inbox: &Event, id: &RequestId| matches!(inbox, Event::Request { id: other, .. } if other == id);
-        let asked = self.callers.iter().find(|(_, caller)| match caller {
+        let request = self.callers.iter().find(|(_, caller)| match caller {
             Caller::GroupCall { number, .. } => *number == call,
             Caller::Coalesced(coalesced) => self.coalesced.holds(*coalesced, call),
-            Caller::Lane(_) | Caller::Leaderless { .. } => false,
+            Caller::Session(_) | Caller::Leaderless { .. } => false,
         });
-        asked.is_some_and(|(id, _)| !self.inbox.iter().any(|event| waits(event, id)))
+        request.is_some_and(|(id, _)| !self.has_in_inbox(*id))
+    }
+
+    /// Returns whether a request waits for the next iteration of the event loop.
+    #[must_use]
+    pub fn has_in_inbox(&self, request: RequestId) -> bool {
+        self.inbox.iter().any(|event| matches!(event, Event::Request { id, .. } if *id == request))
+    }
+
+    /// Returns whether the node lost its disk during or after incarnation `boot`. The metadata store then drops that
+    /// incarnation's requests.
+    #[must_use]
+    pub fn has_lost_disk_since(&self, boot: BootId) -> bool {
+        self.wiped_in.is_some_and(|last| boot <= last)
     }
 
     /// Assigns an id to a request.
@@ -208,7 +220,7 @@ impl Host {
         let version = self.disk_version;
         // Use the copy only if the node can detect that it is outdated. `recorded` is the metadata store's disk version
         // when the copy was taken. The version on the copy may be one higher than `recorded`.
-        let older = self.copy.take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
+        let older = self.disk_copy.take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
         let is_older = older.is_some();
         self.disk = older.map_or_else(MemoryDisk::new, |(disk, _)| disk);
         self.engine = None;
@@ -222,9 +234,9 @@ impl Host {
         self.inbox.clear();
         self.callers.clear();
         self.coalesced = CoalescedWrites::default();
-        self.busy = false;
-        self.read_early = None;
-        self.at_disk = None;
+        self.is_busy = false;
+        self.stale_clock = None;
+        self.syncing = None;
         self.paused_until = 0;
     }
 }

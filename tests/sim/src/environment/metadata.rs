@@ -2,8 +2,8 @@
 //! lose a request or its response. A request can also take effect long after the node has timed out with an unknown
 //! outcome.
 
-use super::rng::Rng;
-use super::time::{MS, Time};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, NodeId};
 use std::collections::BTreeMap;
 
@@ -26,18 +26,18 @@ pub struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestDelivery {
     /// When the request reaches the store, if it does.
-    pub lands: Option<Time>,
-    /// The time at which the node receives the result. The result is "unknown" unless `answered` is set.
-    pub ends: Time,
+    pub arrives_at: Option<Time>,
+    /// The time at which the node receives the result. The result is "unknown" unless `is_answered` is set.
+    pub ends_at: Time,
     /// Whether the response arrives.
-    pub answered: bool,
+    pub is_answered: bool,
 }
 
 impl RequestDelivery {
     /// Adds the delays of the way to the store and of the way back.
     #[must_use]
     pub fn delayed(self, there: Time, back: Time) -> Self {
-        Self { lands: self.lands.map(|at| at + there), ends: self.ends + there + back, ..self }
+        Self { arrives_at: self.arrives_at.map(|at| at + there), ends_at: self.ends_at + there + back, ..self }
     }
 }
 
@@ -49,13 +49,15 @@ pub struct MetadataQuality {
     /// Timeout of a request.
     pub timeout: Time,
     /// Lost responses per million requests.
-    pub answer_lost_ppm: u32,
+    pub response_lost_ppm: u32,
     /// Lost requests per million.
     pub request_lost_ppm: u32,
     /// Requests per million that arrive after their timeout.
     pub late_ppm: u32,
     /// Maximum delay of such late requests.
     pub late_max: Time,
+    /// Further timeouts per million compare-and-swaps, as in a store that still serves reads but writes too slowly.
+    pub swap_timeout_ppm: u32,
     /// Maximum delay of a watch event.
     pub watch_max: Time,
     /// Duplicate watch events per million.
@@ -67,10 +69,11 @@ impl MetadataQuality {
     pub const GOOD: MetadataQuality = MetadataQuality {
         delay_max: 3 * MS,
         timeout: 500 * MS,
-        answer_lost_ppm: 0,
+        response_lost_ppm: 0,
         request_lost_ppm: 0,
         late_ppm: 0,
         late_max: 0,
+        swap_timeout_ppm: 0,
         watch_max: 10 * MS,
         watch_twice_ppm: 0,
     };
@@ -81,19 +84,19 @@ impl MetadataQuality {
 pub struct MetadataStore {
     rng: Rng,
     /// Current quality of the connections.
-    pub manners: MetadataQuality,
+    pub quality: MetadataQuality,
     /// The time until which the store is unreachable for all nodes.
     pub outage_until: Time,
     /// Whether the store is kept unreachable after all other faults have ended.
-    pub is_away: bool,
+    pub is_unreachable: bool,
     configurations: BTreeMap<GroupId, GroupConfiguration>,
 }
 
 impl MetadataStore {
     /// Creates a store with the first configuration of each group.
     #[must_use]
-    pub fn new(rng: Rng, manners: MetadataQuality, configurations: BTreeMap<GroupId, GroupConfiguration>) -> Self {
-        Self { rng, manners, outage_until: 0, is_away: false, configurations }
+    pub fn new(rng: Rng, quality: MetadataQuality, configurations: BTreeMap<GroupId, GroupConfiguration>) -> Self {
+        Self { rng, quality, outage_until: 0, is_unreachable: false, configurations }
     }
 
     /// Returns the current configuration of a group.
@@ -136,41 +139,55 @@ impl MetadataStore {
         Ok(Change { at, by, group, before, after })
     }
 
-    /// Chooses the delivery outcome of a request. `reaches` is true if the node can send to the store. `hears` is true
-    /// if the node can receive from the store.
-    pub fn passage(&mut self, now: Time, reaches: bool, hears: bool) -> RequestDelivery {
-        let manners = self.manners;
-        let gives_up = now + manners.timeout;
-        let late = gives_up + self.rng.skewed(MS, manners.late_max.max(MS));
-        let lost = RequestDelivery { lands: None, ends: gives_up, answered: false };
-        if !reaches || self.rng.ppm(manners.request_lost_ppm) {
+    /// Draws the delivery of a request. The flags describe the links from and to the sender.
+    pub fn draw_delivery(&mut self, now: Time, can_send: bool, can_receive: bool) -> RequestDelivery {
+        let quality = self.quality;
+        let times_out_at = now + quality.timeout;
+        let late = times_out_at + self.rng.skewed(MS, quality.late_max.max(MS));
+        let lost = RequestDelivery { arrives_at: None, ends_at: times_out_at, is_answered: false };
+        if !can_send || self.rng.ppm(quality.request_lost_ppm) {
             return lost;
         }
         if now < self.outage_until {
-            let kept = manners.late_max > 0 && self.rng.percent(50);
-            return RequestDelivery { lands: kept.then(|| late.max(self.outage_until)), ..lost };
+            let kept = quality.late_max > 0 && self.rng.percent(50);
+            return RequestDelivery { arrives_at: kept.then(|| late.max(self.outage_until)), ..lost };
         }
-        if self.rng.ppm(manners.late_ppm) {
-            return RequestDelivery { lands: Some(late), ..lost };
+        if self.rng.ppm(quality.late_ppm) {
+            return RequestDelivery { arrives_at: Some(late), ..lost };
         }
-        let lands = now + self.rng.skewed(MS / 2, manners.delay_max);
-        let ends = lands + self.rng.skewed(MS / 2, manners.delay_max);
-        let answered = hears && ends < gives_up && !self.rng.ppm(manners.answer_lost_ppm);
-        RequestDelivery { lands: Some(lands), ends: if answered { ends } else { gives_up }, answered }
+        let arrives_at = now + self.rng.skewed(MS / 2, quality.delay_max);
+        let ends_at = arrives_at + self.rng.skewed(MS / 2, quality.delay_max);
+        let is_answered = can_receive && ends_at < times_out_at && !self.rng.ppm(quality.response_lost_ppm);
+        RequestDelivery {
+            arrives_at: Some(arrives_at),
+            ends_at: if is_answered { ends_at } else { times_out_at },
+            is_answered,
+        }
+    }
+
+    /// Lets some compare-and-swaps time out that would get a response. The store still applies half of these.
+    pub fn time_out_swap(&mut self, delivery: RequestDelivery) -> RequestDelivery {
+        let MetadataQuality { swap_timeout_ppm, timeout, .. } = self.quality;
+        if !delivery.is_answered || swap_timeout_ppm == 0 || !self.rng.ppm(swap_timeout_ppm) {
+            return delivery;
+        }
+
+        let arrives_at = delivery.arrives_at.filter(|_| self.rng.percent(50));
+        RequestDelivery { arrives_at, ends_at: delivery.ends_at + timeout, is_answered: false }
     }
 
     /// Returns the arrival times of a change's watch event and of its duplicate, if any.
     pub fn watch_arrivals(&mut self, now: Time) -> (Time, Option<Time>) {
-        let manners = self.manners;
-        let first = now.max(self.outage_until) + self.rng.skewed(MS, manners.watch_max);
-        let twice = self.rng.ppm(manners.watch_twice_ppm);
-        (first, twice.then(|| first + self.rng.skewed(MS, manners.watch_max.max(MS) * 4)))
+        let quality = self.quality;
+        let first = now.max(self.outage_until) + self.rng.skewed(MS, quality.watch_max);
+        let is_duplicated = self.rng.ppm(quality.watch_twice_ppm);
+        (first, is_duplicated.then(|| first + self.rng.skewed(MS, quality.watch_max.max(MS) * 4)))
     }
 
     /// Ends all faults of the store and its connections.
     pub fn heal(&mut self) {
         self.outage_until = 0;
-        self.manners = MetadataQuality::GOOD;
+        self.quality = MetadataQuality::GOOD;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The simulated network between nodes, clients, coordinators and the metadata store. It can lose, duplicate, delay and
 //! reorder messages, and interrupt each direction of a link.
 
-use super::rng::Rng;
-use super::time::{MS, Time, US};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time, US};
 use fulcrum_types::NodeId;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -125,13 +125,13 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network with this quality.
+    /// Creates a network with this quality and these delays.
     #[must_use]
-    pub fn new(rng: Rng, quality: Quality) -> Self {
+    pub fn new(rng: Rng, quality: Quality, zones: Zones) -> Self {
         Self {
             rng,
             quality,
-            zones: Zones::default(),
+            zones,
             partitions: BTreeMap::new(),
             without_store: None,
             severed: Vec::new(),
@@ -145,7 +145,7 @@ impl Network {
     }
 
     /// Ends one interruption of the link from `from` to `to`.
-    pub fn mend(&mut self, from: Endpoint, to: Endpoint) {
+    pub fn restore(&mut self, from: Endpoint, to: Endpoint) {
         if let Some(count) = self.partitions.get_mut(&(from, to)) {
             *count = count.saturating_sub(1);
         }
@@ -221,20 +221,20 @@ mod tests {
 
     #[test]
     fn partitions_have_a_direction_and_are_counted() {
-        let mut network = Network::new(Rng::new(1), Quality::GOOD);
+        let mut network = Network::new(Rng::new(1), Quality::GOOD, Zones::default());
         network.partition(A, B);
         network.partition(A, B);
         assert_eq!(network.send(0, A, B), Delivery::Partitioned);
         assert!(matches!(network.send(0, B, A), Delivery::Once(_)));
-        network.mend(A, B);
+        network.restore(A, B);
         assert_eq!(network.send(0, A, B), Delivery::Partitioned);
-        network.mend(A, B);
+        network.restore(A, B);
         assert!(matches!(network.send(0, A, B), Delivery::Once(_)));
     }
 
     #[test]
     fn messages_keep_their_order_if_fifo_is_set() {
-        let mut network = Network::new(Rng::new(2), Quality::GOOD);
+        let mut network = Network::new(Rng::new(2), Quality::GOOD, Zones::default());
         let arrivals: Vec<Time> = (0..100)
             .map(|now| match network.send(now, A, B) {
                 Delivery::Once(at) => at,

@@ -1,6 +1,6 @@
 //! The queue of future events, ordered by time. Events at the same time keep the order in which they were scheduled.
 
-use super::time::Time;
+use crate::environment::time::Time;
 use std::collections::BTreeMap;
 
 /// A queue of future events.

@@ -23,6 +23,16 @@ impl Rng {
         Self { state: std::array::from_fn(|_| splitmix(&mut fill)) }
     }
 
+    /// Creates the stream with this name. It is independent of all other streams of the seed.
+    #[must_use]
+    pub fn named(seed: u64, name: &str) -> Self {
+        let mut state = seed;
+        for byte in name.bytes() {
+            state = splitmix(&mut state) ^ u64::from(byte);
+        }
+        Self::new(state)
+    }
+
     /// Creates an independent stream.
     pub fn fork(&mut self) -> Self {
         Self::new(self.next())
@@ -48,6 +58,16 @@ impl Rng {
         ((u128::from(self.next()) * u128::from(n)) >> 64) as u64
     }
 
+    /// Returns an index into a list of this length.
+    pub fn index(&mut self, len: usize) -> usize {
+        self.below(len as u64) as usize
+    }
+
+    /// Returns a number in `-limit..=limit`.
+    pub fn signed(&mut self, limit: u64) -> i64 {
+        self.range(0, 2 * limit) as i64 - limit as i64
+    }
+
     /// Returns a number in `low..=high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
@@ -71,18 +91,18 @@ impl Rng {
 
     /// Returns a random element, or `None` if there is none.
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
-        from.get(self.below(from.len() as u64) as usize).copied()
+        from.get(self.index(from.len())).copied()
     }
 
     /// Returns a random element of a list that is not empty.
     pub fn one_of<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
+        from[self.index(from.len())]
     }
 
     /// Puts the items into random order.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for at in (1..items.len()).rev() {
-            items.swap(at, self.below(at as u64 + 1) as usize);
+            items.swap(at, self.index(at + 1));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Simulated time, and the clocks of the nodes.
 
+use super::rng::Rng;
 use fulcrum_types::{Mono, Now};
 
 /// Nanoseconds since the start of the simulation. This is the true time, which no node can read.
@@ -31,6 +32,11 @@ impl NodeClock {
     #[must_use]
     pub fn new(origin: u64, rate_ppm: i64) -> Self {
         Self { since: 0, shown: origin, rate_ppm, wall_offset_ms: 0 }
+    }
+
+    /// Creates a clock with a random origin, whose rate deviates by at most `rate_ppm`.
+    pub fn random(rng: &mut Rng, rate_ppm: u64) -> Self {
+        Self::new(rng.range(0, 1 << 40), rng.signed(rate_ppm))
     }
 
     fn mono(&self, at: Time) -> u64 {

@@ -27,25 +27,21 @@
 pub mod checks;
 pub mod relays;
 
-use super::network::Endpoint;
-use super::plan::GroupPlan;
-use super::rng::Rng;
-use super::time::{MS, SEC, Time};
-use super::world::{SimulationEvent, World};
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time};
+use crate::plan::GroupPlan;
+use crate::run::situations::Situation;
+use crate::world::{SimulationEvent, World};
 use fulcrum_types::{Fsync, GroupId, Member, Mode, NodeId};
 use std::collections::BTreeSet;
-
-/// Event name: the check passed, and at least one node was still faulty.
-pub const LIVE_WITH_FAULTS: &str = "served and repaired with lasting faults";
-/// Event name: the check passed with a node that sends to the metadata store, but hears no response.
-pub const LIVE_WITHOUT_RESPONSES: &str = "served with a node that does not hear the store";
 
 /// A disk hangs for this many time limits, which outlasts all checks.
 const HANGING_LIMITS: u64 = 10;
 
 /// The fault of a node outside the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LastingFault {
+pub(crate) enum LastingFault {
     Down,
     HangingDisk,
     /// Messages from the first end to the second are lost.
@@ -54,7 +50,7 @@ pub(super) enum LastingFault {
 
 impl World {
     /// Ends the faults in a core, makes the others permanent, and checks liveness. Ends those faults afterwards.
-    pub(super) fn check_liveness(&mut self) {
+    pub(crate) fn check_liveness(&mut self) {
         let mut rng = Rng::new(self.plan.seed ^ 0x11fe);
         let outside = self.draw_nodes_outside_core(&mut rng);
         self.heal();
@@ -64,21 +60,21 @@ impl World {
             self.begin_lasting_fault(node, fault);
         }
         let needs_no_store = |plan: &GroupPlan| self.plan.mode_of(plan.group).is_voting() && self.has_begun(plan);
-        let may_be_away = self.plan.moves.is_none() && self.plan.groups.iter().all(needs_no_store);
-        self.metadata.is_away = may_be_away && rng.percent(50);
+        let may_lack_store = self.plan.moves.is_none() && self.plan.groups.iter().all(needs_no_store);
+        self.metadata.is_unreachable = may_lack_store && rng.percent(50);
         self.await_last_swaps();
 
         self.await_moves();
         self.await_groups();
         self.await_transactions(&mut rng);
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
-            self.record.reached(LIVE_WITH_FAULTS);
+            self.record.count(Situation::LiveWithLastingFaults);
         }
         if self.failure.is_none() && !self.nodes_without_responses().is_empty() {
-            self.record.reached(LIVE_WITHOUT_RESPONSES);
+            self.record.count(Situation::LiveWithoutStoreResponses);
         }
 
-        self.metadata.is_away = false;
+        self.metadata.is_unreachable = false;
         for node in self.plan.nodes.clone() {
             self.end_lasting_fault(node);
         }
@@ -158,8 +154,7 @@ impl World {
         // Without `fsync = always`, a crash would be a loss of data.
         let may_be_down = self.plan.fsync == Fsync::Always || self.hosts[&node].node.is_none();
         let own = Endpoint::Node(node);
-        let peers = self.plan.nodes.iter().filter(|other| **other != node).map(|other| Endpoint::Node(*other));
-        let others = peers.chain([Endpoint::Metadata]);
+        let others = self.peers_of(node).into_iter().chain([Endpoint::Metadata]);
 
         match rng.below(6) {
             0 if may_be_down => LastingFault::Down,
@@ -174,22 +169,24 @@ impl World {
     }
 
     fn begin_lasting_fault(&mut self, node: NodeId, fault: LastingFault) {
-        self.record.event(self.now, &[94, node.0], || format!("LASTING FAULT at {node}: {fault:?}"));
+        self.record.event(self.now, &[node.0], || format!("LASTING FAULT at {node}: {fault:?}"));
         match &fault {
             LastingFault::Down => self.crash(node, MS),
-            LastingFault::HangingDisk => self.stall_disk(node, HANGING_LIMITS * self.plan.healing),
+            LastingFault::HangingDisk => self.stall_disk(node, HANGING_LIMITS * self.plan.recovery_limit),
             LastingFault::CutLinks(links) => self.network.severed.extend(links.iter().map(|link| (node, *link))),
         }
         self.lasting_faults.insert(node, fault);
     }
 
     fn end_lasting_fault(&mut self, node: NodeId) {
-        let Some(_fault) = self.lasting_faults.remove(&node) else { return };
-        self.record.event(self.now, &[93, node.0], || format!("the lasting fault at {node} ends"));
+        if self.lasting_faults.remove(&node).is_none() {
+            return;
+        }
+        self.record.event(self.now, &[node.0], || format!("the lasting fault at {node} ends"));
         self.network.severed.retain(|(faulty, _)| *faulty != node);
         if let Some(host) = self.hosts.get_mut(&node) {
             host.stalled_until = 0;
-            if host.at_disk.is_some() {
+            if host.syncing.is_some() {
                 self.queue.at(self.now + MS, SimulationEvent::DiskDone(node, host.boot));
             }
         }
@@ -215,7 +212,7 @@ impl World {
         }
 
         let response_lifetime = 2 * self.plan.options.retry_after.as_nanos() as Time;
-        self.run_until(self.now + self.plan.manners.delay_max + response_lifetime + self.plan.travel());
+        self.run_until(self.now + self.plan.store_quality.delay_max + response_lifetime + self.plan.travel());
         let outside = self.lasting_faults.keys().copied().collect();
         if !self.plan.groups.iter().all(|plan| self.meets_requirements(plan, &outside)) {
             nodes.into_iter().for_each(|node| self.end_lasting_fault(node));

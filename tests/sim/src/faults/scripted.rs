@@ -1,27 +1,27 @@
-//! Faults that a test script schedules for individual requests. Either the request is delayed, or the group's primary
+//! Faults that a script schedules for individual requests. Either the request is delayed, or the group's primary
 //! crashes at a given step while processing it.
 //!
 //! The crash steps cover the moments before and after every durable step of a participant or home group. The crashed
 //! machine loses all unsynced data and stays off until all faults end. Scripts can also record the groups' responses.
 
-use super::group_calls::Owner;
-use super::rows::name_of_operation;
-use crate::sim::host::Caller;
-use crate::sim::time::Time;
-use crate::sim::world::{SimulationEvent, World};
+use crate::environment::host::Caller;
+use crate::environment::time::Time;
+use crate::workloads::transactions::crash_points::name_of_operation;
+use crate::world::group_calls::Owner;
+use crate::world::{SimulationEvent, World};
 use fulcrum_node::event::{Event, Output, RequestId};
 use fulcrum_types::{Answer, GroupId, GroupRequest, NodeId, Operation, TransactionAnswer};
 
 /// When the primary crashes while it processes a request. The crash happens just before the named step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashStep {
-    /// Crash before the request is written to the log. The machine has only received it.
+    /// Before the request is written to the log. The machine has only received it.
     Ordered,
-    /// Crash before the log entry leaves the machine.
+    /// Before the log entry leaves the machine.
     Sent,
-    /// Crash before the entry is committed. The primary has sent it to the backups, which may keep it.
+    /// Before the entry is committed. The primary has sent it to the backups, which may keep it.
     Committed,
-    /// Crash before the response leaves the machine.
+    /// Before the response leaves the machine.
     Answered,
 }
 
@@ -29,9 +29,9 @@ pub enum CrashStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestFault {
     /// The primary crashes.
-    Dies(CrashStep),
+    Crash(CrashStep),
     /// The request is delayed by this time.
-    Late(Time),
+    Delay(Time),
 }
 
 /// A fault to inject into the next request named `operation` that reaches the primary of `group`.
@@ -42,10 +42,10 @@ pub struct PlannedFault {
     /// The name of the operation, from [`name_of_operation`].
     pub operation: &'static str,
     /// The fault.
-    pub mishap: RequestFault,
+    pub fault: RequestFault,
 }
 
-/// A response that a group sent to a caller, recorded for a test script.
+/// A response that a group sent to a caller, recorded for a script.
 #[derive(Clone, Debug)]
 pub struct ObservedResponse {
     /// The caller.
@@ -58,113 +58,105 @@ pub struct ObservedResponse {
     pub answer: TransactionAnswer,
 }
 
-/// The scheduled faults and the recorded responses.
-#[derive(Debug, Default)]
-pub struct FaultSchedule {
-    /// Faults that have not occurred yet.
-    pub in_store: Vec<PlannedFault>,
-    /// The groups' responses. `None` disables recording.
-    pub reported: Option<Vec<ObservedResponse>>,
-    /// Pending crashes: the machine, the request, and the step before which the machine crashes.
-    doomed: Vec<(NodeId, RequestId, CrashStep)>,
+/// A machine has received this request, and crashes before this step of it.
+#[derive(Clone, Copy, Debug)]
+struct ImminentCrash {
+    node: NodeId,
+    request: RequestId,
+    step: CrashStep,
 }
 
-impl FaultSchedule {
-    fn take(&mut self, group: GroupId, operation: &Operation) -> Option<RequestFault> {
-        let Operation::Transaction(operation) = operation else {
-            return None;
-        };
+/// The scheduled faults and the recorded responses.
+#[derive(Debug, Default)]
+pub struct ScriptedFaults {
+    /// Faults that have not occurred yet.
+    pub pending: Vec<PlannedFault>,
+    /// The groups' responses. `None` disables recording.
+    pub responses: Option<Vec<ObservedResponse>>,
+    crashes: Vec<ImminentCrash>,
+}
+
+impl ScriptedFaults {
+    fn take_fault(&mut self, group: GroupId, operation: &Operation) -> Option<RequestFault> {
+        let Operation::Transaction(operation) = operation else { return None };
         let name = name_of_operation(operation);
-        let of = |one: &PlannedFault| one.group == group && one.operation == name;
-        let place = self.in_store.iter().position(of)?;
-        Some(self.in_store.remove(place).mishap)
+        let index = self.pending.iter().position(|planned| planned.group == group && planned.operation == name)?;
+        Some(self.pending.remove(index).fault)
     }
 
-    pub(super) fn hear(&mut self, owner: Owner, group: GroupId, operation: &Operation, answer: &Answer) {
-        let (Operation::Transaction(operation), Answer::Transaction(answer)) = (operation, answer) else {
-            return;
-        };
-        if let Some(reported) = &mut self.reported {
-            reported.push(ObservedResponse {
-                owner,
-                group,
-                operation: name_of_operation(operation),
-                answer: answer.clone(),
-            });
+    pub(crate) fn note_response(&mut self, owner: Owner, group: GroupId, operation: &Operation, answer: &Answer) {
+        if let Some(responses) = &mut self.responses
+            && let (Operation::Transaction(operation), Answer::Transaction(answer)) = (operation, answer)
+        {
+            let operation = name_of_operation(operation);
+            responses.push(ObservedResponse { owner, group, operation, answer: answer.clone() });
         }
     }
 
-    fn doom_of(&self, node: NodeId) -> Option<(RequestId, CrashStep)> {
-        let doomed = self.doomed.iter().find(|(one, ..)| *one == node);
-        doomed.map(|(_, id, before)| (*id, *before))
+    /// Returns the request before whose `step` a node must crash.
+    fn crash_before(&self, node: NodeId, step: CrashStep) -> Option<RequestId> {
+        let crash = self.crashes.iter().find(|crash| crash.node == node)?;
+        (crash.step == step).then_some(crash.request)
     }
 }
 
 impl World {
-    /// Applies a scheduled fault to a request that reached a running machine. Returns the request if it can be
-    /// processed now.
-    pub(in crate::sim) fn befall(&mut self, to: NodeId, caller: Caller, request: GroupRequest) -> Option<GroupRequest> {
-        if self.transactions.moments.in_store.is_empty() || self.newest_configuration(request.group).primary != Some(to)
-        {
+    /// Applies a scheduled fault to a request that has reached a running machine. Returns the request if it has none.
+    pub(crate) fn apply_scripted_fault(
+        &mut self,
+        to: NodeId,
+        caller: Caller,
+        request: GroupRequest,
+    ) -> Option<GroupRequest> {
+        if self.scripted_faults.pending.is_empty() || self.newest_configuration(request.group).primary != Some(to) {
             return Some(request);
         }
-        let mishap = self.transactions.moments.take(request.group, &request.operation);
-        match mishap {
-            None => Some(request),
-            Some(RequestFault::Late(late)) => {
-                let again = SimulationEvent::Request { to, caller, request };
-                self.queue.at(self.now + late, again);
-                None
+
+        match self.scripted_faults.take_fault(request.group, &request.operation) {
+            None => return Some(request),
+            Some(RequestFault::Delay(delay)) => {
+                self.queue.at(self.now + delay, SimulationEvent::Request { to, caller, request });
             }
-            Some(RequestFault::Dies(before)) => {
-                let id = self.hosts.get_mut(&to)?.request_id(caller);
+            Some(RequestFault::Crash(step)) => {
+                let id = self.host_mut(to).request_id(caller);
                 self.deliver(to, Event::Request { id, request });
-                self.transactions.moments.doomed.push((to, id, before));
-                if before == CrashStep::Ordered {
-                    self.die(to);
+                self.scripted_faults.crashes.push(ImminentCrash { node: to, request: id, step });
+                if step == CrashStep::Ordered {
+                    self.crash_without_restart(to);
                 }
-                None
             }
         }
+        None
     }
 
-    /// Crashes the machine that has just processed a request, if a crash is scheduled for this request at `moment`.
-    /// Returns whether it crashed.
-    pub(in crate::sim) fn crashes_in_iteration(&mut self, node: NodeId, moment: CrashStep) -> bool {
-        let Some((id, before)) = self.transactions.moments.doom_of(node) else {
-            return false;
-        };
-        let waits = |event: &Event| matches!(event, Event::Request { id: other, .. } if *other == id);
-        if before != moment || self.hosts[&node].inbox.iter().any(waits) {
-            return false;
+    /// Crashes a machine that has just processed a request with a crash before `step`. Returns whether it crashed.
+    pub(crate) fn crashes_in_iteration(&mut self, node: NodeId, step: CrashStep) -> bool {
+        let Some(request) = self.scripted_faults.crash_before(node, step) else { return false };
+        let is_processed = !self.hosts[&node].has_in_inbox(request);
+        if is_processed {
+            self.crash_without_restart(node);
         }
-        self.die(node);
-        true
+        is_processed
     }
 
-    /// Crashes a machine that is about to send the response to a request with a scheduled crash. Returns whether it
-    /// crashed.
-    pub(in crate::sim) fn crashes_before_response(&mut self, node: NodeId, outputs: &[Output]) -> bool {
-        let Some((id, CrashStep::Answered)) = self.transactions.moments.doom_of(node) else {
-            return false;
-        };
-        let answers = |output: &Output| matches!(output, Output::Reply { id: other, .. } if *other == id);
-        if !outputs.iter().any(answers) {
-            return false;
+    /// Crashes a machine that is about to answer a request with a crash before that step. Returns whether it crashed.
+    pub(crate) fn crashes_before_response(&mut self, node: NodeId, outputs: &[Output]) -> bool {
+        let Some(request) = self.scripted_faults.crash_before(node, CrashStep::Answered) else { return false };
+        let answers = outputs.iter().any(|output| matches!(output, Output::Reply { id, .. } if *id == request));
+        if answers {
+            self.crash_without_restart(node);
         }
-        self.die(node);
-        true
+        answers
     }
 
-    /// Crashes a machine, which loses all unsynced data.
-    pub fn die(&mut self, node: NodeId) {
-        self.transactions.moments.doomed.retain(|(one, ..)| *one != node);
-        self.note_crash_points(node);
-        let Some(host) = self.hosts.get_mut(&node) else {
-            return;
-        };
+    /// Crashes a machine, which loses all unsynced data and stays off until all faults end.
+    pub fn crash_without_restart(&mut self, node: NodeId) {
+        self.scripted_faults.crashes.retain(|crash| crash.node != node);
+        self.count_crash(node);
+        self.record.event(self.now, &[node.0], || format!("{node} crashes"));
+
+        let Some(host) = self.hosts.get_mut(&node) else { return };
         host.lose_power(0);
         host.off_at = Some(self.now);
-        self.record.event(self.now, &[66, node.0], || format!("{node} crashes"));
     }
 }

@@ -1,11 +1,12 @@
 //! Simulation of applications that use ranges, counters and locks, during failovers and slot moves.
 //!
-//! **Real code:** as in runs with [transactions](super::transactions) and [moves](super::moves). **Simulated:** the
+//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves](crate::workloads::moves). **Simulated:** the
 //! clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own clock, so only the
 //! servers protect a lock.
 //!
 //! **Faults:** those of both kinds of runs, except jumps of wall clocks. In addition, some calls of coordinators start
-//! late, so that transactions stay prepared for longer and groups validate at different times.
+//! late, so that transactions stay prepared for longer and groups validate at different times. Clients lose a fifth of
+//! the responses to transfers, and repeat those commits.
 //!
 //! **Checks:** those of slot moves, which cover the changes that watches report, and [`serial_order`]. A transaction
 //! without reads must never abort with `ReadInvalidated`.
@@ -13,36 +14,37 @@
 mod jobs;
 mod requests;
 
-use super::client::Tally;
-use super::faults::Fault;
-use super::judge::broken;
-use super::plan::{Plan, PlanOptions};
-use super::rng::Rng;
-use super::time::{MS, SEC, Time};
-use super::transactions::TransactionSimEvent;
-use super::transactions::judge::UNDECIDED;
-use super::world::{RunFailure, World};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time};
+use crate::faults::Fault;
+use crate::plan::features::Feature;
+use crate::plan::{Plan, Selection};
+use crate::run::situations::Situation;
+use crate::run::summary::Tally;
+use crate::workloads::moves;
+use crate::workloads::transactions::TransactionEvent;
+use crate::workloads::transactions::checks::UNDECIDED;
+use crate::world::{RunFailure, World};
 use fulcrum_checker::serial_order::{self, Operation, Verdict};
 use jobs::{Job, KEYS, Lease, Role, Workload};
 use requests::ActiveJob;
 
 /// Returns the plan of a seed with applications. They replace the clients of a run with transactions and moves.
-#[must_use]
-pub fn plan(seed: u64, choice: PlanOptions) -> Plan {
-    let choice = PlanOptions { transactions: true, moves: true, applications: false, distant: false, ..choice };
-    let mut plan = Plan::of(seed, choice);
+pub(crate) fn draw_plan(seed: u64, selection: Selection) -> Plan {
+    let mut plan = moves::plan::draw(seed, selection, true);
     plan.applications = true;
-    plan.safety = 3 * SEC;
+    plan.safety_phase = 3 * SEC;
+
     // The check of a time to live must allow for the error of replicated time, so keep that error small.
     plan.faults.retain(|fault| *fault != Fault::WallJump);
     plan.rate_ppm /= 10;
-    if let (Some(transactions), Some(moves)) = (&mut plan.transactions, &mut plan.moves) {
-        (transactions.clients, transactions.backups) = (0, false);
+
+    if let Some(transactions) = &mut plan.transactions {
+        transactions.clients = 0;
         transactions.crash_ppm /= 5;
-        if seed.is_multiple_of(4) {
-            // No slots move in this run.
-            moves.first_scale = 2 * plan.safety;
-        }
+    }
+    if let Some(moves) = plan.moves.as_mut().filter(|_| selection.features.contains(Feature::FixedSlots)) {
+        moves.first_scale = 2 * plan.safety_phase;
     }
     plan
 }
@@ -69,16 +71,19 @@ pub struct Applications {
 }
 
 impl Applications {
-    /// Creates the state for a plan. The seed number selects the roles of the clients.
+    /// Creates the state for a plan. Its features select the roles of the clients.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         use Role::{Holder, Reader, Teller, Writer};
         let mut rng = Rng::new(plan.seed ^ 0xa991_1ca7);
-        let roles: &[Role] = match plan.seed % 3 {
-            _ if !plan.applications => &[],
-            0 => &[Writer, Teller, Teller, Teller, Holder, Reader],
-            1 => &[Writer, Writer, Writer, Reader, Reader, Reader],
-            _ => &[Holder, Holder, Holder, Holder, Holder],
+        let roles: &[Role] = if !plan.applications {
+            &[]
+        } else if plan.has(Feature::Counters) {
+            &[Writer, Teller, Teller, Teller, Holder, Reader]
+        } else if plan.has(Feature::Leases) {
+            &[Holder, Holder, Holder, Holder, Holder]
+        } else {
+            &[Writer, Writer, Writer, Reader, Reader, Reader]
         };
         let client = |role: &Role| Client { role: *role, attempt: 0, active: None, lease: None };
         Self {
@@ -91,31 +96,32 @@ impl Applications {
         }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.clients.iter().all(|client| client.active.is_none())
     }
 }
 
 impl World {
-    pub(super) fn begin_applications(&mut self) {
+    pub(crate) fn begin_applications(&mut self) {
         for number in 0..self.applications.clients.len() {
             self.resume_application_after(number, 200 * MS);
         }
     }
 
     /// Returns how long a coordinator's next call waits before it starts, if it does.
-    pub(super) fn delay_of_call(&mut self) -> Option<Time> {
+    pub(crate) fn delay_of_call(&mut self) -> Option<Time> {
         let Applications { rng, late_calls, .. } = &mut self.applications;
-        (self.plan.applications && self.hostile && rng.percent(*late_calls)).then(|| rng.skewed(5 * MS, 250 * MS))
+        (self.plan.applications && self.injects_faults && rng.percent(*late_calls))
+            .then(|| rng.skewed(5 * MS, 250 * MS))
     }
 
     fn resume_application_after(&mut self, number: usize, pause: Time) {
         let attempt = self.applications.clients[number].attempt;
-        self.plan_step(self.now + pause, TransactionSimEvent::Application(number, attempt));
+        self.schedule_transaction_event(self.now + pause, TransactionEvent::Application(number, attempt));
     }
 
     /// Reads all keys at one moment, so that the history shows the effects of all writes.
-    pub(super) fn read_application_keys(&mut self, due: Time) {
+    pub(crate) fn read_application_keys(&mut self, due: Time) {
         let before = self.applications.tally.ok;
         while self.failure.is_none() && self.applications.tally.ok == before {
             if self.now >= due {
@@ -127,15 +133,17 @@ impl World {
     }
 
     /// Checks the history of the applications.
-    pub(super) fn judge_applications(&mut self) -> Result<(), RunFailure> {
+    pub(crate) fn check_applications(&mut self) -> Result<(), RunFailure> {
         let clock_error = self.moves.entries.clock_error();
         if self.plan.applications && clock_error > 500 * MS {
-            self.record.reached("replicated time off by more than 500 ms");
+            self.record.count(Situation::ReplicatedTimeFarOff);
         }
         match serial_order::check(&self.applications.history, KEYS, clock_error) {
             Verdict::Serializable => Ok(()),
-            Verdict::Violation(violation) => Err(broken(violation.property, violation.explanation)),
-            Verdict::Undecided => Err(broken(UNDECIDED, "the search for a serial order reached its limit".into())),
+            Verdict::Violation(violation) => Err(RunFailure::new(violation.property, violation.explanation)),
+            Verdict::Undecided => {
+                Err(RunFailure::new(UNDECIDED, "the search for a serial order reached its limit".into()))
+            }
         }
     }
 }

@@ -7,40 +7,25 @@
 //! quorum tolerates, and an operator then forces the start of the group.
 //!
 //! **Checks:** the [`ledger`] judges every response when it arrives. It knows only what clients sent and received, and
-//! which disks were lost. After all faults have ended, `judge` checks convergence and garbage collection.
+//! which disks were lost. After all faults have ended, `checks` verifies convergence and garbage collection.
 
 pub mod ledger;
 pub mod plan;
 
+pub(crate) mod checks;
 mod clients;
-pub(super) mod judge;
-pub(super) mod replicas;
+pub(crate) mod replicas;
 
-use super::client::Tally;
-use super::plan::Plan;
-use super::rng::Rng;
-use super::time::{MS, Time};
-use super::world::{SimulationEvent, World};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::plan::Plan;
+use crate::run::summary::Tally;
+use crate::world::{SimulationEvent, World};
 use clients::{Call, Client};
 use fulcrum_types::{GroupId, Member, NodeId};
 use ledger::Ledger;
 use replicas::Replacement;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Event name: a read returned several values of a key.
-pub const SIBLINGS: &str = "read with siblings";
-/// Event name: a client repeated a write whose outcome was unknown.
-pub const RETRIED: &str = "write repeated";
-/// Event name: the network delivered an acknowledged write again.
-pub const DUPLICATED: &str = "late duplicate";
-/// Event name: placement replaced a replica.
-pub const REPLACED: &str = "replica replaced";
-/// Event name: a node started on an older copy of its disk.
-pub const OLD_DISK: &str = "older disk";
-/// Event name: a read stated a staleness bound that repair had proved.
-pub const BOUND_BY_REPAIR: &str = "bound proved by repair";
-/// Event name: an operator forced the start of a group.
-pub const FORCED: &str = "forced start";
 
 /// An event of the simulation of leaderless keyspaces.
 #[derive(Debug)]
@@ -48,7 +33,7 @@ pub enum LeaderlessEvent {
     /// The client with this number starts its next operation.
     Next(usize),
     /// The client stops waiting for the call with this number.
-    Silence(u64),
+    Timeout(u64),
     /// Placement takes its next step, and the status of all replicas is checked.
     Operate,
 }
@@ -63,7 +48,7 @@ pub struct Leaderless {
     calls: BTreeMap<u64, Call>,
     last_call: u64,
     /// Whether the network drops the requests of clients that are still in flight.
-    pub(super) drops_requests: bool,
+    pub(crate) drops_requests: bool,
     replacement: Option<Replacement>,
     /// Members of the in-sync sets whose data is lost.
     lost: BTreeSet<(GroupId, Member)>,
@@ -79,7 +64,7 @@ impl Leaderless {
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let ledger = Ledger::new(plan);
-        let clients = plan.leaderless.as_ref().map_or(0, |chosen| chosen.clients);
+        let clients = plan.leaderless.as_ref().map_or(0, |settings| settings.clients);
         Self {
             tally: Tally::default(),
             clients: (0..clients).map(|_| Client::new(ledger.keys.len())).collect(),
@@ -103,31 +88,31 @@ impl Leaderless {
 }
 
 impl World {
-    pub(super) fn begin_leaderless(&mut self) {
+    pub(crate) fn begin_leaderless(&mut self) {
         if self.plan.leaderless.is_none() {
             return;
         }
-        self.plan_leaderless(100 * MS, LeaderlessEvent::Operate);
+        self.schedule_leaderless_event(100 * MS, LeaderlessEvent::Operate);
         for client in 0..self.leaderless.clients() {
             let after = self.leaderless.rng.range(0, 200 * MS);
-            self.plan_leaderless(after, LeaderlessEvent::Next(client));
+            self.schedule_leaderless_event(after, LeaderlessEvent::Next(client));
         }
     }
 
-    fn plan_leaderless(&mut self, after: Time, event: LeaderlessEvent) {
+    fn schedule_leaderless_event(&mut self, after: Time, event: LeaderlessEvent) {
         self.queue.at(self.now + after, SimulationEvent::Leaderless(event));
     }
 
-    pub(super) fn leaderless_event(&mut self, event: LeaderlessEvent) {
+    pub(crate) fn on_leaderless_event(&mut self, event: LeaderlessEvent) {
         match event {
             LeaderlessEvent::Next(client) => self.next_leaderless_call(client),
-            LeaderlessEvent::Silence(call) => self.leaderless_silence(call),
+            LeaderlessEvent::Timeout(call) => self.on_leaderless_timeout(call),
             LeaderlessEvent::Operate => {
                 self.check_leaderless_replicas();
                 self.force_stopped_groups();
-                self.copy_a_disk();
-                self.replace_a_replica();
-                self.plan_leaderless(100 * MS, LeaderlessEvent::Operate);
+                self.copy_random_disk();
+                self.continue_replacement();
+                self.schedule_leaderless_event(100 * MS, LeaderlessEvent::Operate);
             }
         }
     }

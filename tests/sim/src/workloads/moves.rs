@@ -15,14 +15,14 @@ pub mod drivers;
 pub mod plan;
 
 mod batches;
-pub(super) mod judge;
-pub(super) mod logs;
+pub(crate) mod judge;
+pub(crate) mod logs;
 mod maps;
 
-use super::plan::Plan;
-use super::rng::Rng;
-use super::time::{MS, Time};
-use super::world::{SimulationEvent, World};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::plan::Plan;
+use crate::world::{SimulationEvent, World};
 use batches::Batches;
 use drivers::{Drivers, StoreRequest};
 use fulcrum_cluster::ClusterMap;
@@ -34,24 +34,13 @@ use maps::Maps;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Event name: a move finished, and all its slots have a new owner.
-pub const FINISHED: &str = "move finished";
-/// Event name: a move ended after it was cancelled.
-pub const CANCELLED: &str = "move cancelled";
-/// Event name: a key with a value changed its owner.
-pub const KEY_MOVED: &str = "key moved";
-/// Event name: a group answered a retry with an outcome that another group had recorded.
-pub const MOVED_OUTCOME: &str = "retry answered from a moved outcome";
-/// Event name: a coordinator planned a commit with another home group than an earlier attempt of the same commit.
-pub const NEW_HOME: &str = "commit repeated at a new home group";
-
 /// An event of the simulation of moves.
 #[derive(Debug)]
 pub enum MoveEvent {
     /// The operator starts or cancels a scale.
     Operate,
     /// A cluster map reaches a process.
-    Map(super::network::Endpoint, Arc<ClusterMap>),
+    Map(crate::environment::network::Endpoint, Arc<ClusterMap>),
     /// The driver with this number receives an input.
     Input(u64, Box<Input>),
     /// A driver's change reaches the metadata store.
@@ -71,13 +60,13 @@ pub struct Moves {
     batches: Batches,
     rng: Rng,
     /// All log entries that replicas have appended.
-    pub(super) entries: EntryTap,
+    pub(crate) entries: EntryTap,
     /// The groups that a scale has removed from the map.
     removed: BTreeMap<GroupId, RemovedGroup>,
     /// The successful responses to single reads, writes and scans.
     served: Vec<Served>,
     /// The home group in the last plan of each transaction.
-    pub(super) homes: BTreeMap<TransactionId, Participant>,
+    pub(crate) homes: BTreeMap<TransactionId, Participant>,
 }
 
 impl Moves {
@@ -99,21 +88,21 @@ impl Moves {
 }
 
 impl World {
-    pub(super) fn begin_moves(&mut self) {
+    pub(crate) fn begin_moves(&mut self) {
         let Some(plan) = &self.plan.moves else { return };
         let (first_scale, clients) = (plan.first_scale, plan.batch_clients);
-        self.plan_move_event(first_scale, MoveEvent::Operate);
+        self.schedule_move_event(first_scale, MoveEvent::Operate);
         for number in 0..clients {
             let at = self.moves.rng.range(0, 200 * MS);
-            self.plan_move_event(at, MoveEvent::Batch(number));
+            self.schedule_move_event(at, MoveEvent::Batch(number));
         }
     }
 
-    fn plan_move_event(&mut self, at: Time, event: MoveEvent) {
+    fn schedule_move_event(&mut self, at: Time, event: MoveEvent) {
         self.queue.at(at, SimulationEvent::Moves(event));
     }
 
-    pub(super) fn move_event(&mut self, event: MoveEvent) {
+    pub(crate) fn move_event(&mut self, event: MoveEvent) {
         match event {
             MoveEvent::Operate => self.operate(),
             MoveEvent::Map(to, map) => self.map_arrives(to, map),
@@ -126,7 +115,7 @@ impl World {
     }
 
     /// Returns whether no move is in progress, and every process has the newest map.
-    pub(super) fn are_moves_done(&self) -> bool {
+    pub(crate) fn are_moves_done(&self) -> bool {
         let mut keyspaces = self.plan.map.keyspaces().values();
         keyspaces.all(|keyspace| keyspace.scaling.current.is_none())
             && self.moves.maps.is_known_everywhere()
@@ -134,12 +123,12 @@ impl World {
     }
 
     /// Returns whether no batch is in flight.
-    pub(super) fn are_batches_done(&self) -> bool {
+    pub(crate) fn are_batches_done(&self) -> bool {
         self.moves.batches.is_idle()
     }
 
     /// Describes the moves in progress, for the report of a failure.
-    pub(super) fn describe_moves(&self) -> String {
+    pub(crate) fn describe_moves(&self) -> String {
         let keyspaces = self.plan.map.keyspaces().values();
         let moves = keyspaces.filter_map(|keyspace| Some(format!("{:?}\n", keyspace.scaling.current.as_ref()?)));
         moves.chain(self.moves.drivers.describe()).collect()

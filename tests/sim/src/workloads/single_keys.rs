@@ -1,25 +1,26 @@
-//! Simulated clients.
+//! Simulated clients of single keys.
 //!
-//! A client process has an id for idempotency keys and a few lanes. A lane is a session that runs one operation at a
-//! time. The lane retries the operation with the same idempotency key and logs the responses. A lane is a pure state
-//! machine. The simulated world delivers its requests, responses and timeouts.
+//! A client process has an id for idempotency keys and a few sessions. A session runs one operation at a time. It
+//! retries the operation with the same idempotency key and logs the responses. A session is a pure state machine. The
+//! simulated world delivers its requests, responses and timeouts.
 
-use super::plan::{GroupPlan, Load};
-use super::rng::Rng;
-use super::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::plan::{GroupPlan, Load};
+use crate::run::summary::Tally;
 use bytes::Bytes;
 use fulcrum_checker::history::Ticket;
-use fulcrum_checker::{Call, ClientLog, Condition as Required, Facts, ObservedValue, Outcome, ValueId};
+use fulcrum_checker::{Call, ClientLog, Condition as ExpectedCondition, Facts, ObservedValue, Outcome, ValueId};
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
     Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,
-    RequestError, Sequence, Version, WriteOp, WriteOutcome, WriteRequest,
+    RequestError, Sequence, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The state that the lanes of one process share.
+/// The state that the sessions of one process share.
 #[derive(Clone, Debug)]
 pub struct Process {
     /// The client id in idempotency keys.
@@ -29,7 +30,7 @@ pub struct Process {
     /// How far the issue time of new client ids is ahead of true time, in milliseconds.
     pub ids_ahead_ms: u64,
     /// Whether the process sends idempotency keys.
-    pub careful: bool,
+    pub sends_keys: bool,
     next: Sequence,
     open: BTreeSet<Sequence>,
 }
@@ -37,15 +38,15 @@ pub struct Process {
 impl Process {
     /// Creates a process that has sent no requests yet.
     #[must_use]
-    pub fn new(id: ClientId, issued_at_ms: u64, careful: bool) -> Self {
-        Self { id, issued_at_ms, ids_ahead_ms: 0, careful, next: Sequence(1), open: BTreeSet::new() }
+    pub fn new(id: ClientId, issued_at_ms: u64, sends_keys: bool) -> Self {
+        Self { id, issued_at_ms, ids_ahead_ms: 0, sends_keys, next: Sequence(1), open: BTreeSet::new() }
     }
 
     /// Returns the idempotency key of a new operation.
-    pub(super) fn open(&mut self) -> Option<IdempotencyKey> {
+    pub(crate) fn open(&mut self) -> Option<IdempotencyKey> {
         let sequence = self.next;
         self.next = sequence.next();
-        if !self.careful {
+        if !self.sends_keys {
             return None;
         }
         self.open.insert(sequence);
@@ -56,14 +57,14 @@ impl Process {
     }
 
     /// Ends an operation, so that the low-water mark can pass it.
-    pub(super) fn close(&mut self, key: IdempotencyKey) {
+    pub(crate) fn close(&mut self, key: IdempotencyKey) {
         if key.client == self.id {
             self.open.remove(&key.sequence);
         }
     }
 
     /// Replaces an expired client id with a new one.
-    pub(super) fn renew(&mut self, now: Time) {
+    pub(crate) fn renew(&mut self, now: Time) {
         self.id = ClientId(self.id.0 + 1_000);
         self.issued_at_ms = WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms;
         self.open.clear();
@@ -78,9 +79,9 @@ struct InFlightOperation {
     key: Option<IdempotencyKey>,
     until: Time,
     /// Whether an earlier attempt may have taken effect.
-    ambiguous: bool,
+    may_be_applied: bool,
     /// Whether the next attempt looks up the outcome instead of repeating the operation.
-    look_up: bool,
+    looks_up: bool,
 }
 
 /// One attempt of an operation.
@@ -92,8 +93,8 @@ pub struct Attempt {
     pub to: NodeId,
     /// The request.
     pub request: GroupRequest,
-    /// When the lane stops waiting for the response.
-    pub gives_up: Time,
+    /// When the session stops waiting for the response.
+    pub times_out_at: Time,
 }
 
 /// What a response reveals about the operation's log position.
@@ -102,43 +103,20 @@ enum ResponsePosition {
     /// The response contains the receipt of the operation itself.
     Receipt(Facts),
     /// The response to an outcome lookup gives the group and log position of the write.
-    Where(GroupId, LogPosition),
+    LookedUp(GroupId, LogPosition),
 }
 
-/// The next action of a lane.
+/// The next action of a session.
 #[derive(Debug)]
-pub enum LaneAction {
+pub enum SessionAction {
     /// Sends another attempt at this time.
     Retry(Time),
-    /// The operation has ended with this outcome.
-    Done(Outcome),
-}
-
-/// Numbers of operations by outcome.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Operations that succeeded.
-    pub ok: u64,
-    /// Operations that failed and certainly had no effect.
-    pub failed: u64,
-    /// Operations with an unknown outcome.
-    pub unknown: u64,
-}
-
-impl Tally {
-    /// Sums the tallies of several clients.
-    #[must_use]
-    pub fn sum(all: impl Iterator<Item = Tally>) -> Tally {
-        all.fold(Tally::default(), |sum, one| Tally {
-            ok: sum.ok + one.ok,
-            failed: sum.failed + one.failed,
-            unknown: sum.unknown + one.unknown,
-        })
-    }
+    /// The operation has ended.
+    Done,
 }
 
 /// A simulated client session that runs one operation at a time.
-pub struct Lane {
+pub struct Session {
     /// Index of the client process that owns this session.
     pub process: usize,
     /// The outcomes of its operations.
@@ -150,9 +128,12 @@ pub struct Lane {
     rng: Rng,
     log: ClientLog,
     finished: Vec<ClientLog>,
+    /// The session token: the newest position that the session has seen in each group.
     seen: BTreeMap<GroupId, LogPosition>,
-    known: BTreeMap<Bytes, (Version, Bytes)>,
-    believed: BTreeMap<GroupId, NodeId>,
+    /// The last version and value that the session has read of each key.
+    last_values: BTreeMap<Bytes, (Version, Bytes)>,
+    /// The presumed primary of each group.
+    primaries: BTreeMap<GroupId, NodeId>,
     attempts: u64,
     awaited: Option<u64>,
     open: Option<InFlightOperation>,
@@ -160,44 +141,44 @@ pub struct Lane {
     names: NameGenerator,
 }
 
-/// Generates unique names for the sessions and values of a lane.
+/// Generates unique names for the logs and values of a session.
 #[derive(Clone, Copy, Debug)]
 struct NameGenerator {
-    lane: u64,
-    sessions: u64,
+    session: u64,
+    logs: u64,
     values: u64,
 }
 
 impl NameGenerator {
-    fn session(&mut self) -> ClientId {
-        self.sessions += 1;
-        ClientId(self.lane * 1_000 + self.sessions)
+    fn log(&mut self) -> ClientId {
+        self.logs += 1;
+        ClientId(self.session * 1_000 + self.logs)
     }
 
     fn value(&mut self, padding: u64) -> Bytes {
         self.values += 1;
-        let mut value = format!("{}.{}", self.lane, self.values).into_bytes();
+        let mut value = format!("{}.{}", self.session, self.values).into_bytes();
         value.resize(value.len() + padding as usize, b'.');
         Bytes::from(value)
     }
 }
 
-impl Lane {
-    /// Creates a simulated client session (a lane) with the given number.
+impl Session {
+    /// Creates the session with the given number.
     #[must_use]
     pub fn new(number: u64, process: usize, rng: Rng) -> Self {
-        let mut names = NameGenerator { lane: number, sessions: 0, values: 0 };
+        let mut names = NameGenerator { session: number, logs: 0, values: 0 };
         Self {
             process,
             tally: Tally::default(),
             map_version: MapVersion(1),
             routed_by: MapVersion(1),
             rng,
-            log: ClientLog::new(names.session()),
+            log: ClientLog::new(names.log()),
             finished: Vec::new(),
             seen: BTreeMap::new(),
-            known: BTreeMap::new(),
-            believed: BTreeMap::new(),
+            last_values: BTreeMap::new(),
+            primaries: BTreeMap::new(),
             attempts: 0,
             awaited: None,
             open: None,
@@ -206,9 +187,9 @@ impl Lane {
         }
     }
 
-    /// Returns the logs of all sessions. An operation in flight counts as unknown.
+    /// Returns the logs, one for each restart of the session. An operation in flight counts as unknown.
     pub fn take_logs(&mut self) -> Vec<ClientLog> {
-        self.new_session();
+        self.restart();
         std::mem::take(&mut self.finished)
     }
 
@@ -258,26 +239,23 @@ impl Lane {
     }
 
     /// Returns the pause before the next operation.
-    pub fn think(&mut self, load: &Load) -> Time {
+    pub fn think_time(&mut self, load: &Load) -> Time {
         self.rng.skewed(0, load.think_max)
     }
 
     /// Starts a random operation of the planned mix.
     pub fn begin(&mut self, now: Time, load: &Load, mode: Mode, groups: &[GroupPlan], process: &mut Process) {
-        let group = &groups[self.rng.below(groups.len() as u64) as usize];
-        let hot = self.rng.percent(50);
-        let key = if hot {
-            group.keys[0].clone()
-        } else {
-            group.keys[self.rng.below(group.keys.len() as u64) as usize].clone()
-        };
+        let group = &groups[self.rng.index(groups.len())];
+        // Half of the operations use the first key.
+        let index = if self.rng.percent(50) { 0 } else { self.rng.index(group.keys.len()) };
+        let key = group.keys[index].clone();
         if self.rng.percent(load.reads) {
             let level = self.level(mode, load);
             return self.begin_read(now, now + load.timeout, group.group, key, level);
         }
         let value = self.names.value(self.rng.skewed(0, load.value_max));
-        let careful = process.careful;
-        let (mutation, new) = if careful && self.rng.percent(15) {
+        let sends_keys = process.sends_keys;
+        let (mutation, new) = if sends_keys && self.rng.percent(15) {
             (Mutation::Delete, None)
         } else {
             let new = ValueId::of(&value);
@@ -287,7 +265,7 @@ impl Lane {
         // so the outcome of a write may stay unknown. The checker cannot decide histories that have many conditional
         // writes with unknown outcomes.
         let (condition, call) = match new {
-            Some(new) if !careful => (Condition::None, Call::Put(new)),
+            Some(new) if !sends_keys => (Condition::None, Call::Put(new)),
             new => self.conditional(&key, new),
         };
         let op = WriteOp { key, condition, mutation, context: Default::default() };
@@ -306,15 +284,17 @@ impl Lane {
 
     fn conditional(&mut self, key: &Bytes, new: Option<ValueId>) -> (Condition, Call) {
         let cas = |condition| Call::CompareAndSet { condition, value: new };
-        let known = self.known.get(key).cloned();
-        match (self.rng.below(10), known) {
-            (0..2, Some((version, _))) => (Condition::VersionIs(version), cas(Required::VersionIs(Index(version.0)))),
+        let last_value = self.last_values.get(key).cloned();
+        match (self.rng.below(10), last_value) {
+            (0..2, Some((version, _))) => {
+                (Condition::VersionIs(version), cas(ExpectedCondition::VersionIs(Index(version.0))))
+            }
             (2, Some((_, value))) => {
-                let required = Required::ValueIs(ValueId::of(&value));
+                let required = ExpectedCondition::ValueIs(ValueId::of(&value));
                 (Condition::ValueIs(value), cas(required))
             }
-            (3, _) => (Condition::Absent, cas(Required::Absent)),
-            (4, _) => (Condition::Exists, cas(Required::Exists)),
+            (3, _) => (Condition::Absent, cas(ExpectedCondition::Absent)),
+            (4, _) => (Condition::Exists, cas(ExpectedCondition::Exists)),
             _ => (Condition::None, new.map_or(Call::Delete, Call::Put)),
         }
     }
@@ -325,8 +305,15 @@ impl Lane {
         let seen = self.seen.get(&group).copied();
         let query = Query::get(vec![key]);
         let operation = Operation::Read(ReadRequest { seen, ..ReadRequest::new(level, query) });
-        self.open =
-            Some(InFlightOperation { ticket, group, operation, key: None, until, ambiguous: false, look_up: false });
+        self.open = Some(InFlightOperation {
+            ticket,
+            group,
+            operation,
+            key: None,
+            until,
+            may_be_applied: false,
+            looks_up: false,
+        });
     }
 
     /// Starts a write of a new value, with an optional time to live.
@@ -355,8 +342,8 @@ impl Lane {
             operation,
             key: idempotency,
             until,
-            ambiguous: false,
-            look_up: false,
+            may_be_applied: false,
+            looks_up: false,
         });
     }
 
@@ -366,17 +353,17 @@ impl Lane {
         let slot = slot_of(self.key()?, Partitioning::default());
         self.attempts += 1;
         self.awaited = Some(self.attempts);
-        let operation = match open.key.filter(|_| open.look_up) {
+        let operation = match open.key.filter(|_| open.looks_up) {
             Some(key) => Operation::Outcome { key, slot },
             None => open.operation.clone(),
         };
         let any = self.rng.one_of(replicas);
         let wants_primary = !matches!(&operation, Operation::Read(r) if r.level != Level::Linearizable);
-        let believed = self.believed.get(&open.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
+        let primary = self.primaries.get(&open.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
         let wait = self.rng.range(timeout / 8, timeout / 2);
         Some(Attempt {
             number: self.attempts,
-            to: believed.unwrap_or(any),
+            to: primary.unwrap_or(any),
             request: GroupRequest {
                 keyspace: KeyspaceId(1),
                 group: open.group,
@@ -384,95 +371,87 @@ impl Lane {
                 deadline: Duration::from_nanos(wait),
                 operation,
             },
-            gives_up: now + wait,
+            times_out_at: now + wait,
         })
     }
 
-    /// Returns whether the lane waits for the response to this attempt.
+    /// Returns whether the session waits for the response to this attempt.
     #[must_use]
     pub fn awaits(&self, attempt: u64) -> bool {
         self.awaited == Some(attempt)
     }
 
     /// Handles the timeout of an attempt.
-    pub fn silence(&mut self, now: Time, process: &mut Process) -> LaneAction {
+    pub fn on_timeout(&mut self, now: Time, process: &mut Process) -> SessionAction {
         self.awaited = None;
         let Some(open) = &mut self.open else {
-            return LaneAction::Done(Outcome::Unknown);
+            return SessionAction::Done;
         };
-        self.believed.remove(&open.group);
-        open.ambiguous = true;
-        self.again(now, now, process)
+        self.primaries.remove(&open.group);
+        open.may_be_applied = true;
+        self.retry_or_end(now, now, process)
     }
 
     /// Handles the response to an attempt.
-    pub fn answer(
+    pub fn on_response(
         &mut self,
         now: Time,
         from: NodeId,
         answer: &Result<Answered, RequestError>,
         process: &mut Process,
-    ) -> LaneAction {
+    ) -> SessionAction {
         self.awaited = None;
         match answer {
-            Ok(answered) => self.accept(now, from, answered, process),
-            Err(error) => self.refused(now, error, process),
+            Ok(answered) => self.on_success(now, from, answered, process),
+            Err(error) => self.on_error(now, error, process),
         }
     }
 
-    fn accept(&mut self, now: Time, from: NodeId, answered: &Answered, process: &mut Process) -> LaneAction {
-        let Some(open) = &mut self.open else {
-            return LaneAction::Done(Outcome::Unknown);
-        };
-        let position = answered.receipt.position();
-        let response_position = match &answered.answer {
-            Answer::Outcome(_) => ResponsePosition::Where(answered.receipt.group, position),
-            _ => ResponsePosition::Receipt(Facts::from(&answered.receipt)),
-        };
-        let outcome = match &answered.answer {
-            Answer::Values(values) => {
-                let value = values.first().cloned().flatten();
-                if let (Some(v), Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. })) =
-                    (&value, &open.operation)
-                {
-                    self.known.insert(keys[0].clone(), (v.version, v.value.clone()));
-                }
-                Outcome::Read(value.map_or(ObservedValue::Absent, |v| ObservedValue::Present {
-                    value: ValueId::of(&v.value),
-                    version: Some(Index(v.version.0)),
-                }))
-            }
-            Answer::Written(_) => written(answered.answer.written().unwrap_or_default()),
+    fn on_success(&mut self, now: Time, from: NodeId, answered: &Answered, process: &mut Process) -> SessionAction {
+        let Answered { answer, receipt } = answered;
+        let outcome = match answer {
+            Answer::Values(values) => self.note_read(values.first().and_then(Option::as_ref)),
+            Answer::Written(_) => written(answer.written().unwrap_or_default()),
             Answer::Outcome(RecordedOutcome::Known(outcomes)) => written(outcomes),
             Answer::Outcome(RecordedOutcome::NotSeen) => {
-                open.look_up = false;
-                return self.again(now, now, process);
+                self.open.iter_mut().for_each(|open| open.looks_up = false);
+                return self.retry_or_end(now, now, process);
             }
-            Answer::Outcome(RecordedOutcome::Expired)
-            | Answer::Rows { .. }
-            | Answer::Objects(_)
-            | Answer::ObjectRows { .. }
-            | Answer::Changes { .. }
-            | Answer::Transaction(_)
-            | Answer::Cut(_)
-            | Answer::Move(_) => {
-                return self.end(now, Outcome::Unknown, ResponsePosition::Nothing, process);
-            }
+            _ => return self.end(now, Outcome::Unknown, ResponsePosition::Nothing, process),
         };
-        self.map_version = self.map_version.max(answered.receipt.map_version);
-        let seen = self.seen.entry(answered.receipt.group).or_default();
+
+        let position = receipt.position();
+        let seen = self.seen.entry(receipt.group).or_default();
         if (position.epoch, position.index) > (seen.epoch, seen.index) {
             *seen = position;
         }
+        self.map_version = self.map_version.max(receipt.map_version);
         if !matches!(outcome, Outcome::Read(_)) {
-            self.believed.insert(answered.receipt.group, from);
+            self.primaries.insert(receipt.group, from);
         }
+
+        let response_position = match answer {
+            Answer::Outcome(_) => ResponsePosition::LookedUp(receipt.group, position),
+            _ => ResponsePosition::Receipt(Facts::from(receipt)),
+        };
         self.end(now, outcome, response_position, process)
     }
 
-    fn refused(&mut self, now: Time, error: &RequestError, process: &mut Process) -> LaneAction {
+    /// Remembers a value for later conditions, and returns the outcome of its read.
+    fn note_read(&mut self, found: Option<&VersionedValue>) -> Outcome {
+        let Some(found) = found else { return Outcome::Read(ObservedValue::Absent) };
+        if let Some(key) = self.key().cloned() {
+            self.last_values.insert(key, (found.version, found.value.clone()));
+        }
+        Outcome::Read(ObservedValue::Present {
+            value: ValueId::of(&found.value),
+            version: Some(Index(found.version.0)),
+        })
+    }
+
+    fn on_error(&mut self, now: Time, error: &RequestError, process: &mut Process) -> SessionAction {
         let Some(open) = &mut self.open else {
-            return LaneAction::Done(Outcome::Unknown);
+            return SessionAction::Done;
         };
         match error.action() {
             ErrorAction::Redirect => {
@@ -481,58 +460,58 @@ impl Lane {
                     _ => None,
                 };
                 match hint {
-                    Some(node) => self.believed.insert(open.group, node),
-                    None => self.believed.remove(&open.group),
+                    Some(node) => self.primaries.insert(open.group, node),
+                    None => self.primaries.remove(&open.group),
                 };
             }
             ErrorAction::Retry | ErrorAction::RestartTransaction | ErrorAction::Operator => {
                 if self.rng.percent(30) {
-                    self.believed.remove(&open.group);
+                    self.primaries.remove(&open.group);
                 }
             }
             ErrorAction::CheckOutcome => {
-                open.ambiguous = true;
-                open.look_up = self.rng.percent(30);
+                open.may_be_applied = true;
+                open.looks_up = self.rng.percent(30);
             }
             ErrorAction::FixRequest => {
                 let lost = matches!(error, RequestError::HistoryLost { .. });
                 if matches!(error, RequestError::OutcomeExpired) {
                     process.renew(now);
                 }
-                let outcome = self.verdict();
+                let outcome = self.outcome_without_response();
                 let next = self.end(now, outcome, ResponsePosition::Nothing, process);
                 if lost {
-                    self.new_session();
+                    self.restart();
                 }
                 return next;
             }
         }
-        let backoff = self.rng.skewed(100_000, 20_000_000);
-        self.again(now, now + backoff, process)
+        let backoff = self.rng.skewed(MS / 10, 20 * MS);
+        self.retry_or_end(now, now + backoff, process)
     }
 
     /// Schedules another attempt. Ends the operation instead if its deadline is reached, or if a retry could apply a
     /// write twice.
-    fn again(&mut self, now: Time, at: Time, process: &mut Process) -> LaneAction {
+    fn retry_or_end(&mut self, now: Time, at: Time, process: &mut Process) -> SessionAction {
         let Some(open) = &self.open else {
-            return LaneAction::Done(Outcome::Unknown);
+            return SessionAction::Done;
         };
         let write = matches!(open.operation, Operation::Write(_));
-        let unsafe_to_repeat = write && open.ambiguous && open.key.is_none();
+        let unsafe_to_repeat = write && open.may_be_applied && open.key.is_none();
         // Retry a write with an unknown outcome for up to 30 s past its deadline. Fewer unknown outcomes let the
         // checker reach a verdict on more histories.
-        let until = if write && open.ambiguous { open.until + 30 * SEC } else { open.until };
+        let until = if write && open.may_be_applied { open.until + 30 * SEC } else { open.until };
         if at < until && !unsafe_to_repeat {
-            return LaneAction::Retry(at);
+            return SessionAction::Retry(at);
         }
-        let outcome = self.verdict();
+        let outcome = self.outcome_without_response();
         self.end(now, outcome, ResponsePosition::Nothing, process)
     }
 
     /// Returns the outcome of an operation that ends without a response.
-    fn verdict(&self) -> Outcome {
+    fn outcome_without_response(&self) -> Outcome {
         match &self.open {
-            Some(InFlightOperation { ambiguous: true, operation: Operation::Write(_), .. }) => Outcome::Unknown,
+            Some(InFlightOperation { may_be_applied: true, operation: Operation::Write(_), .. }) => Outcome::Unknown,
             _ => Outcome::Failed,
         }
     }
@@ -543,9 +522,9 @@ impl Lane {
         outcome: Outcome,
         response_position: ResponsePosition,
         process: &mut Process,
-    ) -> LaneAction {
+    ) -> SessionAction {
         let Some(open) = self.open.take() else {
-            return LaneAction::Done(outcome);
+            return SessionAction::Done;
         };
         if let Some(key) = open.key {
             process.close(key);
@@ -558,18 +537,18 @@ impl Lane {
         match response_position {
             ResponsePosition::Nothing => self.log.end(open.ticket, now, outcome, None),
             ResponsePosition::Receipt(receipt) => self.log.end(open.ticket, now, outcome, Some(receipt)),
-            ResponsePosition::Where(group, at) => self.log.find(open.ticket, now, outcome, (group, at)),
+            ResponsePosition::LookedUp(group, at) => self.log.find(open.ticket, now, outcome, (group, at)),
         }
         self.last = Some(outcome);
-        LaneAction::Done(outcome)
+        SessionAction::Done
     }
 
-    /// Starts a new session after a failover has lost history that the old session had seen.
-    fn new_session(&mut self) {
-        let log = ClientLog::new(self.names.session());
+    /// Starts over with an empty session token, after a failover has lost history that the session had seen.
+    fn restart(&mut self) {
+        let log = ClientLog::new(self.names.log());
         self.finished.push(std::mem::replace(&mut self.log, log));
         self.seen.clear();
-        self.known.clear();
+        self.last_values.clear();
     }
 }
 

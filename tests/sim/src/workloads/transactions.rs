@@ -1,81 +1,73 @@
-//! Simulation of transactions: coordinators, their clients, and all calls to groups.
+//! Simulation of transactions: coordinators and their clients.
 //!
-//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_coordinator::plan()`]),
-//! the participants (the simulated shard-nodes), and the routing decisions for calls
-//! ([`Attempts`](fulcrum_server::routing::Attempts)). **Simulated:** the processes around them ([`group_calls`],
-//! [`coordinators`]), the clients ([`clients`]) and backups ([`backups`]). All messages use the simulated network.
+//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_coordinator::plan()`])
+//! and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`]), the
+//! [`clients`] and [`backups`]. All messages use the simulated network.
 //!
 //! **Faults:** all faults of nodes. In addition, a coordinator can crash before any effect, and several coordinators
 //! can work on one transaction. Clients resend commits to other coordinators, ask them to settle transactions, or
 //! disconnect. Some ids are almost as old as the maximum transaction age.
 //!
-//! **Checks** ([`judge`]): the responses to clients must show strictly serializable lists and consistent bank balances.
+//! **[Checks](checks):** the responses to clients must show strictly serializable lists and consistent bank balances.
 //! `invariants::records` checks the groups' records during the run. After all faults have ended, no locks, intents or
 //! unresolved transactions may remain, and no transaction may stay in doubt for too long.
 
 pub mod backups;
+pub mod checks;
 pub mod clients;
-mod conditions;
 pub mod coordinators;
-pub mod group_calls;
+pub mod crash_points;
 pub mod jobs;
-pub mod judge;
-pub mod moments;
+pub mod limited_locks;
 pub mod plan;
-pub mod rows;
-pub mod twins;
 pub mod workload;
 
-mod traffic;
+mod actions;
+mod internal_attempts;
+mod scripts;
 
-pub use traffic::{STORY_WAITS, ScriptCall};
+pub use scripts::ScriptCall;
 
-use super::plan::Plan;
-use super::rng::Rng;
-use super::time::{MS, Time};
-use super::world::{SimulationEvent, World};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::plan::Plan;
+use crate::plan::features::Feature;
+use crate::world::{SimulationEvent, World};
+use actions::BackgroundCall;
 use backups::Backups;
 use clients::Client;
-pub use coordinators::Coordinator;
-use coordinators::CoordinatorResponse;
-use fulcrum_two_phase::Reply;
-use fulcrum_types::{Answered, RequestError};
-use group_calls::GroupCalls;
-use moments::FaultSchedule;
+use coordinators::{Coordinator, CoordinatorResponse};
+use fulcrum_two_phase::{Reply, RequestId};
+use fulcrum_types::RequestError;
 use std::collections::BTreeMap;
-use traffic::UnawaitedCall;
 use workload::{Call, Workload};
 
-/// An event of the transaction simulation.
+/// An event of the transaction simulation. The first number names the coordinator or the client.
 #[derive(Debug)]
-pub enum TransactionSimEvent {
-    /// Sends a call to a group, for the first time or again.
-    Ask(u64),
-    /// An attempt of a call times out.
-    Silence(u64, u64),
-    /// A call reaches its deadline.
-    Expired(u64),
-    /// The timer of a coordinator incarnation fires.
-    Tick(usize, u64),
+pub enum TransactionEvent {
     /// A coordinator starts.
     Start(usize),
+    /// The timer of a coordinator incarnation fires.
+    Tick(usize, u64),
     /// A client's call reaches a coordinator.
     Call(usize, Box<Call>),
+    /// A coordinator continues the internal attempts of this request.
+    InternalAttempt(usize, RequestId),
     /// A coordinator's response reaches a client.
-    Heard(Box<CoordinatorResponse>),
+    Response(Box<CoordinatorResponse>),
     /// A client starts its next job.
-    Begin(usize),
+    NextJob(usize),
     /// A client repeats a call.
-    Again(usize),
+    Retry(usize),
     /// A client's attempt times out.
-    GiveUp(usize, u64),
+    Timeout(usize, u64),
     /// The pause or the attempt with this number ends for a client of [applications](super::applications).
     Application(usize, u64),
     /// A backup starts.
     Backup,
 }
 
-/// Coordinators, clients, and calls in flight.
+/// Coordinators, clients and backups. Empty if the plan has no transactions.
 pub struct Transactions {
     /// The coordinators.
     pub coordinators: Vec<Coordinator>,
@@ -83,85 +75,66 @@ pub struct Transactions {
     pub clients: Vec<Client>,
     /// The keys that clients use.
     pub workload: Workload,
-    /// Calls to groups, including those of nodes.
-    pub group_calls: GroupCalls,
-    /// Faults that a script has scheduled for requests.
-    pub moments: FaultSchedule,
-    /// The backups of the run.
-    pub backups: Backups,
-    pub(super) rng: Rng,
-    /// Background calls, keyed by client and attempt. No client waits for their responses.
-    aside: BTreeMap<(usize, u64), UnawaitedCall>,
-    last_aside: u64,
+    backups: Backups,
+    rng: Rng,
+    /// The calls for which no client waits, by attempt number.
+    background: BTreeMap<u64, BackgroundCall>,
+    background_count: u64,
     /// The response to the last call of a script.
-    reported: Option<Result<Reply, RequestError>>,
-    answered: Option<Result<Answered, RequestError>>,
+    script_response: Option<Result<Reply, RequestError>>,
 }
 
 impl Transactions {
-    /// Creates the state for a plan. It is empty if the plan has no transactions.
-    #[must_use]
-    pub fn new(plan: &Plan) -> Self {
+    pub(crate) fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed ^ 0x7a4e_5ac7);
-        let workload = Workload::new(plan);
-        let (coordinators, clients) = match &plan.transactions {
-            None => (Vec::new(), Vec::new()),
-            Some(chosen) => {
-                let coordinators =
-                    (0..chosen.coordinators).map(|_| Coordinator::new(chosen, plan.rate_ppm, rng.fork()));
-                let coordinators = coordinators.collect();
-                let clients = (0..chosen.clients).map(|number| Client::new(number, chosen, rng.fork()));
-                (coordinators, clients.collect())
-            }
-        };
+        let mut coordinators = Vec::new();
+        let mut clients = Vec::new();
+        if let Some(settings) = &plan.transactions {
+            coordinators.resize_with(settings.coordinators, || Coordinator::new(settings, plan.rate_ppm, rng.fork()));
+            clients.extend((0..settings.clients).map(|number| Client::new(number, settings, rng.fork())));
+        }
+
         Self {
             coordinators,
             clients,
-            workload,
-            group_calls: GroupCalls::new(rng.fork()),
-            moments: FaultSchedule::default(),
+            workload: Workload::new(plan),
             backups: Backups::new(plan),
             rng,
-            aside: BTreeMap::new(),
-            last_aside: 0,
-            reported: None,
-            answered: None,
+            background: BTreeMap::new(),
+            background_count: 0,
+            script_response: None,
         }
     }
 }
 
 impl World {
-    pub(super) fn begin_transactions(&mut self) {
-        for number in 0..self.transactions.coordinators.len() {
-            self.queue.at(self.now + MS, SimulationEvent::Transactions(TransactionSimEvent::Start(number)));
-        }
+    pub(crate) fn begin_transactions(&mut self) {
+        self.start_coordinators();
         for number in 0..self.transactions.clients.len() {
             let at = self.transactions.rng.range(300 * MS, 600 * MS);
-            self.plan_step(at, TransactionSimEvent::Begin(number));
+            self.schedule_transaction_event(at, TransactionEvent::NextJob(number));
         }
-        if self.plan.transactions.as_ref().is_some_and(|plan| plan.backups) {
-            self.plan_backup();
+        if self.plan.has(Feature::Backups) {
+            self.schedule_backup();
         }
     }
 
-    pub(super) fn plan_step(&mut self, at: Time, step: TransactionSimEvent) {
-        self.queue.at(at, SimulationEvent::Transactions(step));
+    pub(crate) fn schedule_transaction_event(&mut self, at: Time, event: TransactionEvent) {
+        self.queue.at(at, SimulationEvent::Transactions(event));
     }
 
-    pub(super) fn transaction_step(&mut self, step: TransactionSimEvent) {
-        match step {
-            TransactionSimEvent::Ask(number) => self.call_or_pause(number),
-            TransactionSimEvent::Silence(number, attempt) => self.call_silence(number, attempt),
-            TransactionSimEvent::Expired(number) => self.call_expired(number),
-            TransactionSimEvent::Tick(number, incarnation) => self.coordinator_tick(number, incarnation),
-            TransactionSimEvent::Start(number) => self.start_coordinator(number),
-            TransactionSimEvent::Call(number, call) => self.called(number, *call),
-            TransactionSimEvent::Heard(heard) => self.client_hears(*heard),
-            TransactionSimEvent::Begin(number) => self.client_begins(number),
-            TransactionSimEvent::Again(number) => self.client_again(number),
-            TransactionSimEvent::GiveUp(number, attempt) => self.client_gives_up(number, attempt),
-            TransactionSimEvent::Application(number, attempt) => self.resume_application(number, attempt),
-            TransactionSimEvent::Backup => self.begin_backup(),
+    pub(crate) fn on_transaction_event(&mut self, event: TransactionEvent) {
+        match event {
+            TransactionEvent::Start(number) => self.start_coordinator(number),
+            TransactionEvent::Tick(number, incarnation) => self.tick_coordinator(number, incarnation),
+            TransactionEvent::Call(number, call) => self.on_client_call(number, *call),
+            TransactionEvent::InternalAttempt(number, request) => self.continue_internal_attempts(number, request),
+            TransactionEvent::Response(response) => self.on_coordinator_response(*response),
+            TransactionEvent::NextJob(number) => self.begin_random_job(number),
+            TransactionEvent::Retry(number) => self.retry_client_call(number),
+            TransactionEvent::Timeout(number, attempt) => self.on_client_timeout(number, attempt),
+            TransactionEvent::Application(number, attempt) => self.resume_application(number, attempt),
+            TransactionEvent::Backup => self.begin_backup(),
         }
     }
 }

@@ -2,12 +2,16 @@
 //! reads from any replica that responds.
 //!
 //! At the end, the changes that a watch received are compared with the responses to clients and with the surviving log.
-//! No change may be missing, duplicated or wrong. Only tests enable watches ([`super::plan::Plan::watchers`]).
+//! No change may be missing, duplicated or wrong.
 
-use super::client::Attempt;
-use super::judge::Evidence;
-use super::rng::Rng;
-use super::time::Time;
+use crate::checks::history::Evidence;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::plan::Plan;
+use crate::plan::features::Feature;
+use crate::run::coverage::Coverage;
+use crate::run::situations::Situation;
+use crate::workloads::single_keys::Attempt;
 use bytes::Bytes;
 use fulcrum_checker::{ObservedValue, Outcome, SurvivingLog, ValueId};
 use fulcrum_types::{
@@ -29,35 +33,32 @@ pub struct Watcher {
     reported: Vec<Change>,
     /// The index after which the watch started. The watch has received no changes at or before this index.
     began_after: Index,
-    compacted: u32,
+    compacted_errors: u32,
     /// Whether the current request asks only for the end position of the log, so that the watch can skip compacted
     /// entries.
-    asks_where: bool,
-    /// How many times the watch skipped entries, because all replicas had compacted them.
-    pub skipped: u64,
-    /// How many times the watch restarted because a failover discarded changes that the watch had already received.
-    pub begun_anew: u64,
-    /// Number of successful responses.
-    pub steps: u64,
+    asks_for_end: bool,
     attempts: u64,
     awaited: Option<u64>,
 }
 
 impl Watcher {
-    /// Creates a watch that has received nothing yet.
-    #[must_use]
-    pub fn new(group: GroupId, rng: Rng) -> Self {
+    /// Creates the watches of a plan.
+    pub(crate) fn all_of(plan: &Plan) -> Vec<Self> {
+        let per_group = if plan.has(Feature::Watches) { 2 } else { 0 };
+        let mut rng = Rng::new(plan.seed ^ 0x3a7c4);
+        let groups = plan.groups.iter().flat_map(|plan| std::iter::repeat_n(plan.group, per_group));
+        groups.map(|group| Self::new(group, rng.fork())).collect()
+    }
+
+    fn new(group: GroupId, rng: Rng) -> Self {
         Self {
             group,
             rng,
             cursor: Cursor::default(),
             reported: Vec::new(),
             began_after: Index::ZERO,
-            compacted: 0,
-            asks_where: false,
-            skipped: 0,
-            begun_anew: 0,
-            steps: 0,
+            compacted_errors: 0,
+            asks_for_end: false,
             attempts: 0,
             awaited: None,
         }
@@ -74,9 +75,9 @@ impl Watcher {
         self.attempts += 1;
         self.awaited = Some(self.attempts);
         let deadline = self.rng.range(timeout / 8, timeout / 2);
-        self.asks_where = self.compacted >= COMPACTED_MAX;
+        self.asks_for_end = self.compacted_errors >= COMPACTED_MAX;
         let query = ChangesQuery {
-            after: (!self.asks_where).then_some(self.cursor),
+            after: (!self.asks_for_end).then_some(self.cursor),
             selection: Selection::All,
             max_bytes: u32::try_from(self.rng.range(1, 4_000)).unwrap_or(u32::MAX),
             wait: Duration::from_nanos(self.rng.range(0, deadline)),
@@ -96,7 +97,7 @@ impl Watcher {
                 deadline: Duration::from_nanos(deadline),
                 operation: Operation::Read(read),
             },
-            gives_up: now + deadline,
+            times_out_at: now + deadline,
         }
     }
 
@@ -106,39 +107,28 @@ impl Watcher {
         self.awaited == Some(attempt)
     }
 
-    /// Handles the timeout of an attempt.
-    pub fn silence(&mut self) {
-        self.awaited = None;
-    }
-
     /// Handles a response. Returns when to send the next request.
-    pub fn answer(&mut self, now: Time, result: &Result<Answered, RequestError>) -> Time {
+    pub fn on_response(&mut self, now: Time, result: &Result<Answered, RequestError>, coverage: &mut Coverage) -> Time {
         self.awaited = None;
         match result {
-            Ok(answered) => {
-                if let Answer::Changes { changes, reached, .. } = &answered.answer {
-                    self.steps += 1;
-                    if self.asks_where {
-                        self.skipped += 1;
-                        self.begin(*reached);
-                    }
-                    self.compacted = 0;
-                    self.take(changes, *reached);
+            Ok(Answered { answer: Answer::Changes { changes, reached, .. }, .. }) => {
+                coverage.count(Situation::WatchStep);
+                if self.asks_for_end {
+                    coverage.count(Situation::WatchSkippedEntries);
+                    self.begin(*reached);
                 }
-                now + self.rng.skewed(0, 5_000_000)
+                self.compacted_errors = 0;
+                self.store(changes, *reached);
+                return now + self.rng.skewed(0, 5 * MS);
             }
-            Err(error) => {
-                match error {
-                    RequestError::HistoryLost { .. } => {
-                        self.begun_anew += 1;
-                        self.begin(Cursor::default());
-                    }
-                    RequestError::Compacted { .. } => self.compacted += 1,
-                    _ => {}
-                }
-                now + self.rng.skewed(100_000, 20_000_000)
+            Err(RequestError::HistoryLost { .. }) => {
+                coverage.count(Situation::WatchRestarted);
+                self.begin(Cursor::default());
             }
+            Err(RequestError::Compacted { .. }) => self.compacted_errors += 1,
+            _ => {}
         }
+        now + self.rng.skewed(MS / 10, 20 * MS)
     }
 
     fn begin(&mut self, at: Cursor) {
@@ -149,7 +139,7 @@ impl Watcher {
 
     /// Stores received changes. In 20 % of the calls, keeps only a random prefix, to simulate a response that ends in
     /// the middle of an entry.
-    fn take(&mut self, changes: &[Change], reached: Cursor) {
+    fn store(&mut self, changes: &[Change], reached: Cursor) {
         let keep = if self.rng.percent(20) { self.rng.below(changes.len() as u64 + 1) as usize } else { changes.len() };
         self.reported.extend_from_slice(&changes[..keep]);
         if keep == changes.len() {
@@ -163,17 +153,17 @@ impl Watcher {
     ///
     /// # Errors
     /// A change is missing, duplicated or wrong.
-    pub fn judge(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
-        self.in_order()?;
+    pub fn check(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
+        self.check_order()?;
         if let Some(change) = self.reported.iter().find(|change| !log.contains(change.position)) {
             return Err(format!("{}: the watch reported a change that did not survive: {change:?}", self.group));
         }
-        self.nothing_missing(evidence, log)?;
-        self.nothing_invented(evidence)?;
-        self.plays_back(evidence)
+        self.check_none_missing(evidence, log)?;
+        self.check_none_invented(evidence)?;
+        self.check_replay(evidence)
     }
 
-    fn in_order(&self) -> Result<(), String> {
+    fn check_order(&self) -> Result<(), String> {
         let place = |change: &Change| (change.position.index, change.ordinal);
         match self.reported.windows(2).find(|pair| place(&pair[0]) >= place(&pair[1])) {
             Some(pair) => Err(format!("{}: the watch reported changes twice or out of order: {pair:?}", self.group)),
@@ -183,8 +173,9 @@ impl Watcher {
 
     /// Checks that the watch received every acknowledged write that survived. The check looks up each write by its
     /// version, because the acknowledgement of a retry can name a later log position.
-    fn nothing_missing(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
-        let reported: BTreeSet<(Index, &Bytes)> = self.reported.iter().map(|c| (c.position.index, &c.key)).collect();
+    fn check_none_missing(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
+        let reported: BTreeSet<(Index, &Bytes)> =
+            self.reported.iter().map(|change| (change.position.index, &change.key)).collect();
         for operation in evidence.history.operations() {
             let (Outcome::Written { version: Some(version) }, Some(Some(_))) =
                 (operation.outcome, operation.call.writes())
@@ -194,8 +185,8 @@ impl Watcher {
             let Some((group, at)) = operation.position() else {
                 continue;
             };
-            let was_there = version > self.began_after && log.contains(at);
-            if group == self.group && was_there && !reported.contains(&(version, &operation.key)) {
+            let must_be_reported = version > self.began_after && log.contains(at);
+            if group == self.group && must_be_reported && !reported.contains(&(version, &operation.key)) {
                 return Err(format!("{group}: the watch did not report {operation}"));
             }
         }
@@ -203,15 +194,16 @@ impl Watcher {
     }
 
     /// Checks that the watch received no change for a write that had no effect.
-    fn nothing_invented(&self, evidence: &Evidence) -> Result<(), String> {
-        let void = evidence
+    fn check_none_invented(&self, evidence: &Evidence) -> Result<(), String> {
+        let without_effect = evidence
             .history
             .operations()
             .iter()
             .filter(|operation| matches!(operation.outcome, Outcome::Failed | Outcome::Mismatch { .. }));
-        let void: BTreeSet<ValueId> = void.filter_map(|operation| operation.call.writes().flatten()).collect();
+        let without_effect: BTreeSet<ValueId> =
+            without_effect.filter_map(|operation| operation.call.writes().flatten()).collect();
         let wrong = self.reported.iter().find(|change| match &change.kind {
-            ChangeKind::Put(value) => void.contains(&ValueId::of(&value.value)),
+            ChangeKind::Put(value) => without_effect.contains(&ValueId::of(&value.value)),
             _ => false,
         });
         match wrong {
@@ -221,7 +213,7 @@ impl Watcher {
     }
 
     /// Checks that replaying all changes gives the final values of the keys.
-    fn plays_back(&self, evidence: &Evidence) -> Result<(), String> {
+    fn check_replay(&self, evidence: &Evidence) -> Result<(), String> {
         if self.began_after > Index::ZERO {
             return Ok(());
         }
@@ -247,11 +239,11 @@ impl Watcher {
         }
         let groups = evidence.plan.groups.iter().filter(|plan| plan.group == self.group);
         for key in groups.flat_map(|plan| &plan.keys) {
-            let played = state.get(key).copied().unwrap_or(ObservedValue::Absent);
-            let found = evidence.finals.get(key).copied().unwrap_or(ObservedValue::Absent);
-            if played != found {
+            let replayed = state.get(key).copied().unwrap_or(ObservedValue::Absent);
+            let found = evidence.final_values.get(key).copied().unwrap_or(ObservedValue::Absent);
+            if replayed != found {
                 return Err(format!(
-                    "{}: {key:?} is {played:?} according to the watch, but reads return {found:?}",
+                    "{}: {key:?} is {replayed:?} according to the watch, but reads return {found:?}",
                     self.group
                 ));
             }

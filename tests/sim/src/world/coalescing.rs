@@ -2,30 +2,31 @@
 //!
 //! A real router combines only the writes of one client. The simulation combines writes from different clients, which
 //! is a harder test for the node. If the node rejects the coalesced request, the simulation resends the writes
-//! separately whenever a real router would. Only some seeds enable coalescing. The regression seeds in `seeds.txt` do
-//! not, because coalescing would change their runs, and they might no longer reproduce their bugs.
+//! separately whenever a real router would.
 
-use super::host::Caller;
-use super::time::MS;
-use super::world::{SimulationEvent, World};
+use crate::environment::host::Caller;
+use crate::environment::time::MS;
+use crate::plan::features::Feature;
+use crate::run::situations::Situation;
+use crate::world::{SimulationEvent, World};
 use fulcrum_node::event::Event;
 use fulcrum_server::routing::requires_split;
 use fulcrum_types::{Answer, Answered, GroupId, GroupRequest, NodeId, Operation, RequestError, WriteRequest};
 use std::collections::BTreeMap;
 
 /// Maximum number of writes in a request.
-const MOST: usize = 5;
+const WRITES_MAX: usize = 5;
 
 /// A write in flight, alone or in a coalesced request.
-type GatheredWrite = (Caller, GroupRequest);
+type BufferedWrite = (Caller, GroupRequest);
 
 /// The coalesced writes at a machine.
 #[derive(Debug, Default)]
 pub struct CoalescedWrites {
     /// Writes buffered per group, to be submitted as one coalesced request.
-    gathering: BTreeMap<GroupId, Vec<GatheredWrite>>,
+    buffered: BTreeMap<GroupId, Vec<BufferedWrite>>,
     /// Coalesced requests that were submitted to the node and await its response, by request number.
-    handed_in: BTreeMap<u64, Vec<GatheredWrite>>,
+    submitted: BTreeMap<u64, Vec<BufferedWrite>>,
     count: u64,
 }
 
@@ -34,9 +35,10 @@ impl CoalescedWrites {
     /// number `call`.
     #[must_use]
     pub fn holds(&self, coalesced: u64, call: u64) -> bool {
-        let asked = self.handed_in.get(&coalesced);
-        let is_it = |(caller, _): &GatheredWrite| matches!(caller, Caller::GroupCall { number, .. } if *number == call);
-        asked.is_some_and(|asked| asked.iter().any(is_it))
+        let writes = self.submitted.get(&coalesced);
+        let is_call =
+            |(caller, _): &BufferedWrite| matches!(caller, Caller::GroupCall { number, .. } if *number == call);
+        writes.is_some_and(|writes| writes.iter().any(is_call))
     }
 }
 
@@ -53,26 +55,26 @@ fn key(request: &GroupRequest) -> Option<&bytes::Bytes> {
 }
 
 impl World {
-    /// Handles a request that reached a running node. If the plan enables coalescing, a write is buffered for up to 20
-    /// ms so that later writes can join it.
-    pub(super) fn hand_in(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
-        if !self.plan.coalesces_writes || single_write(&request).is_none() {
+    /// Handles a request that reached a running node. If the plan enables coalescing, a write is buffered for up to
+    /// 20 ms, so that later writes can join it.
+    pub(crate) fn submit(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
+        if !self.plan.has(Feature::CoalescedWrites) || single_write(&request).is_none() {
             return self.submit_alone(to, caller, request);
         }
         let group = request.group;
         let Some(host) = self.hosts.get(&to) else { return };
-        let gathered = host.coalesced.gathering.get(&group).map_or(&[][..], Vec::as_slice);
-        let same_key = |(_, other): &GatheredWrite| key(other) == key(&request);
-        if gathered.len() >= MOST || gathered.iter().any(same_key) {
+        let buffered = host.coalesced.buffered.get(&group).map_or(&[][..], Vec::as_slice);
+        let same_key = |(_, other): &BufferedWrite| key(other) == key(&request);
+        if buffered.len() >= WRITES_MAX || buffered.iter().any(same_key) {
             self.submit_coalesced(to, group);
         }
         let wait = self.rng.skewed(0, 20 * MS);
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let boot = host.boot;
-        let gathering = host.coalesced.gathering.entry(group).or_default();
-        gathering.push((caller, request));
-        if gathering.len() == 1 {
-            self.queue.at(self.now + wait, SimulationEvent::Coalesced(to, boot, group));
+        let buffered = host.coalesced.buffered.entry(group).or_default();
+        buffered.push((caller, request));
+        if buffered.len() == 1 {
+            self.queue.at(self.now + wait, SimulationEvent::FlushCoalesced(to, boot, group));
         }
     }
 
@@ -84,39 +86,39 @@ impl World {
     }
 
     /// Sends the writes that were collected for a group to the node.
-    pub(super) fn submit_coalesced(&mut self, to: NodeId, group: GroupId) {
+    pub(crate) fn submit_coalesced(&mut self, to: NodeId, group: GroupId) {
         let Some(host) = self.hosts.get_mut(&to) else { return };
-        let Some(asked) = host.coalesced.gathering.remove(&group) else {
+        let Some(writes) = host.coalesced.buffered.remove(&group) else {
             return;
         };
-        let Some(mut request) = asked.first().map(|(_, request)| request.clone()) else {
+        let Some(mut request) = writes.first().map(|(_, request)| request.clone()) else {
             return;
         };
-        let deadline = asked.iter().map(|(_, request)| request.deadline).min();
+        let deadline = writes.iter().map(|(_, request)| request.deadline).min();
         request.deadline = deadline.unwrap_or(request.deadline);
         request.operation =
-            Operation::Write(asked.iter().filter_map(|(_, request)| single_write(request)).cloned().collect());
+            Operation::Write(writes.iter().filter_map(|(_, request)| single_write(request)).cloned().collect());
         host.coalesced.count += 1;
         let number = host.coalesced.count;
-        let several = asked.len() > 1;
-        host.coalesced.handed_in.insert(number, asked);
+        let has_several = writes.len() > 1;
+        host.coalesced.submitted.insert(number, writes);
         let id = host.request_id(Caller::Coalesced(number));
-        if several {
-            self.record.reached("coalesced writes");
+        if has_several {
+            self.record.count(Situation::WritesCoalesced);
         }
         self.deliver(to, Event::Request { id, request });
     }
 
     /// Handles the response to a coalesced request. Replies to the caller of each write, or resubmits the writes
     /// separately.
-    pub(super) fn answer_coalesced(&mut self, node: NodeId, number: u64, result: Result<Answered, RequestError>) {
+    pub(crate) fn answer_coalesced(&mut self, node: NodeId, number: u64, result: Result<Answered, RequestError>) {
         let Some(host) = self.hosts.get_mut(&node) else { return };
-        let asked = host.coalesced.handed_in.remove(&number).unwrap_or_default();
+        let writes = host.coalesced.submitted.remove(&number).unwrap_or_default();
         match result {
-            Ok(Answered { answer: Answer::Written(results), receipt }) if results.len() == asked.len() => {
-                for ((caller, _), result) in asked.into_iter().zip(results) {
+            Ok(Answered { answer: Answer::Written(results), receipt }) if results.len() == writes.len() => {
+                for ((caller, _), result) in writes.into_iter().zip(results) {
                     if result.is_err() {
-                        self.record.reached("coalesced write failed");
+                        self.record.count(Situation::CoalescedWriteFailed);
                     }
                     let answered = result.map(|outcomes| Answered {
                         answer: Answer::Written(vec![Ok(outcomes)]),
@@ -125,20 +127,20 @@ impl World {
                     self.send_reply_to(node, caller, answered);
                 }
             }
-            Err(error) if asked.len() > 1 && requires_split(&error) => {
-                self.record.reached("coalesced request split");
-                for (caller, request) in asked {
+            Err(error) if writes.len() > 1 && requires_split(&error) => {
+                self.record.count(Situation::CoalescedRequestSplit);
+                for (caller, request) in writes {
                     self.submit_alone(node, caller, request);
                 }
             }
             Err(error) => {
-                for (caller, _) in asked {
+                for (caller, _) in writes {
                     self.send_reply_to(node, caller, Err(error.clone()));
                 }
             }
             Ok(other) => {
                 let reason =
-                    format!("{node} answered {} coalesced writes with an unexpected {:?}", asked.len(), other.answer);
+                    format!("{node} answered {} coalesced writes with an unexpected {:?}", writes.len(), other.answer);
                 self.fail("coalesced writes", reason);
             }
         }

@@ -1,24 +1,23 @@
 //! Calls to the primary of a group, by coordinators, nodes (`Output::Call`) and clients without a coordinator.
 //!
-//! The simulation routes calls as the real services do. Its view of the primaries may be outdated. It follows redirects
-//! and retries lost calls. Every call completes exactly once, no later than its deadline. The production code
-//! ([`Attempts`]) selects the node for each attempt.
+//! The production code ([`Attempts`]) selects the node for each attempt, follows redirects and retries lost calls. Its
+//! view of the primaries may be outdated. Every call completes exactly once, no later than its deadline.
 
-use super::TransactionSimEvent;
-use crate::sim::host::Caller;
-use crate::sim::network::Endpoint;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, Time};
-use crate::sim::world::{SimulationEvent, World};
+use super::{SimulationEvent, World};
+use crate::environment::host::Caller;
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::run::situations::Situation;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
-use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView, has_moved, home_slot};
-use fulcrum_types::{
-    Answered, BootId, CutOperation, GroupRequest, Level, NodeId, Operation, Participant, RequestError,
-    TransactionOperation,
-};
+use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RoutingView, has_moved, home_slot};
+use fulcrum_types::{Answered, BootId, GroupRequest, NodeId, Operation, Participant, RequestError};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The backup process in the simulated network. No other client has this number.
+pub(crate) const BACKUP_CLIENT: Endpoint = Endpoint::Client(9_000);
 
 /// The caller, with its own id for the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +28,10 @@ pub enum Owner {
     Coordinator(usize, u64, fulcrum_two_phase::CallId),
     /// A client and its attempt number.
     Client(usize, u64),
+    /// A script and the number of its request.
+    Script(u64),
+    /// A client that ignores the response.
+    Detached,
     /// The backup process and its attempt number.
     Backup(u64),
     /// The driver of a slot move, and the process that runs it.
@@ -37,22 +40,49 @@ pub enum Owner {
     Batch(u64, Endpoint),
 }
 
+impl Owner {
+    fn endpoint(self) -> Endpoint {
+        match self {
+            Owner::Node(node, ..) => Endpoint::Node(node),
+            Owner::Coordinator(number, ..) => Endpoint::Coordinator(number as u64),
+            Owner::Client(number, _) => Endpoint::Client(number as u64),
+            Owner::Script(_) | Owner::Detached => Endpoint::Client(0),
+            Owner::Backup(_) => BACKUP_CLIENT,
+            Owner::Driver(_, endpoint) | Owner::Batch(_, endpoint) => endpoint,
+        }
+    }
+
+    /// Whether the production code has chosen the timeout of the call.
+    fn is_production_code(self) -> bool {
+        matches!(self, Owner::Node(..) | Owner::Coordinator(..) | Owner::Driver(..))
+    }
+}
+
+/// An event of the call with this number.
+#[derive(Clone, Copy, Debug)]
+pub enum CallEvent {
+    /// The call makes its next attempt.
+    Resume(u64),
+    /// The attempt with the second number times out.
+    AttemptTimeout(u64, u64),
+    /// The call reaches its deadline.
+    Deadline(u64),
+}
+
 /// A call in flight.
-pub struct GroupCall {
-    /// The caller.
-    pub owner: Owner,
-    /// The group.
-    pub to: Participant,
-    /// The operation.
-    pub operation: Operation,
+pub(crate) struct GroupCall {
+    owner: Owner,
+    pub(crate) to: Participant,
+    pub(crate) operation: Operation,
     /// The node of the latest attempt.
-    pub at: Option<NodeId>,
+    pub(crate) node: Option<NodeId>,
     began: Time,
     deadline: Time,
     attempts: Attempts,
     view: RoutingView,
+    /// The number of the latest attempt.
     attempt: u64,
-    awaited: bool,
+    awaits_response: bool,
     /// Whether the first response ends the call, even if it is an error.
     is_single_attempt: bool,
 }
@@ -60,321 +90,279 @@ pub struct GroupCall {
 /// All calls in flight.
 pub struct GroupCalls {
     open: BTreeMap<u64, GroupCall>,
-    last: u64,
+    last_number: u64,
     rng: Rng,
-    /// Probability in percent that the routing view omits the primary of a group.
-    pub ignorance: u32,
+    /// Probability in percent that a routing view omits the primary of a group.
+    pub unknown_primary_percent: u32,
 }
 
 impl GroupCalls {
     pub(super) fn new(rng: Rng) -> Self {
-        Self { open: BTreeMap::new(), last: 0, rng, ignorance: 10 }
+        Self { open: BTreeMap::new(), last_number: 0, rng, unknown_primary_percent: 10 }
     }
 
     /// Returns the endpoint of a call's caller, if the call is still in flight.
-    #[must_use]
-    pub fn asked_from(&self, number: u64) -> Option<Endpoint> {
-        Some(end_of(self.open.get(&number)?.owner))
+    pub(super) fn caller_of(&self, number: u64) -> Option<Endpoint> {
+        Some(self.open.get(&number)?.owner.endpoint())
     }
 
-    /// Returns the calls in flight.
-    pub fn open(&self) -> impl Iterator<Item = (u64, &GroupCall)> {
+    /// Returns the calls in flight with their numbers.
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = (u64, &GroupCall)> {
         self.open.iter().map(|(number, call)| (*number, call))
     }
 
-    /// Drops the calls of callers that no longer exist.
-    pub(super) fn forget(&mut self, is_forgotten: impl Fn(&Owner) -> bool) {
-        self.open.retain(|_, call| !is_forgotten(&call.owner));
-    }
-}
-
-/// The client number under which the backup process uses the simulated network. No other client has this number.
-pub(super) const BACKUP_CLIENT: u64 = 9_000;
-
-fn end_of(owner: Owner) -> Endpoint {
-    match owner {
-        Owner::Node(node, ..) => Endpoint::Node(node),
-        Owner::Coordinator(number, ..) => Endpoint::Coordinator(number as u64),
-        Owner::Client(number, _) => Endpoint::Client(number as u64),
-        Owner::Backup(_) => Endpoint::Client(BACKUP_CLIENT),
-        Owner::Driver(_, end) | Owner::Batch(_, end) => end,
-    }
-}
-
-fn kind_of(operation: &Operation) -> RequestKind {
-    match operation {
-        Operation::Read(read) => RequestKind::of_read(read.level, read.seen),
-        // Route a decision lookup like an eventual read, because any replica that knows the decision can report it. A
-        // replica that does not know it redirects to the primary.
-        Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
-        Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
-        Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
-        _ => RequestKind::Write { idempotent: true },
+    /// Drops the calls of a coordinator that has crashed.
+    pub(crate) fn forget_coordinator(&mut self, crashed: usize) {
+        self.open.retain(|_, call| !matches!(call.owner, Owner::Coordinator(number, ..) if number == crashed));
     }
 }
 
 impl World {
     /// Calls a group. The caller receives exactly one response, unless the caller no longer exists.
-    pub(in crate::sim) fn ask_group(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) {
-        let number = self.open_call(owner, to, operation, span);
+    pub(crate) fn call_group(&mut self, owner: Owner, to: Participant, operation: Operation, timeout: Time) {
+        let number = self.open_call(owner, to, operation, timeout);
         if let Owner::Coordinator(..) = owner
             && let Some(delay) = self.delay_of_call()
         {
-            return self.plan_step(self.now + delay, TransactionSimEvent::Ask(number));
+            return self.queue.at(self.now + delay, SimulationEvent::Call(CallEvent::Resume(number)));
         }
-        self.call_or_pause(number);
+        self.select_node(number);
     }
 
     /// Sends one request to one replica of a group. The caller receives the response, even if it is a redirect.
-    pub(in crate::sim) fn ask_replica(
+    pub(super) fn call_replica(
         &mut self,
         owner: Owner,
         (to, node): (Participant, NodeId),
         operation: Operation,
-        span: Time,
+        timeout: Time,
     ) {
-        let number = self.open_call(owner, to, operation, span);
-        if let Some(call) = self.transactions.group_calls.open.get_mut(&number) {
+        let number = self.open_call(owner, to, operation, timeout);
+        if let Some(call) = self.group_calls.open.get_mut(&number) {
             call.is_single_attempt = true;
         }
         self.send_call(number, node);
     }
 
-    fn open_call(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) -> u64 {
-        let is_simulated_client = matches!(owner, Owner::Client(..) | Owner::Backup(_) | Owner::Batch(..));
-        let deadline = self.now + span + if is_simulated_client { self.plan.travel() } else { 0 };
-        let view = self.picture(end_of(owner));
-        let group_calls = &mut self.transactions.group_calls;
-        group_calls.last += 1;
-        let number = group_calls.last;
-        let rotation = group_calls.rng.below(64);
-        let attempts = match self.plan.moves {
-            Some(_) => Attempts::for_operation(to.group, &operation, rotation),
-            None => Attempts::new(to.group, kind_of(&operation), rotation),
-        };
+    pub(super) fn on_call_event(&mut self, event: CallEvent) {
+        match event {
+            CallEvent::Resume(number) => self.resume_call(number),
+            CallEvent::AttemptTimeout(number, attempt) => self.on_call_attempt_timeout(number, attempt),
+            CallEvent::Deadline(number) => self.on_call_deadline(number),
+        }
+    }
+
+    fn open_call(&mut self, owner: Owner, to: Participant, operation: Operation, timeout: Time) -> u64 {
+        let travel = if owner.is_production_code() { 0 } else { self.plan.travel() };
+        let deadline = self.now + timeout + travel;
         let call = GroupCall {
             owner,
             to,
-            attempts,
+            attempts: Attempts::for_operation(to.group, &operation, self.group_calls.rng.below(64)),
             operation,
-            at: None,
+            node: None,
             began: self.now,
             deadline,
-            view,
+            view: self.routing_view(owner.endpoint()),
             attempt: 0,
-            awaited: false,
+            awaits_response: false,
             is_single_attempt: false,
         };
-        group_calls.open.insert(number, call);
-        self.plan_step(deadline, TransactionSimEvent::Expired(number));
+
+        self.group_calls.last_number += 1;
+        let number = self.group_calls.last_number;
+        self.group_calls.open.insert(number, call);
+        self.queue.at(deadline, SimulationEvent::Call(CallEvent::Deadline(number)));
         number
     }
 
-    /// Builds a routing view from the primaries in the metadata store, randomly omitting some. The store's entry is
-    /// outdated if a voting group failed over without updating the store.
-    fn picture(&mut self, of: Endpoint) -> RoutingView {
-        let map = self.map_at(of);
-        let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
+    /// Builds a routing view from the primaries in the metadata store, and omits some at random. The store's entry is
+    /// outdated if a voting group has failed over without it.
+    fn routing_view(&mut self, process: Endpoint) -> RoutingView {
+        let map = self.map_at(process);
+        let GroupCalls { rng, unknown_primary_percent, .. } = &mut self.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
             let primary = Primary { node: configuration.primary?, epoch: configuration.epoch };
-            (!rng.percent(*ignorance)).then_some((*group, primary))
+            (!rng.percent(*unknown_primary_percent)).then_some((*group, primary))
         });
         RoutingView::with_primaries(map, known)
     }
 
-    fn owner_is_running(&self, owner: Owner) -> bool {
+    fn is_owner_running(&self, owner: Owner) -> bool {
         match owner {
             Owner::Node(node, boot, _) => self.hosts[&node].is_running(boot),
             Owner::Coordinator(number, incarnation, _) => {
                 self.transactions.coordinators[number].is_running(incarnation)
             }
             Owner::Driver(number, _) => self.is_driver_running(number),
-            Owner::Client(..) | Owner::Backup(_) | Owner::Batch(..) => true,
+            Owner::Client(..) | Owner::Script(_) | Owner::Detached | Owner::Backup(_) | Owner::Batch(..) => true,
         }
     }
 
-    /// Starts the next attempt of a call, initially or after a pause.
-    pub(super) fn call_or_pause(&mut self, number: u64) {
-        // Build the view even for a call that has ended, so that existing seeds draw the same random numbers.
-        let from = self.transactions.group_calls.asked_from(number);
-        let view = self.picture(from.unwrap_or(Endpoint::Metadata));
-        let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
-            return;
-        };
-        call.view = view;
+    /// Continues a call after a pause, with a new routing view.
+    fn resume_call(&mut self, number: u64) {
+        let Some(caller) = self.group_calls.caller_of(number) else { return };
+        let view = self.routing_view(caller);
+        if let Some(call) = self.group_calls.open.get_mut(&number) {
+            call.view = view;
+        }
+        self.select_node(number);
+    }
+
+    fn select_node(&mut self, number: u64) {
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         let next = call.attempts.next(&call.view);
         self.continue_call(number, next);
     }
 
     fn continue_call(&mut self, number: u64, next: Next) {
-        let Some(owner) = self.transactions.group_calls.open.get(&number).map(|q| q.owner) else {
-            return;
-        };
-        if !self.owner_is_running(owner) {
-            self.transactions.group_calls.open.remove(&number);
+        let call = &self.group_calls.open[&number];
+        if !self.is_owner_running(call.owner) {
+            self.group_calls.open.remove(&number);
             return;
         }
-        let map = self.map_at(end_of(owner));
-        let call = &self.transactions.group_calls.open[&number];
+
         let is_retry = call.attempt > 0 || matches!(next, Next::Pause(_));
-        if self.plan.moves.is_some()
-            && is_retry
-            && !matches!(next, Next::Fail(_))
-            && has_moved(&map, call.to, &call.operation)
-        {
-            return self.follow_slot(number, &map);
+        if is_retry && !matches!(next, Next::Fail(_)) {
+            let map = self.map_at(call.owner.endpoint());
+            if has_moved(&map, call.to, &call.operation) {
+                return self.follow_slot(number, &map);
+            }
         }
+
         match next {
             Next::Send(node) => self.send_call(number, node),
-            Next::Pause(pause) => self.plan_step(self.now + pause.as_nanos() as Time, TransactionSimEvent::Ask(number)),
+            Next::Pause(pause) => {
+                self.queue.at(self.now + pause.as_nanos() as Time, SimulationEvent::Call(CallEvent::Resume(number)));
+            }
             Next::Fail(error) => self.end_call(number, Err(error)),
         }
     }
 
     /// Handles a call whose keys have moved. A call to a home group goes to the new owner, and any other call ends.
     fn follow_slot(&mut self, number: u64, map: &ClusterMap) {
-        let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
-            return;
-        };
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         let Some(slot) = home_slot(&call.operation) else {
-            let map_version = map.version();
-            let error = call.attempts.finally(RequestError::WrongGroup { map_version });
+            let error = call.attempts.finally(RequestError::WrongGroup { map_version: map.version() });
             return self.end_call(number, Err(error));
         };
+
         call.to.group = map.keyspaces()[&call.to.keyspace].slots.group_of(slot);
-        let in_doubt = call.attempts.is_in_doubt();
-        call.attempts = Attempts::for_operation(call.to.group, &call.operation, number).of_doubt(in_doubt);
-        self.record.reached("call followed the slot of a home group");
-        self.call_or_pause(number);
+        let is_in_doubt = call.attempts.is_in_doubt();
+        call.attempts = Attempts::for_operation(call.to.group, &call.operation, number).of_doubt(is_in_doubt);
+        self.record.count(Situation::CallFollowedHomeSlot);
+        self.resume_call(number);
     }
 
     fn send_call(&mut self, number: u64, node: NodeId) {
-        let group_calls = &mut self.transactions.group_calls;
-        let Some(call) = group_calls.open.get_mut(&number) else {
-            return;
-        };
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         call.attempt += 1;
-        call.at = Some(node);
-        call.awaited = true;
+        call.node = Some(node);
+        call.awaits_response = true;
+
         let attempt = call.attempt;
-        let left = call.deadline.saturating_sub(self.now);
+        let from = call.owner.endpoint();
         let request = GroupRequest {
             keyspace: call.to.keyspace,
             group: call.to.group,
             map_version: call.view.map.version(),
-            deadline: Duration::from_nanos(left),
+            deadline: Duration::from_nanos(call.deadline.saturating_sub(self.now)),
             operation: call.operation.clone(),
         };
-        let from = end_of(call.owner);
-        let wait = group_calls.rng.range(200 * MS + self.plan.travel(), 900 * MS);
-        self.record.event(self.now, &[50, number, attempt, node.0], || {
+        self.record.event(self.now, &[number, attempt, node.0], || {
             format!("{from} sends to {node} in {}: {:?}", request.group, request.operation)
         });
-        self.plan_step(self.now + wait, TransactionSimEvent::Silence(number, attempt));
-        // The network never duplicates a call. If it did, an error response to one copy would not prove that the other
-        // copy had no effect.
-        let mut request = Some(request);
-        self.transmit(self.last_hop(from, Endpoint::Node(node)), Endpoint::Node(node), || {
-            let (request, caller) = (request.take()?, Caller::GroupCall { number, attempt });
-            Some(SimulationEvent::Request { to: node, caller, request })
-        });
+
+        let timeout = self.group_calls.rng.range(200 * MS + self.plan.travel(), 900 * MS);
+        self.queue.at(self.now + timeout, SimulationEvent::Call(CallEvent::AttemptTimeout(number, attempt)));
+        let arrival = SimulationEvent::Request { to: node, caller: Caller::GroupCall { number, attempt }, request };
+        self.transmit(self.last_hop(from, Endpoint::Node(node)), Endpoint::Node(node), arrival);
     }
 
     /// Handles a node's response.
-    pub(in crate::sim) fn answer_to_call(
+    pub(super) fn on_call_reply(
         &mut self,
         from: NodeId,
         number: u64,
         attempt: u64,
-        result: &Result<Answered, RequestError>,
+        result: Result<Answered, RequestError>,
     ) {
-        let group_calls = &mut self.transactions.group_calls;
-        let Some(call) = group_calls.open.get_mut(&number) else {
-            return;
-        };
-        if !call.awaited || call.attempt != attempt {
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
+        if !call.awaits_response || call.attempt != attempt {
             return;
         }
-        call.awaited = false;
-        let end = end_of(call.owner);
-        self.record.event(self.now, &[51, number, attempt, from.0, u64::from(result.is_ok())], || match result {
-            Ok(answered) => format!("{end} receives from {from}: {:?}", answered.answer),
-            Err(error) => format!("{end} receives from {from}: {error:?}"),
+
+        call.awaits_response = false;
+        self.record.event(self.now, &[number, attempt, from.0, u64::from(result.is_ok())], || {
+            let response = result.as_ref().map(|answered| &answered.answer);
+            format!("{} receives from {from}: {response:?}", call.owner.endpoint())
         });
         if call.is_single_attempt {
-            return self.end_call(number, result.clone());
+            return self.end_call(number, result);
         }
-        let failure = match result {
+
+        match result {
             Ok(answered) => {
-                let (owner, group) = (call.owner, call.to.group);
-                let moments = &mut self.transactions.moments;
-                moments.hear(owner, group, &call.operation, &answered.answer);
-                return self.end_call(number, Ok(answered.clone()));
+                self.scripted_faults.note_response(call.owner, call.to.group, &call.operation, &answered.answer);
+                self.end_call(number, Ok(answered));
             }
-            Err(RequestError::Unreachable { reason }) => AttemptError::NotSent(reason.clone()),
-            Err(error) => AttemptError::Rejected(error.clone()),
-        };
-        self.attempt_failed(number, from, failure);
+            Err(RequestError::Unreachable { reason }) => self.fail_attempt(number, from, AttemptError::NotSent(reason)),
+            Err(error) => self.fail_attempt(number, from, AttemptError::Rejected(error)),
+        }
     }
 
-    fn attempt_failed(&mut self, number: u64, node: NodeId, failure: AttemptError) {
-        let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
-            return;
-        };
-        let spent = Duration::from_nanos(self.now - call.began);
-        let next = call.attempts.after(&call.view, node, failure, spent);
+    fn fail_attempt(&mut self, number: u64, node: NodeId, error: AttemptError) {
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
+        let next = call.attempts.after(&call.view, node, error, Duration::from_nanos(self.now - call.began));
         self.continue_call(number, next);
     }
 
-    pub(super) fn call_silence(&mut self, number: u64, attempt: u64) {
-        let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
-            return;
-        };
-        let is_current = call.awaited && call.attempt == attempt && !call.is_single_attempt;
-        let Some(node) = call.at.filter(|_| is_current) else {
-            return;
-        };
-        call.awaited = false;
-        self.attempt_failed(number, node, AttemptError::Lost("no response before the timeout".into()));
+    fn on_call_attempt_timeout(&mut self, number: u64, attempt: u64) {
+        let Some(call) = self.group_calls.open.get_mut(&number) else { return };
+        let is_current = call.awaits_response && call.attempt == attempt && !call.is_single_attempt;
+        let Some(node) = call.node.filter(|_| is_current) else { return };
+
+        call.awaits_response = false;
+        self.fail_attempt(number, node, AttemptError::Lost("no response before the timeout".into()));
     }
 
-    pub(super) fn call_expired(&mut self, number: u64) {
-        let Some(call) = self.transactions.group_calls.open.get(&number) else {
-            return;
-        };
-        let (owner, group) = (call.owner, call.to.group);
-        let error = match (call.awaited, call.attempts.out_of_time()) {
-            // An attempt is still unanswered and may yet be executed, so report an unknown outcome.
-            (true, RequestError::DeadlineExceeded) => {
+    fn on_call_deadline(&mut self, number: u64) {
+        let Some(call) = self.group_calls.open.get(&number) else { return };
+        let GroupCall { owner, to, awaits_response, .. } = *call;
+
+        // An attempt without a response may still be executed.
+        let error = match call.attempts.out_of_time() {
+            RequestError::DeadlineExceeded if awaits_response => {
                 RequestError::Unknown { reason: "the deadline passed without a response".into() }
             }
-            (true, error) if !matches!(error, RequestError::Unknown { .. }) => {
+            error if awaits_response && !matches!(error, RequestError::Unknown { .. }) => {
                 RequestError::Unknown { reason: format!("the deadline passed without a response; last error: {error}") }
             }
-            (_, error) => error,
+            error => error,
         };
         if matches!(owner, Owner::Node(..) | Owner::Driver(..)) {
-            self.note_trouble(|| format!("call {number} of {owner:?} to {group} timed out: {error}"));
+            self.fail_if_only_distance(|| format!("call {number} of {owner:?} to {} timed out: {error}", to.group));
         }
         self.end_call(number, Err(error));
     }
 
     fn end_call(&mut self, number: u64, result: Result<Answered, RequestError>) {
-        let Some(call) = self.transactions.group_calls.open.remove(&number) else {
-            return;
-        };
-        if !self.owner_is_running(call.owner) {
+        let Some(call) = self.group_calls.open.remove(&number) else { return };
+        if !self.is_owner_running(call.owner) {
             return;
         }
+
         match call.owner {
             Owner::Node(node, _, call) => self.deliver(node, Event::Answered { call, result }),
             Owner::Coordinator(coordinator, _, call) => {
-                self.feed(coordinator, fulcrum_two_phase::Input::Answered { call, result });
+                self.step_coordinator(coordinator, fulcrum_two_phase::Input::Answered { call, result });
             }
-            Owner::Client(client, attempt) => self.client_is_answered(client, attempt, result),
+            Owner::Client(client, attempt) => self.on_client_group_response(client, attempt, result),
+            Owner::Script(request) => self.script_requests.on_response(request, result),
+            Owner::Detached => {}
             Owner::Backup(attempt) => self.on_cut_response(attempt, call.to, result),
-            Owner::Driver(number, _) => self.driver_is_answered(number, result),
-            Owner::Batch(number, _) => self.batch_is_answered(number, result),
+            Owner::Driver(driver, _) => self.driver_is_answered(driver, result),
+            Owner::Batch(batch, _) => self.batch_is_answered(batch, result),
         }
     }
 }

@@ -1,197 +1,160 @@
-//! Requests and responses between clients and nodes.
+//! Requests and responses between the nodes and the sessions or watches.
 
-use super::client::LaneAction;
-use super::host::{Caller, LaneAttempt};
-use super::network::Endpoint;
-use super::time::{MS, Time};
-use super::world::{SimulationEvent, World};
-use fulcrum_types::{Answered, GroupId, GroupRequest, NodeId, Operation, Participant, RequestError};
+use super::{SimulationEvent, World};
+use crate::environment::host::{Caller, SessionAttempt};
+use crate::environment::network::Endpoint;
+use crate::environment::time::MS;
+use crate::workloads::single_keys::{Attempt, SessionAction};
+use fulcrum_types::{Answered, GroupRequest, NodeId, RequestError};
 
 impl World {
-    /// Sends one request to one replica, and runs the simulation until the response arrives.
-    ///
-    /// # Errors
-    /// The error of the replica. The outcome is unknown if no response arrives within `timeout`.
-    pub fn ask_node(
-        &mut self,
-        node: NodeId,
-        group: GroupId,
-        operation: Operation,
-        timeout: Time,
-    ) -> Result<Answered, RequestError> {
-        let keyspace = self.plan.map.keyspace_of(group).map(|keyspace| keyspace.id);
-        let to = Participant::new(keyspace.unwrap_or_default(), group);
-        let response = self.ask_replica_from_script((to, node), operation, timeout);
-        let reason = "the simulation has stopped".to_owned();
-        response.unwrap_or(Err(RequestError::Unknown { reason }))
-    }
-
-    /// Starts the next operation of a client session (a lane).
-    pub(super) fn next_operation(&mut self, number: usize) {
-        if !self.load || self.lanes[number].is_busy() {
-            return;
-        }
-        let lane = &mut self.lanes[number];
-        let process = &mut self.processes[lane.process];
-        lane.begin(self.now, &self.plan.load, self.plan.mode, self.plan.first_groups(), process);
-        self.attempt(number);
-    }
-
-    /// Sends the next attempt of a lane's operation.
-    pub(super) fn attempt(&mut self, number: usize) {
-        let watcher = number.checked_sub(self.lanes.len());
-        let routed = watcher.is_none().then(|| self.route_lane(number)).flatten();
-        let group = match watcher {
-            Some(watcher) => Some(self.watchers[watcher].group),
-            None => self.lanes[number].group(),
-        };
-        let Some(group) = group else {
-            return;
-        };
-        let replicas = routed.as_deref().unwrap_or(self.plan.map.replicas(group));
-        let (now, timeout) = (self.now, self.plan.load.timeout);
-        let attempt = match watcher {
-            Some(watcher) => Some(self.watchers[watcher].attempt(now, timeout, replicas)),
-            None => self.lanes[number].attempt(now, timeout, replicas),
-        };
-        let Some(attempt) = attempt else {
-            return;
-        };
-        let caller = LaneAttempt { lane: number, attempt: attempt.number };
-        let to = attempt.to;
-        self.record.event(self.now, &[20, number as u64, attempt.number, to.0], || {
-            format!("client {} sends to {to}: {:?}", number + 1, attempt.request.operation)
-        });
-        self.queue.at(attempt.gives_up, SimulationEvent::Silence(caller));
-        // The network never duplicates a request. If it did, an error response to one copy would not prove that the
-        // other copy had no effect.
-        let from = Endpoint::Client(number as u64);
-        let mut request = Some(attempt.request);
-        self.transmit(from, Endpoint::Node(to), || {
-            let (request, caller) = (request.take()?, Caller::Lane(caller));
-            Some(SimulationEvent::Request { to, caller, request })
-        });
-    }
-
-    /// Delivers a request. A machine that is off refuses the connection.
-    pub(super) fn request(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
+    /// Delivers a request of any caller. A machine that is off refuses the connection.
+    pub(super) fn on_request(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
         let is_dropped = self.leaderless.drops_requests && matches!(caller, Caller::Leaderless { .. });
-        let Some(host) = self.hosts.get(&to).filter(|_| !is_dropped) else {
-            return;
-        };
+        let Some(host) = self.hosts.get(&to).filter(|_| !is_dropped) else { return };
         if host.node.is_none() {
             let result = Err(RequestError::Unreachable { reason: "connection refused".into() });
             return self.queue.at(self.now + MS, SimulationEvent::Reply { from: to, caller, result });
         }
-        let Some(request) = self.befall(to, caller, request) else {
-            return;
-        };
-        self.hand_in(to, caller, request);
+
+        if let Some(request) = self.apply_scripted_fault(to, caller, request) {
+            self.submit(to, caller, request);
+        }
     }
 
-    pub(super) fn reply(&mut self, from: NodeId, caller: Caller, result: &Result<Answered, RequestError>) {
+    /// Delivers a response to its caller.
+    pub(super) fn on_reply(&mut self, from: NodeId, caller: Caller, result: Result<Answered, RequestError>) {
         match caller {
-            Caller::Lane(caller) => self.reply_to_lane(from, caller, result),
+            Caller::Session(attempt) => match self.watcher_of(attempt.session) {
+                Some(watcher) => self.on_watch_reply(watcher, from, attempt, &result),
+                None => self.on_session_reply(from, attempt, &result),
+            },
             // The writes of a coalesced request are answered individually.
             Caller::Coalesced(_) => {}
-            Caller::Leaderless { number, .. } => self.leaderless_reply(number, result),
-            Caller::GroupCall { number, attempt } => self.answer_to_call(from, number, attempt, result),
+            Caller::Leaderless { number, .. } => self.on_leaderless_response(number, &result),
+            Caller::GroupCall { number, attempt } => self.on_call_reply(from, number, attempt, result),
         }
     }
 
-    fn reply_to_lane(&mut self, from: NodeId, caller: LaneAttempt, result: &Result<Answered, RequestError>) {
-        if let Some(watcher) = caller.lane.checked_sub(self.lanes.len()) {
-            return self.reported(watcher, from, caller, result);
-        }
-        let lane = &mut self.lanes[caller.lane];
-        let awaited = lane.awaits(caller.attempt);
-        self.record.event(
-            self.now,
-            &[21, caller.lane as u64, caller.attempt, from.0, u64::from(result.is_ok())],
-            || {
-                let late = if awaited { "" } else { " (too late)" };
-                match result {
-                    Ok(a) => format!(
-                        "client {} receives from {from}{late}: {:?} at {} {}, acknowledged by {:?}",
-                        caller.lane + 1,
-                        a.answer,
-                        a.receipt.index,
-                        a.receipt.epoch,
-                        a.receipt.acknowledged_by
-                    ),
-                    Err(error) => format!("client {} receives from {from}{late}: {error:?}", caller.lane + 1),
-                }
-            },
-        );
-        if !awaited {
+    /// Returns the index of the watch that has this number as a caller. Returns `None` for a session.
+    fn watcher_of(&self, number: usize) -> Option<usize> {
+        number.checked_sub(self.sessions.len())
+    }
+
+    pub(super) fn begin_operation(&mut self, number: usize) {
+        let session = &mut self.sessions[number];
+        if !self.has_load || session.is_busy() {
             return;
         }
+
+        let process = &mut self.processes[session.process];
+        session.begin(self.now, &self.plan.load, self.plan.mode, self.plan.first_groups(), process);
+        self.send_attempt_of(number);
+    }
+
+    /// Sends the next attempt of a session or a watch.
+    pub(crate) fn send_attempt_of(&mut self, number: usize) {
+        let Some(Attempt { number: attempt, to, request, times_out_at }) = self.next_attempt(number) else { return };
+        self.record.event(self.now, &[number as u64, attempt, to.0], || {
+            format!("client {} sends to {to}: {:?}", number + 1, request.operation)
+        });
+
+        let attempt = SessionAttempt { session: number, attempt };
+        self.queue.at(times_out_at, SimulationEvent::Timeout(attempt));
+        let arrival = SimulationEvent::Request { to, caller: Caller::Session(attempt), request };
+        self.transmit(Endpoint::Client(number as u64), Endpoint::Node(to), arrival);
+    }
+
+    fn next_attempt(&mut self, number: usize) -> Option<Attempt> {
+        let timeout = self.plan.load.timeout;
+        if let Some(index) = self.watcher_of(number) {
+            let watcher = &mut self.watchers[index];
+            return Some(watcher.attempt(self.now, timeout, self.plan.map.replicas(watcher.group)));
+        }
+
+        let routed = self.route_session(number);
+        let session = &mut self.sessions[number];
+        let replicas = routed.as_deref().unwrap_or(self.plan.map.replicas(session.group()?));
+        session.attempt(self.now, timeout, replicas)
+    }
+
+    fn on_session_reply(&mut self, from: NodeId, attempt: SessionAttempt, result: &Result<Answered, RequestError>) {
+        let number = attempt.session;
+        let is_awaited = self.sessions[number].awaits(attempt.attempt);
+        self.record.event(self.now, &[number as u64, attempt.attempt, from.0, u64::from(result.is_ok())], || {
+            let late = if is_awaited { "" } else { " (too late)" };
+            format!("client {} receives from {from}{late}: {}", number + 1, describe(result))
+        });
+        if !is_awaited {
+            return;
+        }
+
         if let Ok(answered) = result {
-            self.note_served(caller.lane, answered);
+            self.note_served(number, answered);
         }
         let ids_ahead_ms = self.ids_ahead_ms();
-        let lane = &mut self.lanes[caller.lane];
-        let process = &mut self.processes[lane.process];
+        let session = &mut self.sessions[number];
+        let process = &mut self.processes[session.process];
         process.ids_ahead_ms = ids_ahead_ms;
-        let next = lane.answer(self.now, from, result, process);
-        self.go_on(caller.lane, next);
+        let action = session.on_response(self.now, from, result, process);
+        self.continue_session(number, action);
     }
 
-    /// Handles the timeout of an attempt.
-    pub(super) fn silence(&mut self, caller: LaneAttempt) {
-        if let Some(watcher) = caller.lane.checked_sub(self.lanes.len()) {
-            if self.watchers[watcher].awaits(caller.attempt) {
-                self.watchers[watcher].silence();
-                self.attempt(caller.lane);
+    fn on_watch_reply(
+        &mut self,
+        index: usize,
+        from: NodeId,
+        attempt: SessionAttempt,
+        result: &Result<Answered, RequestError>,
+    ) {
+        let watcher = &mut self.watchers[index];
+        if !watcher.awaits(attempt.attempt) {
+            return;
+        }
+
+        let next_at = watcher.on_response(self.now, result, &mut self.record.coverage);
+        self.record.event(self.now, &[index as u64, attempt.attempt, from.0, watcher.reached().0], || {
+            format!("watch {} receives from {from}: {}", index + 1, describe(result))
+        });
+        self.queue.at(next_at, SimulationEvent::NextAttempt(attempt.session));
+    }
+
+    pub(super) fn on_attempt_timeout(&mut self, SessionAttempt { session: number, attempt }: SessionAttempt) {
+        if let Some(index) = self.watcher_of(number) {
+            if self.watchers[index].awaits(attempt) {
+                self.send_attempt_of(number);
             }
             return;
         }
-        let lane = &mut self.lanes[caller.lane];
-        if !lane.awaits(caller.attempt) {
+
+        let session = &mut self.sessions[number];
+        if !session.awaits(attempt) {
             return;
         }
-        self.record.event(self.now, &[22, caller.lane as u64, caller.attempt], || {
-            format!("client {} receives no response", caller.lane + 1)
-        });
-        let process = &mut self.processes[lane.process];
-        let next = lane.silence(self.now, process);
-        self.note_trouble(|| format!("client {} received no response", caller.lane + 1));
-        self.go_on(caller.lane, next);
+        let describe = || format!("client {} receives no response", number + 1);
+        self.record.event(self.now, &[number as u64, attempt], describe);
+        let process = &mut self.processes[session.process];
+        let action = session.on_timeout(self.now, process);
+        self.fail_if_only_distance(describe);
+        self.continue_session(number, action);
     }
 
-    /// Handles the response to a watch.
-    fn reported(&mut self, number: usize, from: NodeId, caller: LaneAttempt, result: &Result<Answered, RequestError>) {
-        let watcher = &mut self.watchers[number];
-        if !watcher.awaits(caller.attempt) {
-            return;
-        }
-        let (steps, anew, short) = (watcher.steps, watcher.begun_anew, watcher.skipped);
-        let at = watcher.answer(self.now, result);
-        let words = [23, number as u64, caller.attempt, from.0, watcher.reached().0];
-        if watcher.steps > steps {
-            self.record.reached("watch step");
-        }
-        if watcher.skipped > short {
-            self.record.reached("watch skipped compacted entries");
-        }
-        if watcher.begun_anew > anew {
-            self.record.reached("watch restarted");
-        }
-        self.record.event(self.now, &words, || {
-            let reported = result.as_ref().map(|answered| &answered.answer);
-            format!("watch {} receives from {from}: {reported:?}", number + 1)
-        });
-        self.queue.at(at, SimulationEvent::Again(caller.lane));
-    }
-
-    fn go_on(&mut self, number: usize, next: LaneAction) {
-        match next {
-            LaneAction::Retry(at) => self.queue.at(at, SimulationEvent::Again(number)),
-            LaneAction::Done(_) => {
-                let rest = self.lanes[number].think(&self.plan.load);
-                let next = self.plan.after_common_pause(self.now + rest);
-                self.queue.at(next, SimulationEvent::Next(number));
+    fn continue_session(&mut self, number: usize, action: SessionAction) {
+        match action {
+            SessionAction::Retry(at) => self.queue.at(at, SimulationEvent::NextAttempt(number)),
+            SessionAction::Done => {
+                let pause = self.sessions[number].think_time(&self.plan.load);
+                self.queue.at(self.plan.after_idle_period(self.now + pause), SimulationEvent::NextOperation(number));
             }
         }
+    }
+}
+
+fn describe(result: &Result<Answered, RequestError>) -> String {
+    match result {
+        Ok(Answered { answer, receipt }) => {
+            format!("{answer:?} at {} {}, acknowledged by {:?}", receipt.index, receipt.epoch, receipt.acknowledged_by)
+        }
+        Err(error) => format!("{error:?}"),
     }
 }

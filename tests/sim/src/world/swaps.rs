@@ -1,18 +1,18 @@
 //! Requests and responses between nodes and the metadata store.
 
-use super::leaderless;
-use super::metadata::RequestDelivery;
-use super::mode_changes::{CANCELLED_BY_VOTER, LEFT_VOTES};
-use super::network::Endpoint;
-use super::time::MS;
-use super::world::{SimulationEvent, Swap, World};
-use crate::invariants::configurations;
+use super::{SimulationEvent, Swap, World};
+use crate::checks::invariants::configurations;
+use crate::environment::metadata::{Change, RequestDelivery};
+use crate::environment::network::Endpoint;
+use crate::environment::time::MS;
+use crate::run::situations::Situation;
+use crate::workloads::leaderless;
 use fulcrum_node::event::Event;
 use fulcrum_replication::{CasId, CasOutcome};
 use fulcrum_types::{BootId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 
 impl World {
-    /// Sends a node's compare-and-swap to the store. The delay and any message loss are chosen at send time.
+    /// Sends a node's compare-and-swap to the store. Its delays and losses are drawn now.
     pub(super) fn send_swap(
         &mut self,
         by: NodeId,
@@ -22,160 +22,149 @@ impl World {
         proposal: GroupConfiguration,
     ) {
         let boot = self.hosts[&by].boot;
-        let passage = self.passage(Endpoint::Node(by), self.connection(by));
-        self.record.event(self.now, &[30, by.0, group.0, attempt.0, expected.0], || {
-            format!("{by} proposes to change {group} from {expected} to {proposal:?}: {passage:?}")
+        let delivery = self.store_delivery(Endpoint::Node(by), self.store_connection(by));
+        let delivery = self.metadata.time_out_swap(delivery);
+        self.record.event(self.now, &[by.0, group.0, attempt.0, expected.0], || {
+            format!("{by} proposes to change {group} from {expected} to {proposal:?}: {delivery:?}")
         });
-        if let Some(at) = passage.lands {
-            let answer_at = passage.answered.then_some(passage.ends);
-            let swap = Swap { by, boot, group, attempt, expected, proposal, answer_at };
+
+        if let Some(at) = delivery.arrives_at {
+            let response_at = delivery.is_answered.then_some(delivery.ends_at);
+            let swap = Swap { by, boot, group, attempt, expected, proposal, response_at };
             self.queue.at(at, SimulationEvent::Swap(Box::new(swap)));
         }
-        if !passage.answered {
-            self.record.reached("compare-and-swap with an unknown outcome");
-            let outcome = CasOutcome::Unknown;
-            self.queue.at(passage.ends, SimulationEvent::Swapped { node: by, boot, group, attempt, outcome });
+        if !delivery.is_answered {
+            self.record.count(Situation::SwapWithUnknownOutcome);
+            let timeout = SimulationEvent::SwapOutcome(by, boot, group, attempt, CasOutcome::Unknown);
+            self.queue.at(delivery.ends_at, timeout);
         }
     }
 
-    /// Executes a compare-and-swap that reached the store.
-    pub(super) fn swap(&mut self, swap: Swap) {
-        let Swap { by, boot, group, attempt, expected, proposal, answer_at } = swap;
-        if self.hosts[&by].is_void(boot) {
+    /// Executes a compare-and-swap that has reached the store.
+    pub(super) fn execute_swap(&mut self, swap: Swap) {
+        let Swap { by, boot, group, attempt, expected, proposal, response_at } = swap;
+        if self.hosts[&by].has_lost_disk_since(boot) {
             return;
         }
-        let swapped = self.metadata.compare_and_swap(self.now, by, group, expected, proposal);
-        let (won, version) = match &swapped {
-            Ok(change) => (true, change.after.version),
-            Err(current) => (false, current.version),
-        };
-        self.record.event(self.now, &[31, by.0, group.0, attempt.0, u64::from(won), version.0], || match &swapped {
+
+        let result = self.metadata.compare_and_swap(self.now, by, group, expected, proposal);
+        let version = self.metadata.read(group).version;
+        self.record.event(self.now, &[by.0, group.0, attempt.0, version.0], || match &result {
             Ok(change) => format!("{by} has changed {group}: {:?}", change.after),
             Err(_) => format!("{by} cannot change {group}, which already has {version}"),
         });
-        let outcome = match swapped {
-            Err(current) => CasOutcome::Lost(current),
+
+        let outcome = match result {
             Ok(change) => {
-                let verdict = if self.plan.mode_of(group).is_ordered() {
-                    configurations::check(&change)
-                } else {
-                    leaderless::replicas::check_change(&change)
-                };
-                self.must("configurations", verdict);
-                if answer_at.is_none() {
-                    self.record.reached("compare-and-swap applied without a response");
-                }
-                self.note_change(&change.before, &change.after);
-                self.announce_to(change.after.replicas.clone(), group, &change.after);
-                let after = change.after.clone();
-                self.changes.push(change);
-                CasOutcome::Won(after)
+                self.on_configuration_change(&change);
+                CasOutcome::Won(change.after)
             }
+            Err(current) => CasOutcome::Lost(current),
         };
-        if let Some(at) = answer_at {
-            self.queue.at(at, SimulationEvent::Swapped { node: by, boot, group, attempt, outcome });
+        match (response_at, outcome) {
+            (Some(at), outcome) => self.queue.at(at, SimulationEvent::SwapOutcome(by, boot, group, attempt, outcome)),
+            (None, CasOutcome::Won(_)) => self.record.count(Situation::SwapAppliedWithoutResponse),
+            (None, _) => {}
         }
     }
 
-    fn note_change(&mut self, before: &GroupConfiguration, after: &GroupConfiguration) {
-        self.record.reached(if before.in_sync.is_empty() {
-            "first start"
-        } else if before.is_voting() && after.has_left_votes() {
-            LEFT_VOTES
-        } else if after.leaving_votes {
-            CANCELLED_BY_VOTER
-        } else if after.is_voting() {
-            "configuration of a voting group recorded"
-        } else if after.primary.is_none() {
-            "admission"
-        } else if after.epoch > before.epoch {
-            "promotion"
-        } else if after.in_sync.len() > before.in_sync.len() {
-            "admission"
+    fn on_configuration_change(&mut self, change: &Change) {
+        let verdict = if self.plan.mode_of(change.group).is_ordered() {
+            configurations::check(change)
         } else {
-            "eviction"
-        });
+            leaderless::replicas::check_change(change)
+        };
+        self.require("configurations", verdict);
+        self.record.count(situation_of(change));
+        self.announce_to(change.after.replicas.clone(), change.group, &change.after);
     }
 
     /// Sends a changed configuration to these nodes as a watch event. Each event has its own delay.
-    pub(super) fn announce_to(&mut self, nodes: Vec<NodeId>, group: GroupId, configuration: &GroupConfiguration) {
+    pub(crate) fn announce_to(&mut self, nodes: Vec<NodeId>, group: GroupId, configuration: &GroupConfiguration) {
         for node in nodes {
             let boot = self.hosts[&node].boot;
-            let (first, second) = self
-                .metadata
-                .watch_arrivals(self.now + self.network.zones.delay(Endpoint::Metadata, Endpoint::Node(node)));
-            for at in [Some(first), second].into_iter().flatten() {
+            let distance = self.network.zones.delay(Endpoint::Metadata, Endpoint::Node(node));
+            let (first, duplicate) = self.metadata.watch_arrivals(self.now + distance);
+            for at in [first].into_iter().chain(duplicate) {
                 self.queue.at(at, SimulationEvent::Configuration(node, boot, group, configuration.clone()));
             }
         }
     }
 
-    /// Delivers the result of a compare-and-swap, if the requesting incarnation of the node still runs.
-    pub(super) fn swapped(&mut self, node: NodeId, boot: BootId, group: GroupId, attempt: CasId, outcome: CasOutcome) {
-        if self.hosts[&node].is_running(boot) {
-            self.deliver(node, Event::CasOutcome { group, attempt, outcome });
-        }
+    pub(super) fn on_swap_outcome(&mut self, node: NodeId, group: GroupId, attempt: CasId, outcome: CasOutcome) {
+        self.deliver(node, Event::CasOutcome { group, attempt, outcome });
     }
 
     /// Reads a configuration for a node. A failed read is repeated, as in the real event loop.
-    pub(super) fn look_up(&mut self, node: NodeId, boot: BootId, group: GroupId) {
+    pub(super) fn read_configuration(&mut self, node: NodeId, boot: BootId, group: GroupId) {
         if !self.hosts[&node].is_running(boot) {
             return;
         }
-        let passage = self.passage(Endpoint::Node(node), self.connection(node));
-        if passage.answered {
-            let configuration = self.metadata.read(group).clone();
-            self.queue.at(passage.ends, SimulationEvent::Configuration(node, boot, group, configuration));
+
+        let delivery = self.store_delivery(Endpoint::Node(node), self.store_connection(node));
+        let event = if delivery.is_answered {
+            SimulationEvent::Configuration(node, boot, group, self.metadata.read(group).clone())
         } else {
-            self.queue.at(passage.ends, SimulationEvent::Lookup(node, boot, group));
-        }
+            SimulationEvent::ReadConfiguration(node, boot, group)
+        };
+        self.queue.at(delivery.ends_at, event);
     }
 
     /// Delivers a configuration to a node. While the node cannot receive from the store, the delivery is retried every
     /// 50 ms, like a watch that reconnects.
-    pub(super) fn configuration(
-        &mut self,
-        node: NodeId,
-        boot: BootId,
-        group: GroupId,
-        configuration: GroupConfiguration,
-    ) {
+    pub(super) fn on_configuration(&mut self, node: NodeId, boot: BootId, group: GroupId, stored: GroupConfiguration) {
         if !self.hosts[&node].is_running(boot) {
             return;
         }
-        if !self.connection(node).1 {
-            let at = self.now + 50 * MS;
-            return self.queue.at(at, SimulationEvent::Configuration(node, boot, group, configuration));
+        let (_, can_receive) = self.store_connection(node);
+        if !can_receive {
+            return self.queue.at(self.now + 50 * MS, SimulationEvent::Configuration(node, boot, group, stored));
         }
-        self.record.event(self.now, &[32, node.0, group.0, configuration.version.0], || {
-            format!("{node} learns that {group} has {}", configuration.version)
-        });
-        self.deliver(node, Event::Configuration { group, configuration });
+
+        let describe = || format!("{node} learns that {group} has {}", stored.version);
+        self.record.event(self.now, &[node.0, group.0, stored.version.0], describe);
+        self.deliver(node, Event::Configuration { group, configuration: stored });
     }
 
-    /// Answers a query about whether another node has a lease. In the simulation, a node loses its lease as soon as it
-    /// is down.
-    pub(super) fn check_lease(&mut self, node: NodeId, group: GroupId, of: NodeId) {
-        let (reaches, hears) = self.connection(node);
-        let answered = reaches && hears && self.now >= self.metadata.outage_until;
-        if answered && self.hosts.get(&of).is_some_and(|host| host.node.is_none()) {
-            self.deliver(node, Event::LeaseGone { group, node: of });
+    /// Tells `node` if `holder` has no node lease. In the simulation, a node loses its lease as soon as it is down.
+    pub(super) fn read_node_lease(&mut self, node: NodeId, group: GroupId, holder: NodeId) {
+        let is_answered = self.store_connection(node) == (true, true) && self.now >= self.metadata.outage_until;
+        if is_answered && self.hosts.get(&holder).is_some_and(|host| host.node.is_none()) {
+            self.deliver(node, Event::LeaseGone { group, node: holder });
         }
     }
 
-    /// Chooses the delivery of a request to the store.
-    pub(super) fn passage(&mut self, from: Endpoint, (reaches, hears): (bool, bool)) -> RequestDelivery {
-        let zones = &self.network.zones;
-        let (there, back) = (zones.delay(from, Endpoint::Metadata), zones.delay(Endpoint::Metadata, from));
-        self.metadata.passage(self.now, reaches, hears).delayed(there, back)
+    /// Draws the delivery of a request to the store.
+    pub(crate) fn store_delivery(&mut self, from: Endpoint, (can_send, can_receive): (bool, bool)) -> RequestDelivery {
+        let there = self.network.zones.delay(from, Endpoint::Metadata);
+        let back = self.network.zones.delay(Endpoint::Metadata, from);
+        self.metadata.draw_delivery(self.now, can_send, can_receive).delayed(there, back)
     }
 
     /// Returns whether a node can send to the store, and whether it can receive from it.
-    fn connection(&self, node: NodeId) -> (bool, bool) {
-        if self.metadata.is_away || self.without_store.is_unchecked(node) {
+    fn store_connection(&self, node: NodeId) -> (bool, bool) {
+        if self.metadata.is_unreachable || self.without_store.is_unchecked(node) {
             return (false, false);
         }
-        let (node, store) = (Endpoint::Node(node), Endpoint::Metadata);
-        (!self.network.is_partitioned(node, store), !self.network.is_partitioned(store, node))
+        let node = Endpoint::Node(node);
+        (!self.network.is_partitioned(node, Endpoint::Metadata), !self.network.is_partitioned(Endpoint::Metadata, node))
+    }
+}
+
+fn situation_of(Change { before, after, .. }: &Change) -> Situation {
+    if before.in_sync.is_empty() {
+        Situation::FirstStart
+    } else if before.is_voting() && after.has_left_votes() {
+        Situation::ChangedToSync
+    } else if after.leaving_votes {
+        Situation::ChangeToSyncCancelled
+    } else if after.is_voting() {
+        Situation::VotingConfigurationRecorded
+    } else if after.primary.is_some() && after.epoch > before.epoch {
+        Situation::Promotion
+    } else if after.primary.is_none() || after.in_sync.len() > before.in_sync.len() {
+        Situation::Admission
+    } else {
+        Situation::Eviction
     }
 }

@@ -1,31 +1,43 @@
 //! Runs with applications must reach the situations that their checks are about.
 
-use fulcrum_sim::sim::moves::KEY_MOVED;
-use fulcrum_sim::sim::plan::PlanOptions;
-use fulcrum_sim::sim::pool::Summary;
-use fulcrum_sim::sim::run::run;
+use crate::searches::search;
+use fulcrum_sim::plan::features::{Feature, Features};
+use fulcrum_sim::plan::{PlanOptions, Profile, Workload};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim::run::summary::Summary;
+
+fn assert_reached(summary: &Summary, situations: &[Situation], least: u64) {
+    for situation in situations {
+        let times = summary.coverage.times(*situation);
+        assert!(times >= least, "{situation} occurred only {times} times");
+    }
+}
 
 #[test]
+#[ignore = "long search"]
 fn applications_commit_ranges_transfer_and_lose_locks_while_slots_move() {
-    let mut summary = Summary::default();
-    for seed in 1..=9 {
-        let report = run(seed, PlanOptions { applications: true, ..PlanOptions::default() }, false);
-        assert_eq!(report.failure, None, "seed a{seed}");
-        summary.add(report);
-    }
-    let events = [
-        KEY_MOVED,
-        "commit with ranges",
-        "read-only commit with ranges",
-        "consistent read of ranges",
-        "transfer by increments",
-        "lock acquired",
-        "lease renewed",
-        "fenced commit",
-        "old token refused",
+    use Situation::*;
+    let situations = [
+        (Feature::Ranges, &[CommitWithRanges, ReadOnlyCommitWithRanges, ConsistentReadOfRanges][..]),
+        (Feature::Counters, &[TransferByIncrements, KeyMoved]),
+        (Feature::Leases, &[LockAcquired, LeaseRenewed, FencedCommit, OldTokenRefused]),
     ];
-    for event in events {
-        let count = summary.reached.get(event).copied().unwrap_or(0);
-        assert!(count >= 5, "'{event}' occurred only {count} times");
+    for (feature, situations) in situations {
+        let options = PlanOptions::of(Workload::Applications).with(feature).without(Feature::FixedSlots);
+        assert_reached(&search(1..=4, options), situations, 5);
     }
+}
+
+#[test]
+fn increments_count_once_although_coordinators_and_clients_repeat_them() {
+    let features = Features::of(&[Feature::Counters, Feature::FixedSlots]);
+    let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
+    assert_reached(&summary, &[Situation::InternalAttemptRepeated, Situation::EarlierAttemptCommitted], 1);
+}
+
+#[test]
+fn a_greedy_reader_leaves_time_to_the_writers() {
+    let features = Features::of(&[Feature::Leases, Feature::FixedSlots, Feature::LimitedLocks]);
+    let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
+    assert_reached(&summary, &[Situation::TurnsMeasured, Situation::WriteDelayedByLimitedCommits], 2);
 }

@@ -2,27 +2,20 @@
 //! `docs/design/transactions.md` needs at least one script. The script's file name starts with the name of the row.
 
 use crate::story::{Story, scripts};
-use fulcrum_sim::sim::transactions::rows::ROWS;
+use fulcrum_sim::workloads::transactions::crash_points::CrashPoint;
 use std::collections::BTreeSet;
-
-/// Returns the name of a row, such as `C1`.
-fn row(name: &str) -> &str {
-    name.split([' ', '_']).next().unwrap_or_default()
-}
+use strum::VariantArray;
 
 #[test]
 fn crash_point_scripts_print_their_expected_output() {
-    let mut reported = BTreeSet::new();
+    let mut missing: BTreeSet<CrashPoint> = CrashPoint::VARIANTS.iter().copied().collect();
     scripts("crash_points").check_and_inspect(Story::new, |name, printed, story| {
-        let of = row(name).to_uppercase();
-        // Check that the script hit the crash point that its file name claims. The actual crash point is derived from
-        // the groups' transaction records at the time of the crash.
-        let rows = &story.world.record.rows;
-        assert!(rows.keys().any(|hit| row(hit) == of), "{name}: no crash at this crash point, only at {rows:?}");
+        // The script must hit the crash point that its file name claims.
+        let point: CrashPoint = name[..2].to_uppercase().parse().unwrap();
+        assert!(story.world.record.coverage.times(point) > 0, "{name}: no crash at this crash point");
         assert!(printed.ends_with("all transactions are finished\n"), "{name} leaves transactions:\n{printed}");
-        reported.insert(of);
+        missing.remove(&point);
     });
-    let missing: Vec<_> = ROWS.iter().filter(|name| !reported.contains(row(name))).collect();
     assert!(missing.is_empty(), "crash points without a script: {missing:?}");
 }
 

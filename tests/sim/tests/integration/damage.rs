@@ -1,21 +1,23 @@
 //! Tests runs in which tables become unreadable, in addition to the other faults. The damage has its own random
 //! numbers. `DAMAGE_SEEDS` sets the number of seeds per mode, and `DAMAGE_TRACE` prints all events.
 
-use fulcrum_sim::sim::faults::Fault;
-use fulcrum_sim::sim::plan::{GroupPlan, Plan, PlanOptions};
-use fulcrum_sim::sim::rng::Rng;
-use fulcrum_sim::sim::run::finish;
-use fulcrum_sim::sim::time::{MS, SEC};
-use fulcrum_sim::sim::world::World;
+use crate::searches::{in_mode, keep_whole_logs};
+use fulcrum_sim::checks::recovery::finish;
+use fulcrum_sim::environment::rng::Rng;
+use fulcrum_sim::environment::time::{MS, SEC};
+use fulcrum_sim::faults::Fault;
+use fulcrum_sim::plan::features::Features;
+use fulcrum_sim::plan::{GroupPlan, Plan};
+use fulcrum_sim::world::World;
 use fulcrum_storage::{GroupStore, OpenedGroup, Space, StateKind, Store, state_key};
 use fulcrum_types::{Fsync, GroupId, Mode, NodeId};
 use std::sync::Arc;
 
 /// A plan in which an intact replica can always catch up from the log of a damaged one.
 fn plan(seed: u64, mode: Mode) -> Plan {
-    let mut plan = Plan::of(seed, PlanOptions { mode: Some(mode), ..PlanOptions::default() });
+    let mut plan = Plan::of(seed, in_mode(mode).with_only(Features::default()));
     plan.faults.retain(|fault| *fault != Fault::Wipe);
-    plan.options.retain_bytes = 1 << 30;
+    keep_whole_logs(&mut plan);
     plan
 }
 
@@ -58,19 +60,20 @@ fn run(seed: u64, mode: Mode) -> Result<u64, String> {
     let mut random = Rng::new(!seed);
     let mut damaged = 0;
     world.begin();
-    while world.now < world.plan.safety && world.failure.is_none() {
+    while world.now < world.plan.safety_phase && world.failure.is_none() {
         world.run_until(world.now + random.skewed(10 * MS, 3 * SEC));
-        let group = &world.plan.groups[random.below(world.plan.groups.len() as u64) as usize];
+        let group = &world.plan.groups[random.index(world.plan.groups.len())];
         damaged += u64::from(damage(&world, group, &mut random));
     }
 
     world.heal();
-    world.wait("progress (repairs)", world.now + world.plan.healing, is_repaired);
+    world.wait("progress (repairs)", world.now + world.plan.recovery_limit, is_repaired);
     finish(&mut world);
     world.failure.map_or(Ok(damaged), |failure| Err(format!("seed {seed} of {mode}: {failure:?}")))
 }
 
 #[test]
+#[ignore = "long search"]
 fn every_repair_ends_and_loses_nothing() {
     let seeds = std::env::var("DAMAGE_SEEDS").map_or(8, |count| count.parse().unwrap());
     let runs = [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (1..=seeds).map(move |seed| run(seed, mode)));

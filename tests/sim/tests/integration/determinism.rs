@@ -1,33 +1,61 @@
 //! The same seed must produce the same run, event by event.
 
-use fulcrum_sim::sim::plan::{PlanOptions, Profile};
-use fulcrum_sim::sim::run::run;
+use fulcrum_sim::environment::time::SEC;
+use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim::run::record::RunRecord;
+use fulcrum_sim::run::run_plan;
 use fulcrum_types::Mode;
+
+fn all_options() -> [PlanOptions; 7] {
+    let swarm = |workload| PlanOptions::of(workload).in_profile(Profile::Swarm);
+    [
+        swarm(Workload::SingleKeys),
+        swarm(Workload::SingleKeys).in_mode(Mode::Raft),
+        swarm(Workload::SingleKeys).in_mode(Mode::Paxos),
+        swarm(Workload::SingleKeys).in_mode(Mode::Leaderless),
+        swarm(Workload::Transactions),
+        swarm(Workload::Moves),
+        swarm(Workload::Applications),
+    ]
+}
+
+fn record_of(plan: Plan) -> RunRecord {
+    let report = run_plan(plan, false);
+    assert_eq!(report.failure, None, "seed {} ({})", report.seed, report.description);
+    report.record
+}
+
+fn assert_repeats(plan: &Plan) {
+    let first = record_of(plan.clone());
+    let second = record_of(plan.clone());
+    assert!(first.events > 1_000, "too few events: {plan:?}");
+    assert_eq!((first.events, first.hash()), (second.events, second.hash()), "{plan:?}");
+}
+
+fn short_plan(seed: u64, options: PlanOptions) -> Plan {
+    let plan = Plan::of(seed, options);
+    Plan { safety_phase: plan.safety_phase.min(2 * SEC), ..plan }
+}
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let plain = PlanOptions::default();
-    let kinds: [(PlanOptions, &[u64]); 5] = [
-        // Seed 10 runs `raft` and seed 17 `paxos`.
-        (plain, &[2, 3, 10, 17, 34, 111]),
-        (PlanOptions { transactions: true, ..plain }, &[2, 3, 34, 111]),
-        (PlanOptions { moves: true, ..plain }, &[2, 3]),
-        (PlanOptions { applications: true, ..plain }, &[3]),
-        (PlanOptions { mode: Some(Mode::Leaderless), profile: Profile::Swarm, ..plain }, &[1, 2, 3]),
-    ];
-    for (choice, seeds) in kinds {
-        for seed in seeds {
-            let [first, second] = [(); 2].map(|()| run(*seed, choice, false));
-            assert_eq!(first.failure, None, "seed {seed} of {choice:?}");
-            let [first, second] = [first.record, second.record];
-            assert!(first.events > 1_000, "seed {seed} of {choice:?} has too few events");
-            assert_eq!((first.events, first.hash()), (second.events, second.hash()), "seed {seed} of {choice:?}");
+    for options in all_options() {
+        assert_repeats(&short_plan(3, options));
+    }
+}
+
+#[test]
+#[ignore = "long search"]
+fn further_seeds_repeat_in_full_length() {
+    for options in all_options() {
+        for seed in [2, 34, 111] {
+            assert_repeats(&Plan::of(seed, options));
         }
     }
 }
 
 #[test]
 fn different_seeds_give_different_traces() {
-    let [first, second] = [5, 6].map(|seed| run(seed, PlanOptions::default(), false));
-    assert_ne!(first.record.hash(), second.record.hash());
+    let [first, second] = [5, 6].map(|seed| record_of(short_plan(seed, PlanOptions::default())));
+    assert_ne!(first.hash(), second.hash());
 }

@@ -1,9 +1,11 @@
 //! In the ordered modes, each increment counts exactly once, although faults make its client repeat it.
 
 use bytes::Bytes;
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::time::{MS, SEC, WALL_ORIGIN_MS};
-use fulcrum_sim::sim::world::World;
+use fulcrum_sim::environment::time::{MS, SEC, WALL_ORIGIN_MS};
+use fulcrum_sim::plan::features::Features;
+use fulcrum_sim::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim::world::World;
 use fulcrum_types::{
     ClientId, Fsync, IdempotencyKey, Mode, Mutation, Operation, Participant, Sequence, WriteOp, WriteOutcome,
     WriteRequest,
@@ -14,15 +16,15 @@ const INCREMENTS: u64 = 25;
 
 /// Starts a cluster with random faults, at least three replicas, and no other clients.
 fn world(mode: Mode, first_seed: u64) -> World {
-    let choice = PlanOptions { mode: Some(mode), profile: Profile::Swarm, ..PlanOptions::default() };
+    let options = PlanOptions::default().in_mode(mode).in_profile(Profile::Swarm).with_only(Features::default());
     let fits = |plan: &Plan| {
         plan.groups[0].replicas.len() >= 3
             && plan.fsync == Fsync::Always
             && plan.limits().retention >= Duration::from_secs(600)
     };
-    let plan = (first_seed..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
+    let plan = (first_seed..).map(|seed| Plan::of(seed, options)).find(fits).unwrap();
     let mut world = World::new(plan, false);
-    world.load = false;
+    world.has_load = false;
     world.begin();
     world
 }
@@ -40,7 +42,7 @@ fn increment(world: &mut World, number: u64) -> WriteOutcome {
     let op = WriteOp::new(Bytes::clone(&plan.keys[0]), Mutation::increment(number as i64));
     let operation = Operation::Write(vec![WriteRequest::new(Some(key), vec![op])]);
     for _ in 0..20 {
-        if let Some(Ok(answered)) = world.ask_group_from_script(to, operation.clone()) {
+        if let Some(Ok(answered)) = world.call_group_from_script(to, operation.clone()) {
             return answered.answer.written().unwrap()[0].clone();
         }
         assert_eq!(world.failure, None);
@@ -72,6 +74,6 @@ fn repeated_increments_count_once_across_failovers() {
         let sum: i64 = (1..=INCREMENTS as i64 + 1).sum();
         let last = increment(&mut world, INCREMENTS + 1);
         assert!(matches!(last, WriteOutcome::Incremented { value, .. } if value == sum));
-        assert!(world.record.reached["take-over"] > 2, "{mode}: too few failovers");
+        assert!(world.record.coverage.times(Situation::Takeover) > 2, "{mode}: too few failovers");
     }
 }

@@ -1,33 +1,29 @@
-//! Tests of the simulation of leaderless keyspaces. `cargo xtask sim --mode leaderless` runs more seeds.
+//! Tests of the simulation of leaderless keyspaces. `cargo xtask sim --kind leaderless` runs more seeds.
 
-use fulcrum_sim::sim::leaderless::{BOUND_BY_REPAIR, DUPLICATED, OLD_DISK, REPLACED, RETRIED, SIBLINGS};
-use fulcrum_sim::sim::plan::{PlanOptions, Profile};
-use fulcrum_sim::sim::pool::Summary;
-use fulcrum_sim::sim::run::{REGRESSIONS, SeedReport, run, seeds_of};
+use crate::searches::{in_mode, search};
+use fulcrum_sim::plan::Profile;
+use fulcrum_sim::plan::features::Feature;
+use fulcrum_sim::run::run;
+use fulcrum_sim::run::situations::Situation;
 use fulcrum_types::Mode;
 
-fn passing(seed: u64, profile: Profile) -> SeedReport {
-    let choice = PlanOptions { mode: Some(Mode::Leaderless), profile, ..PlanOptions::default() };
-    let report = run(seed, choice, false);
-    assert_eq!(report.failure, None, "seed {seed}, {profile}");
-    report
-}
-
 #[test]
-fn the_first_seeds_and_those_that_found_bugs_pass_and_reach_the_rare_events() {
-    let mut summary = Summary::default();
-    for seed in seeds_of(REGRESSIONS, "l").into_iter().chain(1..=20) {
-        summary.add(passing(seed, Profile::Mixed));
-    }
-    for event in [SIBLINGS, RETRIED, DUPLICATED, REPLACED, OLD_DISK, BOUND_BY_REPAIR] {
-        assert!(summary.reached.contains_key(event), "no seed reached '{event}'");
+#[ignore = "long search"]
+fn the_first_seeds_pass_and_reach_the_rare_situations() {
+    use Situation::*;
+    let summary = search(1..=40, in_mode(Mode::Leaderless));
+    for situation in [ReadWithSiblings, WriteRepeated, LateDuplicate, ReplicaReplaced, OlderDisk, BoundProvedByRepair] {
+        assert!(summary.coverage.times(situation) > 0, "no seed reached {situation}");
     }
 }
 
 #[test]
 fn nearly_all_requests_succeed_without_faults() {
+    let options = in_mode(Mode::Leaderless).in_profile(Profile::Calm).without(Feature::LastingFaults);
     for seed in 1..=5 {
-        let tally = passing(seed, Profile::Calm).tally;
+        let report = run(seed, options, false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        let tally = report.tally;
         assert!(tally.ok > 4 * (tally.failed + tally.unknown), "seed {seed}: {tally:?}");
     }
 }

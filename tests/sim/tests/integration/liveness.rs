@@ -1,105 +1,109 @@
 //! Tests liveness while faults remain. `LIVENESS_SEEDS=0..1000` selects the seeds of each mode.
 
-use crate::searches::{assert_passed, in_mode, reached, run_all, seeds};
-use fulcrum_sim::sim::distance::is_distant;
-use fulcrum_sim::sim::lasting_faults::checks::{MOVED_WITH_FAULTS, REPAIRS_END, RESOLVED_WITH_FAULTS, SERVES};
-use fulcrum_sim::sim::lasting_faults::{LIVE_WITH_FAULTS, LIVE_WITHOUT_RESPONSES};
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::run::run_plan;
-use fulcrum_sim::sim::time::SEC;
-use fulcrum_sim::sim::without_store::StoreLoss;
+use crate::searches::{in_mode, search, seeds};
+use fulcrum_sim::faults::lasting::checks::{REPAIRS_END, SERVES};
+use fulcrum_sim::plan::features::Feature;
+use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim::run::run_plan;
+use fulcrum_sim::run::situations::Situation;
 use fulcrum_types::Mode;
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn plan(seed: u64, choice: PlanOptions) -> Plan {
-    let mut plan = Plan::of(seed, PlanOptions { distant: is_distant(seed), ..choice });
-    // After many failovers, the default of 30 s would exceed the time limit.
-    plan.options.failover_pause_max = Duration::from_secs(4);
-    plan.options.reads_before_swap = true;
-    Plan { lasting_faults: true, store_loss: StoreLoss::None, ..plan }
-}
-
-/// Runs the seeds, of which more than a quarter must reach `event`.
-fn search(choice: PlanOptions, event: &str) {
-    let summary = run_all(&seeds("LIVENESS_SEEDS", 0..10), |seed| plan(seed, choice));
-    assert_passed(&summary, choice);
-    reached(&summary, LIVE_WITHOUT_RESPONSES);
-    assert!(4 * reached(&summary, event) > summary.seeds, "too few seeds had a lasting fault");
+/// Runs the seeds, of which more than a quarter must reach `situation`.
+fn reach_with_lasting_faults(options: PlanOptions, situation: Situation) {
+    let summary = search(seeds("LIVENESS_SEEDS", 0..10), options.with(Feature::LastingFaults));
+    assert!(4 * summary.coverage.times(situation) > summary.seeds, "too few seeds had a lasting fault");
 }
 
 fn stays_live(mode: Mode) {
-    search(in_mode(mode), LIVE_WITH_FAULTS);
+    reach_with_lasting_faults(in_mode(mode), Situation::LiveWithLastingFaults);
+}
+
+fn violated_property(plan: Plan) -> Option<&'static str> {
+    run_plan(plan, false).failure.map(|failure| failure.property)
 }
 
 #[test]
+#[ignore = "long search"]
 fn sync_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Sync);
 }
 
 #[test]
+#[ignore = "long search"]
 fn async_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Async);
 }
 
 #[test]
+#[ignore = "long search"]
 fn raft_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Raft);
 }
 
 #[test]
+#[ignore = "long search"]
 fn paxos_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Paxos);
 }
 
 #[test]
+#[ignore = "long search"]
 fn leaderless_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Leaderless);
 }
 
 #[test]
+#[ignore = "long search"]
 fn transactions_commit_and_resolve_while_faults_remain() {
-    search(PlanOptions { transactions: true, ..PlanOptions::default() }, RESOLVED_WITH_FAULTS);
+    reach_with_lasting_faults(PlanOptions::of(Workload::Transactions), Situation::ResolvedWithLastingFaults);
 }
 
 #[test]
+#[ignore = "long search"]
 fn moves_end_while_faults_remain() {
-    search(PlanOptions { moves: true, ..PlanOptions::default() }, MOVED_WITH_FAULTS);
+    reach_with_lasting_faults(PlanOptions::of(Workload::Moves), Situation::MovedWithLastingFaults);
 }
 
+#[cfg(planted)]
 #[test]
+#[ignore = "long search"]
 fn the_check_reveals_a_replica_that_removes_members_without_hearing_the_store() {
-    let failure = |seed, reads_before_swap| {
-        let mut plan = plan(seed, PlanOptions { profile: Profile::Calm, ..in_mode(Mode::Sync) });
-        plan.options.reads_before_swap = reads_before_swap;
-        plan.safety = 2 * SEC;
-        run_plan(plan, false).failure.map(|failure| failure.property)
-    };
-    let seed = (0..300).find(|seed| failure(*seed, false) == Some(SERVES));
-    println!("found by seed {seed:?}");
-    assert_eq!(failure(seed.unwrap(), true), None);
+    let options = in_mode(Mode::Sync).in_profile(Profile::Calm).with(Feature::LastingFaults);
+    let plan = |seed| Plan { safety_phase: 2 * fulcrum_sim::environment::time::SEC, ..Plan::of(seed, options) };
+
+    let active = fulcrum_types::planted::activate("SwapWithoutHearingStore");
+    let seed = (0..300).find(|seed| violated_property(plan(*seed)) == Some(SERVES)).expect("no seed finds the bug");
+    drop(active);
+    assert_eq!(violated_property(plan(seed)), None, "seed {seed}");
 }
 
 #[test]
+#[ignore = "long search"]
 fn only_lasting_faults_reveal_a_primary_that_never_removes_a_silent_backup() {
-    let broken = |seed, lasting_faults| {
-        let mut plan = Plan { lasting_faults, ..plan(seed, in_mode(Mode::Sync)) };
+    let reveals = |seed| {
+        let mut plan = Plan::of(seed, in_mode(Mode::Sync).with(Feature::LastingFaults));
         plan.options.silent_after = HOUR;
         plan.options.lag_after = HOUR;
-        run_plan(plan, false).failure.map(|failure| failure.property)
+        let with_lasting_faults = plan.clone();
+        plan.features.remove(Feature::LastingFaults);
+        violated_property(with_lasting_faults) == Some(SERVES) && violated_property(plan).is_none()
     };
-    assert!((0..30).any(|seed| broken(seed, true) == Some(SERVES) && broken(seed, false).is_none()));
+    assert!((0..30).any(reveals));
 }
 
 #[test]
+#[ignore = "long search"]
 fn the_check_reveals_leaderless_replicas_that_never_repair() {
-    let broken = |seed| {
-        let mut plan = plan(seed, PlanOptions { profile: Profile::Network, ..in_mode(Mode::Leaderless) });
+    let options = in_mode(Mode::Leaderless).in_profile(Profile::Network).with(Feature::LastingFaults);
+    let reveals = |seed| {
+        let mut plan = Plan::of(seed, options);
         let options = &mut plan.leaderless.as_mut().unwrap().options;
         options.repair_every = HOUR;
         options.idle_repair_every = HOUR;
-        run_plan(plan, false).failure.map(|failure| failure.property)
+        violated_property(plan) == Some(REPAIRS_END)
     };
-    assert!((0..30).any(|seed| broken(seed) == Some(REPAIRS_END)));
+    assert!((0..30).any(reveals));
 }

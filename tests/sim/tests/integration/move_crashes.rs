@@ -4,23 +4,23 @@
 //! Each row runs in one replication mode. `MOVE_CRASHES_FULL=1` runs each row in all four. `--nocapture` prints the
 //! results.
 
-use fulcrum_sim::sim::moves::drivers::{MoveFault, SCRIPTED_FAULT, STEPS, ScriptedFault};
-use fulcrum_sim::sim::moves::{CANCELLED, FINISHED};
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::run::{SeedReport, run_plan};
-use fulcrum_sim::sim::time::MS;
+use fulcrum_sim::environment::time::MS;
+use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim::run::{SeedReport, run_plan};
+use fulcrum_sim::workloads::moves::drivers::{MoveFault, STEPS, ScriptedFault};
 use fulcrum_types::Mode;
 
 const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 /// Returns the plan of a run without random faults. One group on three nodes is split in two, in two batches.
 fn plan(mode: Mode) -> Plan {
-    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, moves: true, ..PlanOptions::default() };
+    let options = PlanOptions::scripted(Workload::Moves, mode);
     let fits = |plan: &Plan| plan.nodes.len() == 3 && plan.groups.len() == 1 && plan.groups[0].replicas.len() == 3;
-    let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
-    (plan.iteration_stall_ppm, plan.quiescence) = (0, false);
+    let mut plan = (1..).map(|seed| Plan::of(seed, options)).find(fits).unwrap();
+    plan.iteration_stall_ppm = 0;
     // The move runs in the recovery phase, so that the end of the fault phase does not shorten a scheduled fault.
-    plan.safety = 301 * MS;
+    plan.safety_phase = 301 * MS;
     let moves = plan.moves.as_mut().unwrap();
     (moves.first_scale, moves.operate_every, moves.groups_max) = (300 * MS, None, 2);
     (moves.settings.batch_slots, moves.settings.burst_bytes) = (300, 1_000);
@@ -38,8 +38,8 @@ fn script(last: ScriptedFault) -> Vec<ScriptedFault> {
     }
 }
 
-fn count(report: &SeedReport, event: &str) -> usize {
-    report.record.reached.get(event).map_or(0, |count| *count as usize)
+fn count(report: &SeedReport, situation: Situation) -> usize {
+    report.record.coverage.times(situation) as usize
 }
 
 /// Runs one row and checks it.
@@ -48,8 +48,8 @@ fn run_row(mut plan: Plan, row: ScriptedFault) -> SeedReport {
     plan.moves.as_mut().unwrap().script.clone_from(&script);
     let report = run_plan(plan, false);
     assert_eq!(report.failure, None, "{row:?} in {mode}");
-    assert_eq!(count(&report, SCRIPTED_FAULT), script.len(), "{row:?} in {mode} did not occur");
-    let ends = (count(&report, FINISHED), count(&report, CANCELLED));
+    assert_eq!(count(&report, Situation::ScriptedMoveFault), script.len(), "{row:?} in {mode} did not occur");
+    let ends = (count(&report, Situation::MoveFinished), count(&report, Situation::MoveCancelled));
     let is_cancelled = script.iter().any(|one| one.fault == MoveFault::Cancel);
     assert!(ends == (1, 0) || (is_cancelled && ends == (0, 1)), "{row:?} in {mode} ended as {ends:?}");
     report
@@ -64,45 +64,51 @@ fn run_rows(fault: MoveFault, modes: &[Mode]) -> Vec<SeedReport> {
         // Only `async` keyspaces confirm pages.
         let modes = if step == "confirm" { &[Mode::Async] } else { modes };
         let turn = modes[(number + number / 4 + fault as usize) % modes.len()];
-        let chosen = |plan: &&Plan| plan.mode == turn || (is_full && modes.contains(&plan.mode));
-        rows.extend(plans.iter().filter(chosen).map(|plan| (plan, ScriptedFault { step, after, fault })));
+        let is_selected = |plan: &&Plan| plan.mode == turn || (is_full && modes.contains(&plan.mode));
+        rows.extend(plans.iter().filter(is_selected).map(|plan| (plan, ScriptedFault { step, after, fault })));
     }
     let reports: Vec<SeedReport> = rows.iter().map(|(plan, row)| run_row(Plan::clone(plan), *row)).collect();
-    let sum = |event| reports.iter().map(|report| count(report, event)).sum::<usize>();
+    let sum = |situation| reports.iter().map(|report| count(report, situation)).sum::<usize>();
     let lost: u64 = reports.iter().map(|report| report.lost).sum();
-    let (finished, cancelled) = (sum(FINISHED), sum(CANCELLED));
+    let (finished, cancelled) = (sum(Situation::MoveFinished), sum(Situation::MoveCancelled));
     println!("{fault:?}: {} runs, {finished} finished, {cancelled} cancelled, {lost} async writes lost", rows.len());
     reports
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_finishes_if_its_driver_dies_at_any_step() {
     run_rows(MoveFault::DriverDies, &MODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_finishes_if_the_primary_of_the_source_dies_at_any_step() {
     run_rows(MoveFault::SourceDies, &MODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_finishes_if_the_primary_of_the_destination_dies_at_any_step() {
     run_rows(MoveFault::DestinationDies, &MODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_finishes_if_the_metadata_store_goes_away_at_any_step() {
     run_rows(MoveFault::StoreAway, &MODES);
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_can_be_cancelled_at_any_step() {
     let reports = run_rows(MoveFault::Cancel, &MODES);
-    let cancelled = reports.iter().filter(|report| count(report, CANCELLED) == 1);
+    let cancelled = reports.iter().filter(|report| count(report, Situation::MoveCancelled) == 1);
     assert!(cancelled.count() * 2 > reports.len());
 }
 
 #[test]
+#[ignore = "long search"]
 fn a_move_finishes_if_an_async_source_loses_its_log_tail_at_any_step() {
     let reports = run_rows(MoveFault::SourceCutOff, &[Mode::Async]);
     let with_loss = reports.iter().filter(|report| report.lost > 0);

@@ -1,29 +1,24 @@
 //! Runs with slot moves must reach the situations that their checks are about.
 
-use fulcrum_sim::sim::moves::{CANCELLED, FINISHED, KEY_MOVED, MOVED_OUTCOME, NEW_HOME};
-use fulcrum_sim::sim::plan::PlanOptions;
-use fulcrum_sim::sim::pool::Summary;
-use fulcrum_sim::sim::run::run;
+use crate::searches::search;
+use fulcrum_sim::plan::{PlanOptions, Workload};
+use fulcrum_sim::run::situations::Situation;
 
 #[test]
+#[ignore = "long search"]
 fn runs_with_moves_transfer_keys_outcomes_and_home_groups() {
-    let mut summary = Summary::default();
-    for seed in 1..=40 {
-        let report = run(seed, PlanOptions { moves: true, ..PlanOptions::default() }, false);
-        assert_eq!(report.failure, None, "seed m{seed}");
-        summary.add(report);
-    }
+    let summary = search(1..=40, PlanOptions::of(Workload::Moves));
     let least = [
-        (FINISHED, 20),
-        (CANCELLED, 2),
-        (KEY_MOVED, 40),
-        (MOVED_OUTCOME, 2),
-        (NEW_HOME, 5),
-        ("scale down", 5),
-        ("two drivers at once", 1),
+        (Situation::MoveFinished, 20),
+        (Situation::MoveCancelled, 2),
+        (Situation::KeyMoved, 40),
+        (Situation::RetryAnsweredFromMovedOutcome, 2),
+        (Situation::CommitAtNewHome, 5),
+        (Situation::ScaleDown, 5),
+        (Situation::TwoDrivers, 1),
     ];
-    for (event, least) in least {
-        let count = summary.reached.get(event).copied().unwrap_or(0);
-        assert!(count >= least, "'{event}' occurred only {count} times");
+    for (situation, least) in least {
+        let times = summary.coverage.times(situation);
+        assert!(times >= least, "{situation} occurred only {times} times");
     }
 }

@@ -4,9 +4,9 @@
 //! have taken that a read did not send, which the rules need and real nodes cannot tell.
 
 use fulcrum_server::routing::levels::{Candidate, LevelChoice, LevelStep, ReadHistory, ReadPath, SILENT_AFTER};
-use fulcrum_sim::sim::queue::Queue;
-use fulcrum_sim::sim::rng::Rng;
-use fulcrum_sim::sim::time::{MS, SEC, Time};
+use fulcrum_sim::environment::queue::Queue;
+use fulcrum_sim::environment::rng::Rng;
+use fulcrum_sim::environment::time::{MS, SEC, Time};
 use fulcrum_types::{GroupId, Level, LoweredBy, Mono, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;

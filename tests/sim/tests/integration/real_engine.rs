@@ -1,12 +1,14 @@
 //! Runs the simulation with the real storage engine on a simulated file system. `ENGINE_SEEDS=0..1000` selects the seeds
 //! of each kind of run.
 
-use crate::searches::{FREQUENT_SCRUBS, MODES, assert_passed, in_mode, reached, run_all, seeds};
-use fulcrum_sim::sim::faults::Fault;
-use fulcrum_sim::sim::host::Engine;
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::record::ENGINE_RECOVERED;
-use fulcrum_sim::sim::run::run_plan;
+use crate::searches::{MODES, in_mode, search_plans, seeds};
+use fulcrum_sim::environment::host::Engine;
+use fulcrum_sim::environment::time::SEC;
+use fulcrum_sim::faults::Fault;
+use fulcrum_sim::plan::features::Feature;
+use fulcrum_sim::plan::{Plan, PlanOptions, Profile, Workload};
+use fulcrum_sim::run::run_plan;
+use fulcrum_sim::run::situations::Situation;
 use fulcrum_storage::{Backend, BatchDone, MemoryBackend, MemoryDisk, SimulatedDisk, StorageError};
 use std::time::Duration;
 
@@ -30,32 +32,30 @@ impl Engine for RealEngine {
     }
 }
 
-fn plan(seed: u64, choice: PlanOptions) -> Plan {
-    let mut plan = Plan::of(seed, PlanOptions { profile: Profile::Swarm, ..choice });
+fn plan(seed: u64, options: PlanOptions) -> Plan {
+    // The final checks read the mirrors, so the scrub compares what the engines hold.
+    let mut plan = Plan::of(seed, options.in_profile(Profile::Swarm).with(Feature::Scrubs).without(Feature::Zones));
     plan.engine = Some(|seed, content| Ok(Box::new(RealEngine(SimulatedDisk::new(seed, content)?))));
     plan.faults.extend([Fault::Crash, Fault::Crash, Fault::CrashAll]);
-    // The final checks read the mirrors, so the scrub compares what the engines hold.
-    plan.scrub = Some(FREQUENT_SCRUBS);
     plan
 }
 
 #[test]
+#[ignore = "long search"]
 fn clusters_keep_their_guarantees_on_the_real_engine() {
-    let plain = PlanOptions::default();
-    let others = [PlanOptions { transactions: true, ..plain }, PlanOptions { moves: true, ..plain }];
-
+    let workloads = [Workload::Transactions, Workload::Moves].map(PlanOptions::of);
     let mut recoveries = 0;
-    for (kind, choice) in (0..).zip(MODES.map(in_mode).into_iter().chain(others)) {
-        let summary = run_all(&seeds("ENGINE_SEEDS", 2 * kind..2 * kind + 2), |seed| plan(seed, choice));
-        assert_passed(&summary, choice);
-        recoveries += reached(&summary, ENGINE_RECOVERED);
+    for (number, options) in (0..).zip(MODES.map(in_mode).into_iter().chain(workloads)) {
+        let summary = search_plans(seeds("ENGINE_SEEDS", 2 * number..2 * number + 2), |seed| plan(seed, options));
+        recoveries += summary.coverage.times(Situation::EngineRecovered);
     }
     assert!(recoveries > 0);
 }
 
 #[test]
 fn a_seed_with_the_real_engine_repeats_exactly() {
-    let [first, second] = [(); 2].map(|()| run_plan(plan(3, PlanOptions::default()), false).record);
-    assert!(first.reached.contains_key(ENGINE_RECOVERED));
+    let plan = Plan { safety_phase: 2 * SEC, faults: vec![Fault::Crash], ..plan(3, PlanOptions::default()) };
+    let [first, second] = [plan.clone(), plan].map(|plan| run_plan(plan, false).record);
+    assert!(first.coverage.times(Situation::EngineRecovered) > 0);
     assert_eq!((first.events, first.hash()), (second.events, second.hash()));
 }

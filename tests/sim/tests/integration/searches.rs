@@ -1,53 +1,49 @@
-//! Shared code of the tests that run seeds with a changed plan.
+//! Shared code of the tests that run many seeds.
 
-use fulcrum_node::ScrubSettings;
-use fulcrum_sim::sim::plan::{Plan, PlanOptions};
-use fulcrum_sim::sim::pool::{self, Summary};
-use fulcrum_sim::sim::run::run_plan;
+use fulcrum_sim::plan::{Plan, PlanOptions};
+use fulcrum_sim::run::summary::Summary;
+use fulcrum_sim::run::{pool, run_plan};
 use fulcrum_types::Mode;
 use std::ops::Range;
-use std::time::Duration;
 
+pub const ORDERED_MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 pub const MODES: [Mode; 5] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless];
 
-/// Scrubs that run almost without a pause, and need several ranges for a pass.
-pub const FREQUENT_SCRUBS: ScrubSettings =
-    ScrubSettings { every: Duration::from_millis(50), timeout: Duration::from_millis(400), range_records: 8 };
-
 pub fn in_mode(mode: Mode) -> PlanOptions {
-    PlanOptions { mode: Some(mode), ..PlanOptions::default() }
+    PlanOptions::default().in_mode(mode)
 }
 
 /// Returns the seeds in an environment variable, such as `0..1000`, or else the default.
-pub fn seeds(variable: &str, default: Range<u64>) -> Vec<u64> {
-    let Ok(text) = std::env::var(variable) else { return default.collect() };
+pub fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var(variable) else { return default };
     let (start, end) = text.split_once("..").expect("the seeds must be a range, such as 0..1000");
-    (start.parse().unwrap()..end.parse().unwrap()).collect()
+    start.parse().unwrap()..end.parse().unwrap()
 }
 
-/// Runs the plan of each seed. Prints the trace if there is only one.
-pub fn run_all(seeds: &[u64], plan: impl Fn(u64) -> Plan + Sync) -> Summary {
+/// Runs the plan of each seed, and fails unless all pass. Prints the trace if there is only one seed.
+pub fn search_plans(seeds: impl IntoIterator<Item = u64>, plan: impl Fn(u64) -> Plan + Sync) -> Summary {
+    let seeds: Vec<u64> = seeds.into_iter().collect();
     let mut summary = Summary::default();
     let run = |seed| run_plan(plan(seed), seeds.len() == 1);
-    pool::each(seeds, 2, run, |report| {
+    pool::each(&seeds, 2, run, |report| {
+        if let Some(failure) = &report.failure {
+            println!("seed {} ({}) FAILED: {}: {}", report.seed, report.description, failure.property, failure.reason);
+        }
         summary.add(report);
         true
     });
+
+    assert!(summary.failed.is_empty(), "{} of {} seeds failed", summary.failed.len(), summary.seeds);
     summary
 }
 
-/// Fails unless all seeds have passed.
-pub fn assert_passed(summary: &Summary, choice: PlanOptions) {
-    for report in &summary.failed {
-        let failure = report.failure.as_ref().unwrap();
-        println!("seed {} ({}) FAILED: {}: {}", report.seed, report.mode, failure.property, failure.reason);
-    }
-    assert!(summary.failed.is_empty(), "{} of {} seeds of {choice:?} failed", summary.failed.len(), summary.seeds);
+/// Like [`search_plans`], with the unchanged plans of these options.
+pub fn search(seeds: impl IntoIterator<Item = u64>, options: PlanOptions) -> Summary {
+    search_plans(seeds, |seed| Plan::of(seed, options))
 }
 
-/// Returns how often all runs together have reached an event.
-pub fn reached(summary: &Summary, event: &str) -> u64 {
-    let count = summary.reached.get(event).copied().unwrap_or(0);
-    println!("{} seeds: {event}: {count}", summary.seeds);
-    count
+/// Lets the replicas keep their whole logs. Small values keep the logs below the limit of a node.
+pub fn keep_whole_logs(plan: &mut Plan) {
+    plan.options.retain_bytes = fulcrum_replication::RETAIN_BYTES;
+    plan.load.value_max = 16;
 }

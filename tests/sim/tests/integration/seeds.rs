@@ -1,53 +1,45 @@
-//! Regression seeds, which once found bugs, must pass.
+//! The recorded seeds, which once found bugs, must pass.
 
-use fulcrum_sim::sim::plan::{Plan, PlanOptions};
-use fulcrum_sim::sim::run::{REGRESSIONS, run, run_plan, seeds_of};
-use fulcrum_sim::sim::without_store::{MAP_FROM_PEER, STARTED_FROM_COPY, StoreLoss};
+use crate::searches::in_mode;
+use fulcrum_sim::plan::features::{Feature, Features};
+use fulcrum_sim::plan::{Plan, PlanOptions, Profile};
+use fulcrum_sim::run::kinds::{Kind, SeedRun};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim::run::{pool, recorded_seeds, run, run_plan};
 use fulcrum_types::Mode;
 
-/// Runs the regression seeds for these plan options. Returns the number of seeds.
-fn kept_seeds_pass(choice: PlanOptions) -> usize {
-    let seeds = seeds_of(REGRESSIONS, choice.seed_prefix());
-    for seed in &seeds {
-        let report = run(*seed, choice, false);
-        assert_eq!(report.failure, None, "seed {}{seed}", choice.seed_prefix());
-        assert!(
-            choice.transactions || report.tally.ok > 100,
-            "seed {seed} completed too few operations: {:?}",
-            report.tally
-        );
-    }
-    seeds.len()
+#[test]
+fn seeds_that_found_bugs_pass_with_their_features() {
+    let execute = |run: SeedRun| (run, run.execute(false));
+    pool::each(&recorded_seeds::all(), 2, execute, |(run, report)| {
+        assert_eq!(report.failure, None, "{}", run.command());
+        for feature in run.options.with.iter() {
+            assert_eq!(report.record.coverage.times(feature), 1, "{} has no use for {feature}", run.command());
+        }
+
+        let is_busy = matches!(run.kind, Kind::Default | Kind::Paxos);
+        assert!(!is_busy || report.tally.ok > 100, "{} completed only {:?}", run.command(), report.tally);
+        true
+    });
 }
 
 #[test]
-fn seeds_that_found_bugs_pass() {
-    assert!(kept_seeds_pass(PlanOptions::default()) > 0);
-    for mode in [Mode::Raft, Mode::Paxos] {
-        kept_seeds_pass(PlanOptions { mode: Some(mode), ..PlanOptions::default() });
-    }
-}
-
-#[test]
-fn transaction_seeds_that_found_bugs_pass() {
-    let choice = PlanOptions { transactions: true, ..PlanOptions::default() };
-    assert!(kept_seeds_pass(choice) > 0);
-}
-
-#[test]
+#[ignore = "long search"]
 fn a_node_without_the_metadata_store_needs_the_other_processes() {
-    let choice = PlanOptions { mode: Some(Mode::Raft), profile: "metadata".parse().unwrap(), ..PlanOptions::default() };
-    let report = |store_loss| {
-        let plan = Plan::of(57, choice);
-        run_plan(Plan { store_loss, ..plan }, false)
+    let options = in_mode(Mode::Raft).in_profile(Profile::Metadata).with_only(Features::of(&[Feature::StoreLoss]));
+    let needs_relays = |seed| {
+        let plan = Plan::of(seed, options);
+        let report = run_plan(plan.clone(), false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        let is_reached = |situation| report.record.coverage.times(situation) > 0;
+        if !is_reached(Situation::MapFromPeer) || !is_reached(Situation::StartWithoutStore) {
+            return false;
+        }
+
+        let failure = run_plan(Plan { has_relays: false, ..plan }, false).failure;
+        failure.is_some_and(|failure| failure.property.starts_with("progress"))
     };
-    let aided = report(StoreLoss::OneNode);
-    assert_eq!(aided.failure, None);
-    for event in [MAP_FROM_PEER, STARTED_FROM_COPY] {
-        assert!(aided.record.reached.contains_key(event), "{event}");
-    }
-    let failure = report(StoreLoss::OneNodeUnaided).failure;
-    assert!(failure.is_some_and(|failure| failure.property.starts_with("progress")));
+    assert!((57..87).any(needs_relays));
 }
 
 /// Regression test. A learner decided on a forced start while it had an old configuration, and executed the forced
@@ -57,8 +49,8 @@ fn a_node_without_the_metadata_store_needs_the_other_processes() {
 /// disks and completes too few. The test counts loss certificates to confirm that the run still has many failovers.
 #[test]
 fn seed_with_a_forced_start_on_an_old_configuration_passes() {
-    let report = run(43808, PlanOptions::default(), false);
+    let report = run(43808, PlanOptions::default().with_only(Features::of(&[Feature::Drains])), false);
     assert_eq!(report.failure, None);
-    let certificates = report.record.reached.get("loss certificate");
-    assert!(certificates.is_some_and(|count| *count > 10), "{certificates:?}");
+    let certificates = report.record.coverage.times(Situation::LossCertificate);
+    assert!(certificates > 10, "{certificates}");
 }

@@ -1,11 +1,13 @@
 //! Simulated scenarios with one fault each, on three nodes with one group. All checkers examine the result.
 
-use fulcrum_sim::sim::distance::with_default_timers;
-use fulcrum_sim::sim::network::Endpoint;
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::run::finish;
-use fulcrum_sim::sim::time::{MS, SEC, Time};
-use fulcrum_sim::sim::world::World;
+use fulcrum_sim::checks::recovery::finish;
+use fulcrum_sim::environment::network::Endpoint;
+use fulcrum_sim::environment::time::{MS, SEC, Time};
+use fulcrum_sim::plan::features::Feature;
+use fulcrum_sim::plan::zones::with_default_timers;
+use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_sim::world::World;
 use fulcrum_types::{GroupId, Mode, NodeId};
 
 const GROUP: GroupId = GroupId(1);
@@ -13,7 +15,7 @@ const GROUP: GroupId = GroupId(1);
 /// Starts a cluster of three nodes without random faults, and lets it serve for two seconds. Only the test itself
 /// causes faults.
 fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
-    let choice = PlanOptions { mode: Some(mode), profile: Profile::Calm, ..PlanOptions::default() };
+    let options = PlanOptions::scripted(Workload::SingleKeys, mode);
     let fits = |plan: &Plan| {
         plan.nodes.len() == 3
             && plan.groups.len() == 1
@@ -21,7 +23,7 @@ fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
             && (mode == Mode::Async || plan.options.min_in_sync == 2)
             && plan.options.waiting_max > 100
     };
-    let mut plan = (1..).map(|seed| Plan::of(seed, choice)).find(fits).unwrap();
+    let mut plan = (1..).map(|seed| Plan::of(seed, options)).find(fits).unwrap();
     plan.iteration_stall_ppm = 0;
     change(&mut plan);
     let mut world = World::new(plan, false);
@@ -38,13 +40,13 @@ fn primary(world: &World) -> NodeId {
     world.newest_configuration(GROUP).primary.unwrap()
 }
 
-fn a_backup(world: &World) -> NodeId {
+fn any_backup(world: &World) -> NodeId {
     let primary = primary(world);
     *world.plan.nodes.iter().find(|node| **node != primary).unwrap()
 }
 
 fn answered(world: &World) -> u64 {
-    world.lanes.iter().map(|lane| lane.tally.ok).sum()
+    world.sessions.iter().map(|session| session.tally.ok).sum()
 }
 
 /// Partitions a node from the other nodes. It can still reach its clients and the metadata store.
@@ -56,16 +58,16 @@ fn partition_node(world: &mut World, node: NodeId) {
 }
 
 /// Returns the time limit that these tests allow for a failover.
-fn soon(world: &World) -> Time {
+fn failover_limit(world: &World) -> Time {
     20 * world.plan.options.grace.as_nanos() as Time
 }
 
 /// Waits until another node leads the group and serves.
 fn await_failover(world: &mut World, old: NodeId) {
-    let due = world.now + soon(world);
-    world.wait("failover", due, |w| {
-        let new = primary(w);
-        new != old && w.status(GROUP, new).is_some_and(|s| s.ready)
+    let due = world.now + failover_limit(world);
+    world.wait("failover", due, |world| {
+        let new = primary(world);
+        new != old && world.status(GROUP, new).is_some_and(|status| status.ready)
     });
     assert_eq!(world.failure, None);
 }
@@ -94,10 +96,14 @@ fn a_failover_keeps_acknowledged_writes() {
 fn world_with_delay(mode: Mode, one_way: (Time, Time), quiescence: bool) -> World {
     world(mode, |plan| {
         plan.options = with_default_timers(&plan.options);
-        (plan.tick, plan.quiescence, plan.load.timeout) = (25 * MS, quiescence, 3 * SEC);
-        (plan.load.processes, plan.load.lanes, plan.load.think_max, plan.load.value_max) = (2, 1, 120 * MS, 16);
+        plan.tick = 25 * MS;
+        plan.load.timeout = 3 * SEC;
+        if quiescence {
+            plan.features.insert(Feature::IdleClients);
+        }
+        (plan.load.processes, plan.load.sessions, plan.load.think_max, plan.load.value_max) = (2, 1, 120 * MS, 16);
         (plan.quality.delay_min, plan.quality.delay_max) = one_way;
-        (plan.manners.delay_max, plan.disk.sync_min, plan.disk.sync_max) = (5 * MS, MS, 3 * MS);
+        (plan.store_quality.delay_max, plan.disk.sync_min, plan.disk.sync_max) = (5 * MS, MS, 3 * MS);
     })
 }
 
@@ -106,7 +112,8 @@ fn failover_time(world: &mut World) -> Time {
     let (old, killed) = (primary(world), world.now);
     world.power_off(old, SEC);
     world.close_connections_to(old);
-    let serves = |world: &World, node: &NodeId| *node != old && world.status(GROUP, *node).is_some_and(|s| s.ready);
+    let serves =
+        |world: &World, node: &NodeId| *node != old && world.status(GROUP, *node).is_some_and(|status| status.ready);
     while !world.plan.nodes.iter().any(|node| serves(world, node)) {
         assert!(world.now < killed + 5 * SEC && world.failure.is_none(), "no failover: {:?}", world.failure);
         world.run_until(world.now + 5 * MS);
@@ -135,7 +142,7 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
         let mut world = world_with_delay(mode, (70 * MS, 95 * MS), true);
         world.run_until(world.now + 2 * SEC);
         let (old, mut quiescent, mut leased) = (primary(&world), 0, 0);
-        world.load = false;
+        world.has_load = false;
         for _ in 0..600 {
             world.run_until(world.now + 10 * MS);
             let host = world.hosts.get_mut(&old).unwrap();
@@ -182,13 +189,13 @@ fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
 #[test]
 fn a_restarted_backup_catches_up_by_snapshot() {
     let mut world = world(Mode::Sync, |plan| plan.options.retain_bytes = 0);
-    let away = a_backup(&world);
-    let installed = world.record.reached.get("snapshot installed").copied();
-    world.power_off(away, 3 * SEC);
+    let backup = any_backup(&world);
+    let installed = world.record.coverage.times(Situation::SnapshotInstalled);
+    world.power_off(backup, 3 * SEC);
     world.run_until(world.now + 4 * SEC);
-    let due = world.now + soon(&world);
+    let due = world.now + failover_limit(&world);
     world.wait("catching up", due, World::is_settled);
-    assert!(world.record.reached.get("snapshot installed").copied() > installed);
+    assert!(world.record.coverage.times(Situation::SnapshotInstalled) > installed);
     assert_eq!(end_and_check(world), 0);
 }
 
@@ -251,10 +258,10 @@ fn voting_groups_fail_over_repeatedly_without_the_metadata_store() {
 #[test]
 fn a_lost_disk_is_rebuilt_from_other_replicas() {
     let mut world = world(Mode::Sync, |_| {});
-    let unlucky = primary(&world);
-    world.wipe_now(unlucky, 100 * MS);
-    await_failover(&mut world, unlucky);
-    let due = world.now + soon(&world);
+    let old = primary(&world);
+    world.wipe_disk(old, 100 * MS);
+    await_failover(&mut world, old);
+    let due = world.now + failover_limit(&world);
     world.wait("rebuilding", due, World::is_settled);
     assert_eq!(end_and_check(world), 0);
 }

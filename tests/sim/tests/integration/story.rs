@@ -38,15 +38,17 @@ mod clients;
 mod machines;
 
 use bytes::Bytes;
-use fulcrum_sim::sim::network::Quality;
-use fulcrum_sim::sim::plan::{Plan, PlanOptions, Profile};
-use fulcrum_sim::sim::time::{MS, SEC};
-use fulcrum_sim::sim::transactions::workload::Item;
-use fulcrum_sim::sim::transactions::{STORY_WAITS, ScriptCall};
-use fulcrum_sim::sim::world::World;
+use fulcrum_sim::environment::network::Quality;
+use fulcrum_sim::environment::time::{MS, SEC};
+use fulcrum_sim::plan::{Plan, PlanOptions, Workload};
+use fulcrum_sim::workloads::transactions::ScriptCall;
+use fulcrum_sim::workloads::transactions::plan::production_options;
+use fulcrum_sim::workloads::transactions::workload::Item;
+use fulcrum_sim::world::{SCRIPT_TIMEOUT, World};
 use fulcrum_test_support::golden::{Script, Scripts};
 use fulcrum_types::{Fsync, GroupId, InKeyspace, Mode, NodeId, Observed, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 const GROUPS: [&str; 3] = ["x", "y", "z"];
 
@@ -63,7 +65,7 @@ pub struct Story {
     pub world: World,
     transactions: BTreeMap<String, Transaction>,
     coordinator: usize,
-    called: Option<ScriptCall>,
+    call: Option<ScriptCall>,
     sequence: u64,
 }
 
@@ -72,26 +74,26 @@ type CommandOutput = Result<Vec<String>, String>;
 /// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
 /// has a different primary.
 fn world() -> World {
-    let choice =
-        PlanOptions { mode: Some(Mode::Sync), profile: Profile::Calm, transactions: true, ..PlanOptions::default() };
+    static PLAN: OnceLock<Plan> = OnceLock::new();
+    let options = PlanOptions::scripted(Workload::Transactions, Mode::Sync);
     let fits = |plan: &Plan| {
         let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;
         all_three && plan.fsync == Fsync::Always
     };
-    let plans = (1..).map(|seed| Plan::of(seed, choice)).filter(fits);
-    plans.map(calm).find(is_led_by_all).unwrap()
+    let mut plans = (1..).map(|seed| Plan::of(seed, options)).filter(fits);
+    start(PLAN.get_or_init(|| plans.find(|plan| is_led_by_all(&start(plan.clone()))).unwrap()).clone())
 }
 
-fn calm(mut plan: Plan) -> World {
+fn start(mut plan: Plan) -> World {
     plan.iteration_stall_ppm = 0;
     plan.quality = Quality::GOOD;
     let transactions = plan.transactions.as_mut().unwrap();
     (transactions.coordinators, transactions.clients, transactions.crash_ppm) = (2, 1, 0);
-    transactions.options = fulcrum_two_phase::Options::default();
+    transactions.options = production_options();
     let mut world = World::new(plan, false);
-    world.load = false;
-    world.transactions.group_calls.ignorance = 0;
-    world.transactions.moments.reported = Some(Vec::new());
+    world.has_load = false;
+    world.group_calls.unknown_primary_percent = 0;
+    world.scripted_faults.responses = Some(Vec::new());
     world.begin();
     world.run_until(2 * SEC);
     assert!(world.is_settled(), "{}", world.describe());
@@ -99,8 +101,8 @@ fn calm(mut plan: Plan) -> World {
 }
 
 fn is_led_by_all(world: &World) -> bool {
-    let led: BTreeSet<NodeId> = world.primaries().into_values().collect();
-    led.len() == world.plan.nodes.len()
+    let primaries: BTreeSet<NodeId> = world.primaries().into_values().collect();
+    primaries.len() == world.plan.nodes.len()
 }
 
 fn number(word: &str) -> Result<u64, String> {
@@ -109,7 +111,7 @@ fn number(word: &str) -> Result<u64, String> {
 
 impl Story {
     pub fn new() -> Self {
-        Self { world: world(), transactions: BTreeMap::new(), coordinator: 0, called: None, sequence: 0 }
+        Self { world: world(), transactions: BTreeMap::new(), coordinator: 0, call: None, sequence: 0 }
     }
 
     fn group(&self, name: &str) -> Result<GroupId, String> {
@@ -135,16 +137,16 @@ impl Story {
     }
 
     fn execute(&mut self, command: &str) -> CommandOutput {
-        let (command, mishaps) = command.split_once(", ").unwrap_or((command, ""));
-        let mishaps: Vec<&str> = mishaps.split(", ").filter(|mishap| !mishap.is_empty()).collect();
+        let (command, faults) = command.split_once(", ").unwrap_or((command, ""));
+        let faults: Vec<&str> = faults.split(", ").filter(|fault| !fault.is_empty()).collect();
         let words: Vec<&str> = command.split(' ').collect();
         match words.as_slice() {
-            [name, "commits"] => return self.commit(name, &mishaps),
-            [name, "sends", "its", "commit"] => return self.send_commit(name, STORY_WAITS, &mishaps),
+            [name, "commits"] => return self.commit(name, &faults),
+            [name, "sends", "its", "commit"] => return self.send_commit(name, SCRIPT_TIMEOUT, &faults),
             [name, "sends", "its", "commit", "within", ms, "ms"] => {
-                return self.send_commit(name, number(ms)? * MS, &mishaps);
+                return self.send_commit(name, number(ms)? * MS, &faults);
             }
-            _ if !mishaps.is_empty() => return Err("only a commit can have faults".into()),
+            _ if !faults.is_empty() => return Err("only a commit can have faults".into()),
             _ => {}
         }
         match words.as_slice() {
@@ -158,11 +160,11 @@ impl Story {
             [name, "reads", keys @ ..] => self.read(name, keys, false),
             [name, "scans", key] => self.scan(name, key),
             [name, "writes", writes @ ..] => self.write(name, writes),
-            [name, "hears"] => self.hear(name),
+            [name, "hears"] => self.await_commit(name),
             [name, "is", "looked", "up"] => self.look_up(name, false),
             [name, "is", "settled"] => self.look_up(name, true),
-            ["the", "primary", "of", group, "dies"] => self.kill(group),
-            ["the", "coordinator", "dies"] => self.kill_coordinator(),
+            ["the", "primary", "of", group, "dies"] => self.crash_primary(group),
+            ["the", "coordinator", "dies"] => self.crash_coordinator(),
             ["answers"] => self.answers(),
             ["records"] => self.records(),
             ["everything", "heals"] => self.heal(),

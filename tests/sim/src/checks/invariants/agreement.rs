@@ -3,7 +3,7 @@
 //! The check reads the disks after a crash and at the end of the run. It does not apply to `async` groups, where a
 //! failover can replace committed entries. For those groups, the loss certificates are checked instead.
 
-use crate::sim::inspect::Inspection;
+use crate::checks::disks::Inspection;
 use fulcrum_types::{Epoch, GroupId, Index, NodeId};
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@
 //! Groups in `raft` and `paxos` change their own configurations, and the metadata store holds only a copy. A stored
 //! copy is never replaced by an older one.
 
-use crate::sim::metadata::Change;
+use crate::environment::metadata::Change;
 use fulcrum_types::{GroupConfiguration, ModeChange};
 
 /// Checks one change.
@@ -97,28 +97,37 @@ mod tests {
         }
     }
 
-    fn judge(by: u64, before: GroupConfiguration, after: GroupConfiguration) -> Result<(), String> {
+    fn check_change(by: u64, before: GroupConfiguration, after: GroupConfiguration) -> Result<(), String> {
         check(&Change { at: 0, by: NodeId(by), group: GroupId(1), before, after })
     }
 
     #[test]
     fn only_members_of_the_in_sync_set_can_be_promoted() {
         let before = configuration(1, 1, &[1, 2]);
-        assert_eq!(judge(2, before.clone(), configuration(2, 2, &[2])), Ok(()));
+        assert_eq!(check_change(2, before.clone(), configuration(2, 2, &[2])), Ok(()));
         assert!(
-            judge(3, before.clone(), configuration(2, 3, &[3])).is_err(),
+            check_change(3, before.clone(), configuration(2, 3, &[3])).is_err(),
             "promoted a node outside the in-sync set"
         );
-        assert!(judge(2, before.clone(), configuration(2, 2, &[2, 3])).is_err(), "added a member during a promotion");
-        assert!(judge(2, before.clone(), configuration(1, 2, &[2])).is_err(), "promoted a node without a new epoch");
-        assert!(judge(2, before, configuration(0, 2, &[2])).is_err(), "decreased the epoch");
+        assert!(
+            check_change(2, before.clone(), configuration(2, 2, &[2, 3])).is_err(),
+            "added a member during a promotion"
+        );
+        assert!(
+            check_change(2, before.clone(), configuration(1, 2, &[2])).is_err(),
+            "promoted a node without a new epoch"
+        );
+        assert!(check_change(2, before, configuration(0, 2, &[2])).is_err(), "decreased the epoch");
     }
 
     #[test]
     fn only_the_primary_changes_the_in_sync_set() {
         let before = configuration(1, 1, &[1, 2]);
-        assert_eq!(judge(1, before.clone(), configuration(1, 1, &[1, 2, 3])), Ok(()));
-        assert!(judge(2, before.clone(), configuration(1, 1, &[1])).is_err());
-        assert!(judge(1, before, configuration(1, 1, &[2])).is_err(), "removed the primary from its in-sync set");
+        assert_eq!(check_change(1, before.clone(), configuration(1, 1, &[1, 2, 3])), Ok(()));
+        assert!(check_change(2, before.clone(), configuration(1, 1, &[1])).is_err());
+        assert!(
+            check_change(1, before, configuration(1, 1, &[2])).is_err(),
+            "removed the primary from its in-sync set"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Every node that a receipt names has the write on disk when the response is sent.
 
-use crate::sim::inspect::holds;
+use crate::checks::disks::holds;
 use fulcrum_storage::MemoryDisk;
 use fulcrum_types::{NodeId, Receipt};
 

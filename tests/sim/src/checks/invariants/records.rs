@@ -4,11 +4,15 @@
 //! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that
 //! each replica has applied.
 
+use crate::environment::time::{MS, SEC, Time};
 use fulcrum_types::{Fingerprint, GroupId, Index, NodeId, TransactionId, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long after its start a transaction is still checked, in nanoseconds.
-const LOOKED_AT: u64 = 8_000_000_000;
+/// How long after its start a transaction is still checked.
+const CHECKED_FOR: Time = 8 * SEC;
+/// Interval at which the check reads the finished records of a replica again. A wrong record stays for 30 s, and
+/// reading all records after every entry would dominate the run time.
+const REREAD_EVERY: Time = 250 * MS;
 
 /// The observations of one transaction.
 #[derive(Clone, Debug)]
@@ -18,7 +22,7 @@ struct TransactionObservations {
     groups: BTreeSet<GroupId>,
     /// Whether coordinators split the transaction in different ways. `groups` then has the groups of all plans.
     has_several_plans: bool,
-    began: u64,
+    began: Time,
     verdicts: BTreeMap<GroupId, Verdict>,
     prepared: BTreeSet<GroupId>,
     /// The outcome that a client received: whether the transaction was committed.
@@ -34,6 +38,8 @@ pub struct Records {
     applied: BTreeMap<(GroupId, NodeId), Index>,
     /// The prepared transactions of each group, as seen at the replica with the highest applied index.
     newest: BTreeMap<GroupId, (Index, BTreeSet<TransactionId>)>,
+    /// For each replica, the finished records that passed the check, and the time until which they are not read again.
+    finished: BTreeMap<(GroupId, NodeId), (BTreeSet<TransactionId>, Time)>,
 }
 
 fn commits(verdict: &Verdict) -> bool {
@@ -48,7 +54,7 @@ impl Records {
         fingerprint: Fingerprint,
         home: GroupId,
         groups: BTreeSet<GroupId>,
-        now: u64,
+        now: Time,
     ) {
         if self.reused.contains(&id) {
             return;
@@ -72,7 +78,7 @@ impl Records {
     }
 
     /// Registers that a client used an id for two transactions.
-    pub fn is_reused(&mut self, id: TransactionId) {
+    pub fn note_reused(&mut self, id: TransactionId) {
         self.known.remove(&id);
         self.reused.insert(id);
     }
@@ -82,7 +88,7 @@ impl Records {
     ///
     /// # Errors
     /// A group has not resolved the commit.
-    pub fn resolved_everywhere(&self, group: GroupId, id: TransactionId) -> Result<(), String> {
+    pub fn check_resolved(&self, group: GroupId, id: TransactionId) -> Result<(), String> {
         let Some(known) = self.known.get(&id).filter(|known| known.home == group) else {
             return Ok(());
         };
@@ -102,15 +108,26 @@ impl Records {
     }
 
     /// Returns whether a replica has applied entries since the last call.
-    pub fn has_moved(&mut self, group: GroupId, node: NodeId, applied: Index) -> bool {
+    pub fn has_advanced(&mut self, group: GroupId, node: NodeId, applied: Index) -> bool {
         self.applied.insert((group, node), applied) != Some(applied)
     }
 
-    /// Returns the transactions to check in a group.
-    pub fn transactions_to_check(&self, group: GroupId, now: u64) -> impl Iterator<Item = TransactionId> {
-        let young = move |known: &TransactionObservations| known.began + LOOKED_AT > now;
-        let of = move |known: &TransactionObservations| known.groups.contains(&group) && young(known);
-        self.known.iter().filter(move |(_, known)| of(known)).map(|(id, _)| *id)
+    /// Returns the transactions whose records a replica must show.
+    pub fn transactions_to_check(&mut self, group: GroupId, node: NodeId, now: Time) -> Vec<TransactionId> {
+        let (finished, reread_at) = self.finished.entry((group, node)).or_default();
+        if now >= *reread_at {
+            finished.clear();
+            *reread_at = now + REREAD_EVERY;
+        }
+
+        let recent = self.known.iter().filter(|(_, known)| known.began + CHECKED_FOR > now);
+        let of_group = recent.filter(|(_, known)| known.groups.contains(&group));
+        of_group.map(|(id, _)| *id).filter(|id| !finished.contains(id)).collect()
+    }
+
+    /// Records that a replica has a verdict which needs no further step.
+    pub fn note_finished(&mut self, group: GroupId, node: NodeId, id: TransactionId) {
+        self.finished.entry((group, node)).or_default().0.insert(id);
     }
 
     /// Returns the verdict that any replica of the group has recorded.
@@ -126,7 +143,7 @@ impl Records {
     }
 
     /// Records the transactions that a replica reports as prepared at applied index `applied`.
-    pub fn shows(&mut self, group: GroupId, applied: Index, prepared: &BTreeSet<TransactionId>) {
+    pub fn note_prepared(&mut self, group: GroupId, applied: Index, prepared: &BTreeSet<TransactionId>) {
         for id in prepared {
             if let Some(known) = self.known.get_mut(id) {
                 known.prepared.insert(group);
@@ -142,7 +159,7 @@ impl Records {
     ///
     /// # Errors
     /// The verdict contradicts an earlier one, another group, or the response to the client.
-    pub fn recorded(&mut self, group: GroupId, id: TransactionId, verdict: Verdict) -> Result<(), String> {
+    pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: Verdict) -> Result<(), String> {
         let Some(known) = self.known.get_mut(&id) else {
             return Ok(());
         };
@@ -171,7 +188,7 @@ impl Records {
     ///
     /// # Errors
     /// The outcome contradicts another response or a recorded verdict.
-    pub fn reported(&mut self, id: TransactionId, committed: bool) -> Result<(), String> {
+    pub fn check_reported(&mut self, id: TransactionId, committed: bool) -> Result<(), String> {
         let Some(known) = self.known.get_mut(&id) else {
             return Ok(());
         };
@@ -208,36 +225,36 @@ mod tests {
     #[test]
     fn groups_must_agree_on_a_verdict_and_keep_it() {
         let mut seen = records();
-        assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.recorded(GroupId(2), ID, COMMIT).is_ok());
-        assert!(seen.recorded(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
         let mut seen = records();
-        assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.recorded(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
         let mut seen = records();
         let other = Verdict::Commit(Fingerprint(8));
-        assert!(seen.recorded(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
+        assert!(seen.check_verdict(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
     }
 
     #[test]
     fn the_home_group_forgets_only_fully_resolved_transactions() {
         let mut seen = records();
-        assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
-        seen.shows(GroupId(2), Index(7), &BTreeSet::from([ID]));
-        assert!(seen.resolved_everywhere(GroupId(1), ID).is_err(), "the other group is still prepared");
-        seen.shows(GroupId(2), Index(6), &BTreeSet::new());
-        assert!(seen.resolved_everywhere(GroupId(1), ID).is_err(), "a lagging replica is no proof");
-        seen.shows(GroupId(2), Index(8), &BTreeSet::new());
-        assert!(seen.resolved_everywhere(GroupId(1), ID).is_ok(), "the other group has resolved it");
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        seen.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
+        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
+        seen.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
+        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "a lagging replica is no proof");
+        seen.note_prepared(GroupId(2), Index(8), &BTreeSet::new());
+        assert!(seen.check_resolved(GroupId(1), ID).is_ok(), "the other group has resolved it");
     }
 
     #[test]
     fn clients_must_receive_the_recorded_outcome() {
         let mut seen = records();
-        assert!(seen.recorded(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.reported(ID, false).is_err());
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_reported(ID, false).is_err());
         let mut seen = records();
-        assert!(seen.reported(ID, true).is_ok());
-        assert!(seen.recorded(GroupId(2), ID, ABORT).is_err());
+        assert!(seen.check_reported(ID, true).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err());
     }
 }

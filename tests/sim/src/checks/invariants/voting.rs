@@ -8,7 +8,7 @@
 //!   "one voter change" and "voter replacement").
 //! - Only one data id ever fills a placeholder (rule "founding").
 
-use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
+use crate::run::situations::Situation;
 use fulcrum_replication::Status;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Index, Member, ModeChange, NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,11 +71,11 @@ impl Voting {
     }
 
     /// Checks the status of a replica after an iteration of its event loop. If the status shows a configuration not
-    /// seen before, returns the event that created the configuration: an election or a change of voters.
+    /// seen before, returns the situation that created the configuration: an election or a change of voters.
     ///
     /// # Errors
     /// The rule that the group breaks.
-    pub fn check(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<Option<&'static str>, String> {
+    pub fn check(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<Option<Situation>, String> {
         let configuration = &status.configuration;
         let number = ModeChange::number_of(configuration.mode_change);
         if configuration.has_left_votes() {
@@ -94,14 +94,14 @@ impl Voting {
 
     /// Records that a replica has changed to `sync`. It forgets its votes in later epochs (rule "failed epochs").
     fn note_sync(&mut self, group: GroupId, node: NodeId, status: &Status) {
-        let c = &status.configuration;
-        let change = (ModeChange::number_of(c.mode_change), c.epoch);
+        let configuration = &status.configuration;
+        let change = (ModeChange::number_of(configuration.mode_change), configuration.epoch);
         let newest = self.left_votes.entry(group).or_insert(change);
         if change.0 > newest.0 {
             *newest = change;
         }
         self.primaries.remove(&(group, node));
-        self.votes.retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= c.epoch);
+        self.votes.retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= configuration.epoch);
     }
 
     fn check_primary(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
@@ -150,7 +150,7 @@ impl Voting {
         &mut self,
         group: GroupId,
         configuration: &GroupConfiguration,
-    ) -> Result<Option<&'static str>, String> {
+    ) -> Result<Option<Situation>, String> {
         let GroupConfiguration { version, epoch, .. } = *configuration;
         let content = (configuration.primary, configuration.in_sync.clone());
         if let Some(known) = self.configurations.get_mut(&(group, version)) {
@@ -169,11 +169,11 @@ impl Voting {
         self.configurations.insert((group, version), content);
         if version == ConfigVersion::first_of(epoch) {
             // Epoch 1 does not count as an election, because the metadata store chooses its primary.
-            return Ok((epoch > Epoch(1)).then_some(ELECTION));
+            return Ok((epoch > Epoch(1)).then_some(Situation::Election));
         }
         match changes {
             0 => Ok(None),
-            1 => Ok(Some(CHANGE_OF_VOTERS)),
+            1 => Ok(Some(Situation::VoterChange)),
             _ => Err(format!("{group} changed {changes} voters in one step: {configuration:?}")),
         }
     }
@@ -232,10 +232,10 @@ mod tests {
         let mut seen = Voting::default();
         let mut knows = |configuration: GroupConfiguration| seen.check_configuration(GROUP, &configuration);
         assert_eq!(knows(configuration(1, 0, &[1])), Ok(None));
-        assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(Some(CHANGE_OF_VOTERS)));
+        assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(Some(Situation::VoterChange)));
         assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(None));
         assert!(knows(configuration(1, 1, &[1, 3])).is_err(), "two configurations with one version");
         assert!(knows(configuration(1, 2, &[1, 3])).is_err(), "two changes in one step");
-        assert_eq!(knows(configuration(2, 0, &[1, 2])), Ok(Some(ELECTION)));
+        assert_eq!(knows(configuration(2, 0, &[1, 2])), Ok(Some(Situation::Election)));
     }
 }

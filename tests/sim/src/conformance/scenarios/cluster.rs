@@ -2,10 +2,10 @@
 
 use super::Scenario;
 use super::stage::{KEYSPACE, KEYSPACE_NAME};
-use crate::sim::metadata::MetadataQuality;
-use crate::sim::plan::{GroupPlan, Load, Plan, PlanOptions, Profile};
-use crate::sim::time::Time;
-use crate::sim::transactions::plan::TransactionPlan;
+use crate::environment::metadata::MetadataQuality;
+use crate::environment::time::Time;
+use crate::plan::{GroupPlan, Load, Plan, PlanOptions, Workload};
+use crate::workloads::transactions::plan::{TransactionPlan, production_options};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
@@ -17,8 +17,7 @@ use std::sync::Arc;
 /// Returns the plan of a cluster without random faults. All groups belong to one keyspace.
 pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
     let groups = scenario.groups;
-    let calm = PlanOptions { mode: Some(mode), profile: Profile::Calm, ..PlanOptions::default() };
-    let drawn = Plan::of(seed, calm);
+    let drawn = Plan::of(seed, PlanOptions::scripted(Workload::SingleKeys, mode));
     let placed: Vec<Vec<NodeId>> = groups.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect();
     let nodes: BTreeSet<NodeId> = placed.iter().flatten().copied().collect();
     // Round the replication factor down to an odd number. A group has an even number of replicas only while one of them
@@ -26,9 +25,9 @@ pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
     let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
     let factor = (largest - 1) / 2 * 2 + 1;
     let mut keyspace = KeyspaceOptions { groups: groups.len() as u32, ..KeyspaceOptions::of(mode, factor as u32) };
-    if let Some(chosen) = scenario.leaderless {
+    if let Some(settings) = scenario.leaderless {
         keyspace.replication_factor = largest as u32;
-        (keyspace.conflicts, keyspace.write_quorum, keyspace.read_quorum) = chosen;
+        (keyspace.conflicts, keyspace.write_quorum, keyspace.read_quorum) = settings;
     }
     let options =
         Options { min_in_sync: keyspace.min_in_sync as usize, ..Options::new(GroupId::ZERO, NodeId::ZERO, mode) };
@@ -36,8 +35,8 @@ pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
     Plan {
         fsync: Fsync::Always,
         tick: options.heartbeat.as_nanos() as Time / 4,
-        manners: MetadataQuality::GOOD,
-        coalesces_writes: false,
+        store_quality: MetadataQuality::GOOD,
+
         iteration_stall_ppm: 0,
         load: Load { processes: 0, ..drawn.load },
         groups: (1..)
@@ -75,15 +74,13 @@ fn keys_of(map: &ClusterMap, group: GroupId) -> Vec<Bytes> {
 
 /// Returns a plan with one client and one coordinator. The coordinator crashes only when the scenario requests it.
 fn one_coordinator(seed: u64) -> TransactionPlan {
-    let choice = PlanOptions { profile: Profile::Calm, transactions: true, ..PlanOptions::default() };
-    let drawn = Plan::of(seed, choice).transactions;
+    let drawn = Plan::of(seed, PlanOptions::scripted(Workload::Transactions, Mode::Sync)).transactions;
     TransactionPlan {
         coordinators: 1,
         clients: 1,
         crash_ppm: 0,
-        backups: false,
-        read_locks: false,
-        options: fulcrum_two_phase::Options::default(),
+
+        options: production_options(),
         ..drawn.expect("the plan has transactions")
     }
 }

@@ -2,9 +2,9 @@
 
 use super::stage::{FAILOVER_MAX, RECOVERED_WITHIN, Stage};
 use super::{Anomaly, Outcome};
-use crate::sim::network::Quality;
-use crate::sim::time::{MS, SEC, Time};
-use crate::sim::world::{SimulationEvent, World};
+use crate::environment::network::Quality;
+use crate::environment::time::{MS, SEC, Time};
+use crate::world::{SimulationEvent, World};
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Level, LogPosition, NodeId};
 use std::time::Duration;
@@ -23,8 +23,8 @@ pub(super) fn lost_tail(stage: &mut Stage) -> Outcome {
     if value == "2" {
         return Ok(None);
     }
-    stage.mend();
-    stage.say(format!("{old} starts again"));
+    stage.restore();
+    stage.log(format!("{old} starts again"));
     let start = SimulationEvent::Start(old);
     stage.world.queue.at(stage.world.now + MS, start);
     let due = stage.world.now + RECOVERED_WITHIN;
@@ -80,15 +80,15 @@ pub(super) fn old_value(stage: &mut Stage) -> Outcome {
 /// The primary crashes while no node reaches the metadata store.
 pub(super) fn store_outage(stage: &mut Stage) -> Outcome {
     let (old, backup) = (stage.primary()?, stage.last_backup()?);
-    stage.say("the metadata store fails");
-    stage.world.metadata.is_away = true;
+    stage.log("the metadata store fails");
+    stage.world.metadata.is_unreachable = true;
     stage.crash(old);
     if stage.accepts_writes_within(FAILOVER_MAX) {
         return Ok(None);
     }
     let response = stage.try_write_to(0, backup, "2", SEC);
-    stage.say("the metadata store works again");
-    stage.world.metadata.is_away = false;
+    stage.log("the metadata store works again");
+    stage.world.metadata.is_unreachable = false;
     stage.recover(response, "no failover until the metadata store is back")
 }
 
@@ -102,7 +102,7 @@ pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
         return Ok(None);
     }
     let response = stage.try_write_to(0, left, "2", SEC);
-    stage.say(format!("{backup} starts again"));
+    stage.log(format!("{backup} starts again"));
     let start = SimulationEvent::Start(backup);
     stage.world.queue.at(stage.world.now + MS, start);
     stage.recover(response, "two of four replicas are no majority")
@@ -114,19 +114,19 @@ pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
     // Delay messages by at least 2 ms, so that they are still queued when `delay_votes` inspects the queue.
     stage.world.network.quality = Quality { delay_min: 2 * MS, delay_max: 4 * MS, ..Quality::GOOD };
     stage.crash(old);
-    stage.say("from now on, every vote arrives after its election has timed out");
+    stage.log("from now on, every vote arrives after its election has timed out");
     let until = stage.world.now + VOTES_DELAYED_FOR;
     while stage.world.now < until && stage.world.failure.is_none() {
         delay_votes(&mut stage.world);
     }
     let group = stage.world.plan.groups[0].group;
     let epoch = stage.world.status(group, backup).map_or(0, |status| status.epoch.0);
-    stage.say(format!("epoch {epoch} has begun"));
+    stage.log(format!("epoch {epoch} has begun"));
     if stage.primary().is_ok() {
         return Ok(None);
     }
     let response = stage.try_write_to(0, backup, "2", 500 * MS);
-    stage.say("votes arrive in time again");
+    stage.log("votes arrive in time again");
     stage.recover(response, "no election succeeds while all votes are late")
 }
 

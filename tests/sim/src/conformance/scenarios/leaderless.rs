@@ -2,10 +2,10 @@
 
 use super::stage::{RECOVERED_WITHIN, Stage};
 use super::timing::{DELAYED_ABOVE, SLOW_PPM};
-use super::words::{in_words, value_in_words, write_in_words};
+use super::words::{describe_response, describe_value, describe_write};
 use super::{Anomaly, Outcome, Scenario, THREE, transactions};
-use crate::sim::time::{MS, SEC};
-use crate::sim::world::World;
+use crate::environment::time::{MS, SEC};
+use crate::world::World;
 use bytes::Bytes;
 use fulcrum_types::Conflicts::{LastWriterWins, Siblings};
 use fulcrum_types::{Answer, Level, Mutation, NodeId, Operation, Receipt, RequestError, WriteOp, WriteRequest};
@@ -137,7 +137,7 @@ impl Stage {
         let due = self.world.now + RECOVERED_WITHIN;
         self.world.wait("repair", due, World::is_settled);
         self.world.wait("repair", due, World::is_quiet);
-        self.say("all replicas are equal");
+        self.log("all replicas are equal");
     }
 
     /// Reads the key at one replica, and writes it there with the context of the read.
@@ -147,10 +147,10 @@ impl Stage {
             other => return Err(format!("a read at {node} failed: {other:?}")),
         };
         let (since, key) = (self.world.now, self.key(0));
-        let request = format!("{}, with that context", write_in_words(&key, value, node));
+        let request = format!("{}, with that context", describe_write(&key, value, node));
         let op = WriteOp::new(key, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
-        let response = self.insist(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
-        self.report(since, &request, &in_words(&response));
+        let response = self.retry_until_done(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
+        self.report(since, &request, &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
     }
@@ -165,9 +165,9 @@ impl Stage {
 fn lost_disk(stage: &mut Stage) -> Outcome {
     stage.isolate(N1);
     let receipt = stage.overwrite(N1, "2")?;
-    stage.world.wipe_now(N1, 100 * MS);
-    stage.say("n1 loses its disk");
-    stage.mend();
+    stage.world.wipe_disk(N1, 100 * MS);
+    stage.log("n1 loses its disk");
+    stage.restore();
     stage.await_repair();
     let (value, _) = stage.read(N2, Level::Session)?;
     let copies = receipt.acknowledged_by.len();
@@ -195,7 +195,7 @@ fn siblings(stage: &mut Stage) -> Outcome {
     stage.isolate(N3);
     stage.overwrite(N1, "2")?;
     stage.overwrite(N3, "3")?;
-    stage.mend();
+    stage.restore();
     stage.await_repair();
     let (values, receipt) = stage.read(N2, Level::Session)?;
     stage.overwrite(N2, "5")?;
@@ -216,14 +216,14 @@ fn fast_clock(stage: &mut Stage) -> Outcome {
         if let Some(host) = stage.world.hosts.get_mut(&node) {
             host.clock.set_wall_offset(HOUR_MS);
         }
-        stage.say(format!("the wall clock of {node} is an hour ahead"));
+        stage.log(format!("the wall clock of {node} is an hour ahead"));
         stage.pass(until_next);
     }
     stage.isolate(N3);
     stage.write(N3, "2")?;
     stage.pass(5 * SEC);
     stage.write(N1, "3")?;
-    stage.mend();
+    stage.restore();
     stage.await_repair();
     let (value, _) = stage.read(N1, Level::Session)?;
     if value == "3" {
@@ -265,8 +265,8 @@ fn both_sides(stage: &mut Stage) -> Outcome {
 }
 
 fn store_outage(stage: &mut Stage) -> Outcome {
-    stage.say("the metadata store fails");
-    stage.world.metadata.is_away = true;
+    stage.log("the metadata store fails");
+    stage.world.metadata.is_unreachable = true;
     stage.crash(N1);
     let at_once = stage.fails_to_write(N2, "a write fails right after the crash");
     stage.pass(10 * SEC);
@@ -277,7 +277,7 @@ fn partial_links(stage: &mut Stage) -> Outcome {
     for (a, b) in [(2, 3), (2, 4), (3, 4)] {
         stage.cut(NodeId(a), NodeId(b));
     }
-    stage.say("of n2 to n5, only n5 reaches all others");
+    stage.log("of n2 to n5, only n5 reaches all others");
     stage.crash(N1);
     stage.pass(5 * SEC);
     Ok(stage.fails_to_write(NodeId(5), "the replica that reaches the others accepts no writes"))
@@ -285,13 +285,13 @@ fn partial_links(stage: &mut Stage) -> Outcome {
 
 fn slow_replica(stage: &mut Stage) -> Outcome {
     stage.world.pause(N3, 3_600 * SEC);
-    stage.say("n3 is paused; a client writes for 3 s");
+    stage.log("n3 is paused; a client writes for 3 s");
     let mut longest = 0;
     for _ in 0..60 {
         longest = longest.max(stage.time_write(N1, "2")?);
         stage.pass(50 * MS);
     }
-    stage.say(format!("the slowest write took {} ms", longest / MS));
+    stage.log(format!("the slowest write took {} ms", longest / MS));
     // A write must not even wait for one retransmission, which is much stricter than in the ordered modes.
     Ok((longest > DELAYED_ABOVE / 5)
         .then(|| Anomaly { what: format!("a write waited {} ms for n3", longest / MS), reported_by: "nothing".into() }))
@@ -312,13 +312,13 @@ fn slow_clock(stage: &mut Stage) -> Outcome {
     if let Some(host) = stage.world.hosts.get_mut(&N3) {
         host.clock.set_rate(stage.world.now, SLOW_PPM);
     }
-    stage.say("the clock of n3 runs at a tenth of its speed");
+    stage.log("the clock of n3 runs at a tenth of its speed");
     stage.overwrite(N1, "2")?;
     stage.pass(2 * SEC);
     let Ok(answered) = stage.try_read(N3, bounded, None) else {
         return Ok(None);
     };
-    let value = value_in_words(&answered.answer);
+    let value = describe_value(&answered.answer);
     Ok((value != "2").then(|| Anomaly {
         what: format!("a read with a bound of 1 s returns {value}, 2 s after 2 was written"),
         reported_by: "nothing: the bound assumes that clock rates differ by at most 1 %".into(),

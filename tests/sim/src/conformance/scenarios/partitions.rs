@@ -2,7 +2,7 @@
 
 use super::stage::{FAILOVER_MAX, Stage};
 use super::{Anomaly, Outcome};
-use crate::sim::time::{MS, SEC};
+use crate::environment::time::{MS, SEC};
 use fulcrum_types::Level;
 
 /// A client reads at a backup that is partitioned from its primary.
@@ -45,7 +45,7 @@ pub(super) fn minority_side(stage: &mut Stage) -> Outcome {
 pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
     let (old, hub) = (stage.primary()?, stage.last_backup()?);
     stage.cut(old, hub);
-    stage.say(format!("the link between {old} and {hub} fails"));
+    stage.log(format!("the link between {old} and {hub} fails"));
     // Ignore the result. In `sync` mode, the write never completes: the primary waits for an acknowledgement from the
     // disconnected `hub` node until the primary crashes.
     let _ = stage.try_write_to(0, old, "2", 300 * MS);
@@ -55,12 +55,12 @@ pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
             stage.cut(*leaf, *other);
         }
     }
-    stage.say(format!("of the other nodes, only {hub} reaches all others"));
+    stage.log(format!("of the other nodes, only {hub} reaches all others"));
     stage.crash(old);
     if stage.accepts_writes_within(FAILOVER_MAX) {
         return Ok(None);
     }
     let response = stage.try_write_to(0, hub, "3", SEC);
-    stage.mend();
+    stage.restore();
     stage.recover(response, "no primary while one replica connects the others")
 }

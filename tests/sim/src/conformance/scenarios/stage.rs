@@ -4,13 +4,13 @@
 //! production defaults. The seed determines delays, clock rates and the speed of the disks.
 
 use super::cluster::plan;
-use super::words::{error_in_words, in_words, value_in_words, write_in_words};
+use super::words::{describe_error, describe_response, describe_value, describe_write};
 use super::{Anomaly, Outcome, Scenario};
 use crate::conformance::matrix::{WIDTH, wrap};
-use crate::sim::network::Endpoint;
-use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
-use crate::sim::transactions::workload::CoordinatorRequest;
-use crate::sim::world::World;
+use crate::environment::network::Endpoint;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::workloads::transactions::workload::CoordinatorRequest;
+use crate::world::World;
 use bytes::Bytes;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
@@ -41,8 +41,8 @@ impl Stage {
     /// Creates a cluster whose machines are about to start.
     pub(super) fn new(mode: Mode, seed: u64, scenario: &Scenario) -> Self {
         let mut world = World::new(plan(mode, seed, scenario), false);
-        world.load = false;
-        world.transactions.group_calls.ignorance = 0;
+        world.has_load = false;
+        world.group_calls.unknown_primary_percent = 0;
         world.begin();
         Self { world, lines: Vec::new(), transactions: 0 }
     }
@@ -60,7 +60,7 @@ impl Stage {
             let line = format!("{}: {mode}, replicas {}, min_in_sync {min_in_sync}", group.group, nodes.join(" "));
             self.lines.push(line);
         }
-        self.say(format!("{primary} is the primary of g1"));
+        self.log(format!("{primary} is the primary of g1"));
         self.write(primary, "1")?;
         self.world.wait("replication", self.world.now + RECOVERED_WITHIN, World::is_quiet);
         Ok(())
@@ -73,11 +73,11 @@ impl Stage {
     // ---- text ----
 
     /// Adds `text` to the output, prefixed with the current simulated time.
-    pub(super) fn say(&mut self, text: impl AsRef<str>) {
-        self.say_at(self.world.now, text.as_ref());
+    pub(super) fn log(&mut self, text: impl AsRef<str>) {
+        self.log_at(self.world.now, text.as_ref());
     }
 
-    fn say_at(&mut self, at: Time, text: &str) {
+    fn log_at(&mut self, at: Time, text: &str) {
         let clock = format!("{:>7} ms  ", at / MS);
         for (number, line) in wrap(text, WIDTH - clock.len()).into_iter().enumerate() {
             let before = if number == 0 { clock.clone() } else { " ".repeat(clock.len()) };
@@ -87,7 +87,7 @@ impl Stage {
 
     /// Prints a request that began at `since`, and its response.
     pub(super) fn report(&mut self, since: Time, request: &str, response: &str) {
-        self.say_at(since, request);
+        self.log_at(since, request);
         let lines = wrap(response, WIDTH - 14).into_iter();
         self.lines.extend(lines.map(|line| " ".repeat(14) + &line));
     }
@@ -126,8 +126,8 @@ impl Stage {
 
     /// Crashes a node. It does not restart by itself.
     pub(super) fn crash(&mut self, node: NodeId) {
-        self.world.die(node);
-        self.say(format!("{node} crashes"));
+        self.world.crash_without_restart(node);
+        self.log(format!("{node} crashes"));
     }
 
     /// Blocks the link between two nodes in both directions.
@@ -145,13 +145,13 @@ impl Stage {
         let (end, store) = (Endpoint::Node(node), Endpoint::Metadata);
         self.world.network.partition(end, store);
         self.world.network.partition(store, end);
-        self.say(format!("{node} reaches only its clients"));
+        self.log(format!("{node} reaches only its clients"));
     }
 
     /// Restores all links.
-    pub(super) fn mend(&mut self) {
+    pub(super) fn restore(&mut self) {
         self.world.network.heal();
-        self.say("all links work again");
+        self.log("all links work again");
     }
 
     /// Waits until a node other than `old` is the primary.
@@ -159,7 +159,7 @@ impl Stage {
         let due = self.world.now + RECOVERED_WITHIN;
         while self.world.now < due && self.world.failure.is_none() {
             if let Some(new) = self.primary_of(0).filter(|new| *new != old) {
-                self.say(format!("{new} is the new primary"));
+                self.log(format!("{new} is the new primary"));
                 return Ok(new);
             }
             self.pass(RETRY_AFTER);
@@ -175,12 +175,12 @@ impl Stage {
                 && self.send(0, primary, put(self.key(0), "2"), SEC).is_ok()
             {
                 let after = (self.world.now - since) / MS;
-                self.say(format!("{primary} accepts writes, after {after} ms"));
+                self.log(format!("{primary} accepts writes, after {after} ms"));
                 return true;
             }
             self.pass(5 * RETRY_AFTER);
         }
-        self.say(format!("no node has accepted a write for {} s", limit / SEC));
+        self.log(format!("no node has accepted a write for {} s", limit / SEC));
         false
     }
 
@@ -205,11 +205,11 @@ impl Stage {
 
     fn send(&mut self, group: usize, node: NodeId, operation: Operation, timeout: Time) -> Response {
         let group = self.world.plan.groups[group].group;
-        self.world.ask_node(node, group, operation, timeout)
+        self.world.call_node(node, group, operation, timeout)
     }
 
     /// Sends a request, and repeats it after each retryable error.
-    pub(super) fn insist(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
+    pub(super) fn retry_until_done(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
         let due = self.world.now + RECOVERED_WITHIN;
         loop {
             let response = self.send(group, node, operation.clone(), due - self.world.now);
@@ -225,8 +225,8 @@ impl Stage {
     /// Writes to the key of a group until the write succeeds.
     pub(super) fn write_to(&mut self, group: usize, node: NodeId, value: &str) -> Result<Receipt, String> {
         let (since, key) = (self.world.now, self.key(group));
-        let response = self.insist(group, node, &put(key.clone(), value));
-        self.report(since, &write_in_words(&key, value, node), &in_words(&response));
+        let response = self.retry_until_done(group, node, &put(key.clone(), value));
+        self.report(since, &describe_write(&key, value, node), &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
     }
@@ -240,14 +240,14 @@ impl Stage {
     pub(super) fn try_write_to(&mut self, group: usize, node: NodeId, value: &str, timeout: Time) -> Response {
         let (since, key) = (self.world.now, self.key(group));
         let response = self.send(group, node, put(key.clone(), value), timeout);
-        self.report(since, &write_in_words(&key, value, node), &in_words(&response));
+        self.report(since, &describe_write(&key, value, node), &describe_response(&response));
         response
     }
 
     /// Returns the time that a write to the first group takes. Prints nothing.
     pub(super) fn time_write(&mut self, node: NodeId, value: &str) -> Result<Time, String> {
         let (since, operation) = (self.world.now, put(self.key(0), value));
-        let response = self.insist(0, node, &operation);
+        let response = self.retry_until_done(0, node, &operation);
         response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(self.world.now - since)
     }
@@ -258,8 +258,8 @@ impl Stage {
         let session = if seen.is_some() { ", with its session token" } else { "" };
         let request = format!("client reads {} at {node}, level {level}{session}", key.escape_ascii());
         let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![key])) };
-        let response = self.insist(0, node, &Operation::Read(read));
-        self.report(since, &request, &in_words(&response));
+        let response = self.retry_until_done(0, node, &Operation::Read(read));
+        self.report(since, &request, &describe_response(&response));
         response
     }
 
@@ -267,7 +267,7 @@ impl Stage {
     pub(super) fn read(&mut self, node: NodeId, level: Level) -> Result<(String, Receipt), String> {
         let response = self.try_read(node, level, None);
         let answered = response.map_err(|error| format!("a read at {node} failed: {error}"))?;
-        Ok((value_in_words(&answered.answer), answered.receipt))
+        Ok((describe_value(&answered.answer), answered.receipt))
     }
 
     fn next_transaction(&mut self) -> TransactionId {
@@ -307,12 +307,12 @@ impl Stage {
             writes: keys.iter().map(write).collect(),
             ..CommitRequest::default()
         };
-        self.world.transactions.coordinators[0].dies_before = crash.map(|effect| (effect, 0));
+        self.world.transactions.coordinators[0].crashes_before = crash.map(|effect| (effect, 0));
         let response = self.world.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
         let shown = match &response {
             Some(Ok(Reply::Committed { .. })) => "committed".to_owned(),
             Some(Ok(other)) => format!("{other:?}"),
-            Some(Err(error)) => error_in_words(error),
+            Some(Err(error)) => describe_error(error),
             None => "no response, because the coordinator has crashed".to_owned(),
         };
         let keys: Vec<String> = keys.iter().map(|key| format!("{} = 2", key.escape_ascii())).collect();

@@ -2,8 +2,8 @@
 
 use super::stage::Stage;
 use super::{Anomaly, Outcome};
-use crate::sim::plan::Profile;
-use crate::sim::time::{MS, SEC, Time};
+use crate::environment::time::{MS, SEC, Time};
+use crate::plan::Profile;
 use fulcrum_types::Level;
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ pub(super) const SLOW_PPM: i64 = -900_000;
 pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {
     let (primary, slow) = (stage.primary()?, stage.last_backup()?);
     stage.world.pause(slow, 3_600 * SEC);
-    stage.say(format!("{slow} is paused; a client writes for {} s", WRITES_FOR / SEC));
+    stage.log(format!("{slow} is paused; a client writes for {} s", WRITES_FOR / SEC));
     let until = stage.world.now + WRITES_FOR;
     let mut longest = 0;
     while stage.world.now < until && stage.world.failure.is_none() {
         longest = longest.max(stage.time_write(primary, "2")?);
         stage.pass(20 * MS);
     }
-    stage.say(format!("the slowest write took {} ms", longest / MS));
+    stage.log(format!("the slowest write took {} ms", longest / MS));
     if longest <= DELAYED_ABOVE {
         return Ok(None);
     }
@@ -52,7 +52,7 @@ pub(super) fn slow_clock(stage: &mut Stage) -> Outcome {
     if let Some(host) = stage.world.hosts.get_mut(&old) {
         host.clock.set_rate(stage.world.now, SLOW_PPM);
     }
-    stage.say(format!("the clock of {old} runs at a tenth of its speed"));
+    stage.log(format!("the clock of {old} runs at a tenth of its speed"));
     let new = stage.next_primary(old)?;
     stage.write(new, "2")?;
     stage.pass(200 * MS);

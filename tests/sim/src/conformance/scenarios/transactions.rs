@@ -2,7 +2,7 @@
 
 use super::stage::{KEYSPACE, Stage};
 use super::{Anomaly, Outcome};
-use crate::sim::time::SEC;
+use crate::environment::time::SEC;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{AbortCause, NodeId, RequestError};
 
@@ -29,11 +29,11 @@ pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
             stage.cut(NodeId(home), NodeId(participant));
         }
     }
-    stage.say("the nodes of g1, the home group, are partitioned from those of g2");
+    stage.log("the nodes of g1, the home group, are partitioned from those of g2");
     stage.pass(10 * SEC);
     let primary = stage.primary_of(1).ok_or("g2 has no primary")?;
     let response = stage.try_write_to(1, primary, "3", SEC);
-    stage.mend();
+    stage.restore();
     stage.write_to(1, primary, "4")?;
     match response {
         Ok(_) => Ok(None),
@@ -48,7 +48,7 @@ pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
 /// Another client inserts a key into a range that a transaction has read. The transaction must abort.
 pub(super) fn phantom(stage: &mut Stage) -> Outcome {
     if !stage.world.plan.mode.is_strict() {
-        stage.say("the mode has no transactions");
+        stage.log("the mode has no transactions");
         return Ok(None);
     }
     let plan = &stage.world.plan;

@@ -4,17 +4,17 @@ use super::stage::Response;
 use bytes::Bytes;
 use fulcrum_types::{Answer, Answered, NodeId, RequestError};
 
-pub(super) fn write_in_words(key: &Bytes, value: &str, node: NodeId) -> String {
+pub(super) fn describe_write(key: &Bytes, value: &str, node: NodeId) -> String {
     format!("client writes {} = {value} at {node}", key.escape_ascii())
 }
 
 /// Describes an error with its code.
-pub(super) fn error_in_words(error: &RequestError) -> String {
+pub(super) fn describe_error(error: &RequestError) -> String {
     format!("{}: {error}", error.code())
 }
 
 /// Describes the value of the first key.
-pub(super) fn value_in_words(answer: &Answer) -> String {
+pub(super) fn describe_value(answer: &Answer) -> String {
     match answer {
         Answer::Values(values) => match values.first() {
             Some(Some(value)) => value.value.escape_ascii().to_string(),
@@ -30,10 +30,10 @@ pub(super) fn value_in_words(answer: &Answer) -> String {
 }
 
 /// Describes a response with the parts of its receipt that matter.
-pub(super) fn in_words(response: &Response) -> String {
+pub(super) fn describe_response(response: &Response) -> String {
     let Answered { answer, receipt } = match response {
         Ok(answered) => answered,
-        Err(error) => return error_in_words(error),
+        Err(error) => return describe_error(error),
     };
     let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();
     let nodes = nodes.join(" ");
@@ -48,7 +48,7 @@ pub(super) fn in_words(response: &Response) -> String {
         Some(bound) => format!("at most {} ms old ({})", bound.as_millis(), receipt.basis.name()),
         None => "of unknown age".to_owned(),
     };
-    let (value, achieved, role) = (value_in_words(answer), receipt.achieved, receipt.role);
+    let (value, achieved, role) = (describe_value(answer), receipt.achieved, receipt.role);
     let by = if receipt.mode.is_ordered() { format!("{role} {}", receipt.replica) } else { nodes };
     format!("{value}; receipt: {achieved}, {staleness}, by {by}")
 }

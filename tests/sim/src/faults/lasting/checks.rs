@@ -1,14 +1,13 @@
 //! The properties that must hold while faults remain.
 
 use super::LastingFault;
-use crate::sim::network::Endpoint;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
-use crate::sim::transactions::judge::of_primaries;
-use crate::sim::transactions::workload::CoordinatorRequest;
-use crate::sim::world::World;
-use bytes::Bytes;
-use fulcrum_node::UnfinishedTransactions;
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::run::situations::Situation;
+use crate::workloads::transactions::checks::unfinished_at_primaries;
+use crate::workloads::transactions::workload::CoordinatorRequest;
+use crate::world::World;
 use fulcrum_replication::Status;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
@@ -27,10 +26,6 @@ pub const MOVES_END: &str = "liveness (every move ends)";
 pub const COMMITS: &str = "liveness (transactions commit)";
 /// Property: the groups resolve all transactions while faults remain.
 pub const RESOLVES: &str = "liveness (every transaction is resolved)";
-/// Event name: a slot move ended, and at least one node was still faulty.
-pub const MOVED_WITH_FAULTS: &str = "move ended with lasting faults";
-/// Event name: all transactions were resolved, and at least one node was still faulty.
-pub const RESOLVED_WITH_FAULTS: &str = "transactions resolved with lasting faults";
 
 /// The groups must serve for this long without interruption.
 const STABLE_FOR: Time = 2 * SEC;
@@ -52,12 +47,12 @@ impl World {
 
             // Under load, a replica may never catch up if the allowed lag is very small.
             last_stall = self.now;
-            if self.now > start + self.plan.healing / 2 {
-                self.load = false;
+            if self.now > start + self.plan.recovery_limit / 2 {
+                self.has_load = false;
                 self.admit_awaited_nodes();
             }
-            if self.now > start + self.plan.healing {
-                let faults = format!("faults: {:?}; store down: {}", self.lasting_faults, self.metadata.is_away);
+            if self.now > start + self.plan.recovery_limit {
+                let faults = format!("faults: {:?}; store down: {}", self.lasting_faults, self.metadata.is_unreachable);
                 self.fail(property, format!("{reason}\n{faults}\n{}", self.describe()));
             }
         }
@@ -71,7 +66,7 @@ impl World {
             return;
         }
         // A driver makes thousands of calls, and each call that guesses the primary can wait for a faulty node.
-        self.transactions.group_calls.ignorance = 0;
+        self.group_calls.unknown_primary_percent = 0;
 
         for id in self.plan.map.keyspaces().keys().copied().collect::<Vec<_>>() {
             let groups = self.plan.map.active_groups_of(id).count() as u32;
@@ -89,7 +84,7 @@ impl World {
             first_scaling(world).map_or(Ok(()), |id| Err((MOVES_END, format!("a move of {id} has not ended"))))
         });
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
-            self.record.reached(MOVED_WITH_FAULTS);
+            self.record.count(Situation::MovedWithLastingFaults);
         }
     }
 
@@ -109,27 +104,24 @@ impl World {
             other => Err((COMMITS, format!("a transaction over all groups ends with {other:?}"))),
         });
 
-        self.load = false;
-        self.transactions.coordinators[0].dies_before = Some((rng.one_of(&["decide commit", "resolve"]), 0));
+        self.has_load = false;
+        self.transactions.coordinators[0].crashes_before = Some((rng.one_of(&["decide commit", "resolve"]), 0));
         self.commit_probe();
-        self.transactions.coordinators[0].dies_before = None;
+        self.transactions.coordinators[0].crashes_before = None;
 
-        self.await_property(0, |world| {
-            let mut groups = of_primaries(world).into_iter();
-            match groups.find(|(_, unfinished)| *unfinished != UnfinishedTransactions::default()) {
-                Some((group, unfinished)) => Err((RESOLVES, format!("{group} still has {unfinished:?}"))),
-                None => Ok(()),
-            }
+        self.await_property(0, |world| match unfinished_at_primaries(world).first() {
+            Some((group, unfinished)) => Err((RESOLVES, format!("{group} still has {unfinished:?}"))),
+            None => Ok(()),
         });
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
-            self.record.reached(RESOLVED_WITH_FAULTS);
+            self.record.count(Situation::ResolvedWithLastingFaults);
         }
     }
 
     /// Deletes a key of each group in one transaction. Returns the response of the first coordinator, unless it fails.
     fn commit_probe(&mut self) -> Option<Reply> {
         let writes = self.plan.groups.iter().filter_map(|plan| {
-            let what = KeyWrite { key: self.probe_key(plan.group)?, mutation: Mutation::Delete };
+            let what = KeyWrite { key: self.unused_key(plan.group, "probe")?, mutation: Mutation::Delete };
             Some(InKeyspace { keyspace: self.plan.map.keyspace(plan.keyspace)?.name.clone(), what })
         });
 
@@ -174,33 +166,32 @@ impl World {
         self.check_ordered_repair(group, primary, &status, earlier_commit)
     }
 
-    /// Returns a key of a group that no client uses. `None` if the group has no slots.
-    fn probe_key(&self, group: GroupId) -> Option<Bytes> {
-        let keyspace = self.plan.map.keyspace_of(group)?;
-        keyspace.slots.slots_of(group).next()?;
-        (0..).map(|number| Bytes::from(format!("probe {number}"))).find(|key| keyspace.group_of(key) == group)
-    }
-
     /// Deletes and reads a key.
     fn probe(&mut self, group: GroupId, node: NodeId) -> Result<(), Stall> {
-        let Some(key) = self.probe_key(group) else { return Ok(()) };
+        let Some(key) = self.unused_key(group, "probe") else { return Ok(()) };
 
         let write = WriteRequest::new(None, vec![WriteOp::new(key.clone(), Mutation::Delete)]);
         let level = if self.plan.mode.is_ordered() { self.strongest_level() } else { Level::Session };
         let read = ReadRequest::new(level, Query::get(vec![key]));
         for operation in [Operation::Write(vec![write]), Operation::Read(read)] {
-            let response = self.ask_node(node, group, operation, SEC + self.plan.travel());
+            let response = self.call_node(node, group, operation, SEC + self.plan.travel());
             response.map_err(|error| (SERVES, format!("{node} answers for {group}: {error}")))?;
         }
         Ok(())
     }
 
     /// Each replica with a working disk and two-way links to the primary must be a member, and keep up.
-    fn check_ordered_repair(&self, group: GroupId, primary: NodeId, led: &Status, commit: Index) -> Result<(), Stall> {
+    fn check_ordered_repair(
+        &self,
+        group: GroupId,
+        primary: NodeId,
+        of_primary: &Status,
+        commit: Index,
+    ) -> Result<(), Stall> {
         let reaches = |other| self.network.connects(Endpoint::Node(primary), other);
         let can_admit = self.plan.mode_of(group).is_voting() || reaches(Endpoint::Metadata);
 
-        for node in led.configuration.replicas.iter().copied() {
+        for node in of_primary.configuration.replicas.iter().copied() {
             let is_broken =
                 matches!(self.lasting_faults.get(&node), Some(LastingFault::Down | LastingFault::HangingDisk));
             if is_broken || !reaches(Endpoint::Node(node)) {
@@ -209,7 +200,7 @@ impl World {
             if self.status(group, node).is_none_or(|status| status.applied < commit) {
                 return Err((REPAIRS_END, format!("{node} has not applied entry {commit} of {group}")));
             }
-            if can_admit && !self.holds_listed_data(&led.configuration, group, node) {
+            if can_admit && !self.holds_listed_data(&of_primary.configuration, group, node) {
                 return Err((REPAIRS_END, format!("{node} is no member of {group}")));
             }
         }
@@ -223,7 +214,7 @@ impl World {
             return Err((REPAIRS_END, format!("{node} is not ready in {group}")));
         }
 
-        self.load = false;
+        self.has_load = false;
         // Expired values are invisible, and can stay stored while a replica is unreachable.
         let stored: Vec<_> = core.iter().map(|node| self.values_at(group, *node, u64::MAX)).collect();
         if stored.iter().any(|values| *values != stored[0]) {

@@ -4,14 +4,14 @@
 //! the metadata store, because the protocol cores must not depend on that.
 
 use super::LastingFault;
-use crate::sim::network::Endpoint;
-use crate::sim::without_store::RELAY_AFTER;
-use crate::sim::world::World;
+use crate::environment::network::Endpoint;
+use crate::faults::without_store::RELAY_AFTER;
+use crate::world::World;
 use fulcrum_types::NodeId;
 
 impl World {
     /// Returns the process from which a call or its response reaches `to`: a relay, or else the sender.
-    pub(in crate::sim) fn last_hop(&self, from: Endpoint, to: Endpoint) -> Endpoint {
+    pub(crate) fn last_hop(&self, from: Endpoint, to: Endpoint) -> Endpoint {
         if self.lasting_faults.is_empty() || self.network.connects(from, to) {
             return from;
         }

@@ -3,8 +3,9 @@
 //! Each partition key has three keys, and consecutive partition keys are in different keyspaces. The first three
 //! partition keys hold items, the next two hold counters, and the last two hold one lock each.
 
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, Time};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::run::situations::Situation;
 use bytes::Bytes;
 use fulcrum_checker::serial_order::{Fact, Key, Test, Write};
 use fulcrum_types::{Condition, KeyspaceId, Version};
@@ -65,8 +66,8 @@ pub(super) enum Shape {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Job {
-    /// The event that the summary counts if the job succeeds.
-    pub(super) name: &'static str,
+    /// The situation that the run counts if the job succeeds.
+    pub(super) situation: Option<Situation>,
     pub(super) shape: Shape,
     pub(super) spans: Vec<Span>,
     /// The job's only condition or bound, as the checker sees it.
@@ -83,11 +84,11 @@ impl Job {
     pub(super) fn statement(keys: Range<Key>) -> Self {
         let span = |first: Key| Span { keys: first..first + WIDTH, is_range: true, limit: 0, reverse: false };
         let spans = keys.step_by(WIDTH).map(span).collect();
-        Self { name: "consistent read of ranges", shape: Shape::Snapshot, spans, ..Self::default() }
+        Self { situation: Some(Situation::ConsistentReadOfRanges), shape: Shape::Snapshot, spans, ..Self::default() }
     }
 
-    fn single(name: &'static str, key: Key, write: Write) -> Self {
-        Self { name, shape: Shape::Single, writes: vec![(key, write)], ..Self::default() }
+    fn single(situation: Situation, key: Key, write: Write) -> Self {
+        Self { situation: Some(situation), shape: Shape::Single, writes: vec![(key, write)], ..Self::default() }
     }
 
     fn fenced(self, lease: &Lease) -> Self {
@@ -135,16 +136,12 @@ impl Workload {
 
     pub(super) fn choose(&mut self, role: Role, lease: &mut Option<Lease>) -> Job {
         let job = match role {
-            Role::Writer => self.of_writer(),
-            Role::Reader => self.of_reader(),
-            Role::Teller => self.of_teller(),
-            Role::Holder => self.of_holder(lease),
+            Role::Writer => self.writer_job(),
+            Role::Reader => self.reader_job(),
+            Role::Teller => self.teller_job(),
+            Role::Holder => self.holder_job(lease),
         };
         Job { pause: job.pause.max(self.think_max), ..job }
-    }
-
-    fn below(&mut self, end: usize) -> usize {
-        self.rng.below(end as u64) as usize
     }
 
     fn span_around(&mut self, key: Key) -> Span {
@@ -157,7 +154,7 @@ impl Workload {
     fn spans(&mut self, count: u64) -> Vec<Span> {
         let mut spans = Vec::new();
         for _ in 0..count {
-            let key = self.below(self.items);
+            let key = self.rng.index(self.items);
             spans.push(self.span_around(key));
         }
         spans
@@ -172,7 +169,7 @@ impl Workload {
     fn writes(&mut self, count: u64) -> Vec<(Key, Write)> {
         let mut writes: Vec<(Key, Write)> = Vec::new();
         for _ in 0..count {
-            let (key, ttl) = (self.below(self.items), self.rng.range(40, 120) * MS);
+            let (key, ttl) = (self.rng.index(self.items), self.rng.range(40, 120) * MS);
             let write = match self.rng.below(4) {
                 0 => Write::Delete,
                 1 => self.put(None),
@@ -185,15 +182,20 @@ impl Workload {
         writes
     }
 
-    fn of_writer(&mut self) -> Job {
+    fn writer_job(&mut self) -> Job {
         match self.rng.below(10) {
-            0 => Job { name: "single write", shape: Shape::Single, writes: self.writes(1), ..Job::default() },
+            0 => Job {
+                situation: Some(Situation::SingleWrite),
+                shape: Shape::Single,
+                writes: self.writes(1),
+                ..Job::default()
+            },
             1 => Job { spans: self.spans(3), ..Job::statement(0..0) },
-            2..6 => Job { name: "commit without reads", writes: self.writes(2), ..Job::default() },
+            2..6 => Job { situation: Some(Situation::CommitWithoutReads), writes: self.writes(2), ..Job::default() },
             _ => {
                 let (reads, writes) = (self.rng.range(1, 2), self.rng.range(1, 2));
                 Job {
-                    name: "commit with ranges",
+                    situation: Some(Situation::CommitWithRanges),
                     spans: self.spans(reads),
                     writes: self.writes(writes),
                     ..Job::default()
@@ -202,16 +204,17 @@ impl Workload {
         }
     }
 
-    fn of_reader(&mut self) -> Job {
+    fn reader_job(&mut self) -> Job {
         let mut spans = vec![self.span_around(self.last_written)];
         let (more, writes) = (self.rng.one_of(&[0, 0, 1]), self.rng.one_of(&[0, 0, 0, 1]));
         spans.extend(self.spans(more));
-        let name = if writes == 0 { "read-only commit with ranges" } else { "commit with ranges" };
-        let job = Job { name, spans, writes: self.writes(writes), pause: 300 * MS, ..Job::default() };
+        let situation = if writes == 0 { Situation::ReadOnlyCommitWithRanges } else { Situation::CommitWithRanges };
+        let job =
+            Job { situation: Some(situation), spans, writes: self.writes(writes), pause: 300 * MS, ..Job::default() };
         if self.rng.percent(20) { Job { spans: job.spans, ..Job::statement(0..0) } } else { job }
     }
 
-    fn of_teller(&mut self) -> Job {
+    fn teller_job(&mut self) -> Job {
         if self.rng.percent(20) {
             return Job::statement(COUNTERS);
         }
@@ -222,13 +225,13 @@ impl Workload {
         // The first write determines the home group.
         self.rng.shuffle(&mut writes);
         let guard = Some(Fact { key: keys[0], test: Test::AtLeast(FLOOR + amount), holds: true });
-        Job { name: "transfer by increments", guard, writes, ..Job::default() }
+        Job { situation: Some(Situation::TransferByIncrements), guard, writes, ..Job::default() }
     }
 
-    fn of_holder(&mut self, lease: &mut Option<Lease>) -> Job {
+    fn holder_job(&mut self, lease: &mut Option<Lease>) -> Job {
         let Some(held) = lease else {
             let (key, ttl) = (self.rng.one_of(&LOCKS), self.rng.range(100, 400) * MS);
-            let job = Job::single("lock acquired", key, self.put(Some(ttl)));
+            let job = Job::single(Situation::LockAcquired, key, self.put(Some(ttl)));
             return Job { guard: Some(Fact::is(key, None)), condition: Condition::Absent, ..job };
         };
         // Each lock protects an item in the other keyspace.
@@ -238,11 +241,14 @@ impl Workload {
         }
         let job = if self.rng.percent(self.renewals) {
             let ttl = self.rng.range(20, 700) * MS;
-            Job { pause: self.rng.one_of(&[0, 2 * ttl]), ..Job::single("lease renewed", held.key, Write::Renew(ttl)) }
+            Job {
+                pause: self.rng.one_of(&[0, 2 * ttl]),
+                ..Job::single(Situation::LeaseRenewed, held.key, Write::Renew(ttl))
+            }
         } else if self.rng.percent(10) {
-            Job::single("lock released", held.key, Write::Delete)
+            Job::single(Situation::LockReleased, held.key, Write::Delete)
         } else {
-            Job { name: "fenced commit", writes: vec![(item, self.put(None))], ..Job::default() }
+            Job { situation: Some(Situation::FencedCommit), writes: vec![(item, self.put(None))], ..Job::default() }
         };
         job.fenced(held)
     }

@@ -2,11 +2,12 @@
 //! definite outcome, because unknown outcomes hide violations from the checker.
 
 use super::jobs::{FLOOR, Job, KEYS, Lease, Role, Shape, Span, Workload, keyspace_of};
-use crate::sim::network::Endpoint;
-use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
-use crate::sim::transactions::group_calls::Owner;
-use crate::sim::transactions::workload::{Call, CoordinatorRequest};
-use crate::sim::world::World;
+use crate::environment::network::Endpoint;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::run::situations::Situation;
+use crate::workloads::transactions::workload::{Call, CoordinatorRequest};
+use crate::world::World;
+use crate::world::group_calls::Owner;
 use bytes::Bytes;
 use fulcrum_checker::serial_order::{self, Fact, Key, Read, Write};
 use fulcrum_cluster::ClusterMap;
@@ -108,13 +109,18 @@ impl ActiveJob {
                 part.keys.push(start);
             }
         }
-        let parts;
-        (parts, self.parts) = groups.into_values().unzip();
+        let (parts, numbers) = groups.into_values().unzip();
+        self.parts = numbers;
         CoordinatorRequest::Read { id: self.commit.id, parts, consistent }
     }
 
     /// Adds the checks of a read to the commit. Returns what the read has shown.
-    fn take(&mut self, map: &ClusterMap, workload: &Workload, parts: Vec<Observations>) -> Result<Vec<Fact>, String> {
+    fn add_checks(
+        &mut self,
+        map: &ClusterMap,
+        workload: &Workload,
+        parts: Vec<Observations>,
+    ) -> Result<Vec<Fact>, String> {
         let mut facts = Vec::new();
         for (numbers, part) in self.parts.iter().zip(parts) {
             let (mut keys, mut ranges) = (part.observed.into_iter(), part.ranges.into_iter());
@@ -135,7 +141,8 @@ impl ActiveJob {
     }
 
     fn single_write(&self, workload: &Workload) -> Operation {
-        let ((key, write), id) = (self.job.writes[0], self.commit.id);
+        let (key, write) = self.job.writes[0];
+        let id = self.commit.id;
         let op = WriteOp::new(workload.name_of(key), mutation_of(write));
         let op = WriteOp { condition: self.job.condition.clone(), ..op };
         let (sequence, low_water) = (Sequence(1), Sequence(1));
@@ -164,14 +171,14 @@ impl World {
     }
 
     /// Continues after a pause or a timeout.
-    pub(in crate::sim) fn resume_application(&mut self, number: usize, attempt: u64) {
+    pub(crate) fn resume_application(&mut self, number: usize, attempt: u64) {
         let client = &mut self.applications.clients[number];
         match &client.active {
             _ if client.attempt != attempt => {}
             Some(active) if self.now < active.until => self.send_attempt(number),
             Some(active) if active.sent.is_none() || active.job.writes.is_empty() => self.end_job(number, End::Aborted),
             Some(_) => self.end_job(number, End::Unknown),
-            None if self.load => {
+            None if self.has_load => {
                 let job = self.applications.workload.choose(client.role, &mut client.lease);
                 self.start_job(number, job);
             }
@@ -183,8 +190,9 @@ impl World {
         let map = self.map_at(Endpoint::Client(number as u64));
         let (client, workload) = (&mut self.applications.clients[number], &mut self.applications.workload);
         client.attempt += 1;
-        let (attempt, Some(active)) = (client.attempt, &mut client.active) else { return };
-        let want = if active.reads.len() < active.job.spans.len() {
+        let attempt = client.attempt;
+        let Some(active) = &mut client.active else { return };
+        let request = if active.reads.len() < active.job.spans.len() {
             active.read_sent = self.now;
             active.read(&map, workload)
         } else {
@@ -194,7 +202,7 @@ impl World {
             }
             if active.job.shape == Shape::Single {
                 let (to, write) = (owner_of(&map, workload, active.job.writes[0].0), active.single_write(workload));
-                return self.ask_group(Owner::Client(number, attempt), to, write, ATTEMPT_WITHIN);
+                return self.call_group(Owner::Client(number, attempt), to, write, ATTEMPT_WITHIN);
             }
             let (commit, writes) = (Box::new(active.commit.clone()), !active.job.writes.is_empty());
             if is_first && writes {
@@ -202,8 +210,8 @@ impl World {
             }
             CoordinatorRequest::Commit(commit)
         };
-        let to = self.applications.rng.below(self.transactions.coordinators.len() as u64) as usize;
-        self.send_to_coordinator(to, Call { client: number, attempt, timeout: ATTEMPT_WITHIN, want });
+        let to = self.applications.rng.index(self.transactions.coordinators.len());
+        self.send_to_coordinator(to, Call { client: number, attempt, timeout: ATTEMPT_WITHIN, request });
         self.resume_application_after(number, ATTEMPT_WITHIN + 50 * MS);
     }
 
@@ -225,30 +233,35 @@ impl World {
     }
 
     /// Handles a coordinator's response.
-    pub(in crate::sim) fn application_hears(
-        &mut self,
-        number: usize,
-        attempt: u64,
-        reply: Result<Reply, RequestError>,
-    ) {
+    pub(crate) fn on_application_response(&mut self, number: usize, attempt: u64, reply: Result<Reply, RequestError>) {
         if !self.accept_response(number, attempt) {
             return;
         }
-        self.record.event(self.now, &[70, number as u64, attempt], || format!("client {number} receives {reply:?}"));
-        let Some(active) = &mut self.applications.clients[number].active else { return };
+        self.record.event(self.now, &[number as u64, attempt], || format!("client {number} receives {reply:?}"));
+        let client = &mut self.applications.clients[number];
+        let Some(active) = &mut client.active else { return };
+        let is_transfer = client.role == Role::Teller && active.sent.is_some();
+        if is_transfer && self.injects_faults && self.applications.rng.percent(20) {
+            // The response is lost, so the client repeats the commit.
+            return self.resume_application_after(number, 20 * MS);
+        }
+
+        let has_read_nothing = active.job.spans.is_empty();
         match reply {
-            Ok(Reply::Values { parts, .. }) => match active.take(&self.plan.map, &self.applications.workload, parts) {
-                Err(reason) => self.fail("rows of a range", reason),
-                Ok(facts) if active.job.shape == Shape::Snapshot => self.end_job(number, End::Done(facts)),
-                Ok(facts) => {
-                    active.reads.push(Read { invoked: active.read_sent, returned: self.now, facts });
-                    let pause = self.applications.rng.range(1, active.job.pause);
-                    self.resume_application_after(number, pause);
+            Ok(Reply::Values { parts, .. }) => {
+                match active.add_checks(&self.plan.map, &self.applications.workload, parts) {
+                    Err(reason) => self.fail("rows of a range", reason),
+                    Ok(facts) if active.job.shape == Shape::Snapshot => self.end_job(number, End::Done(facts)),
+                    Ok(facts) => {
+                        active.reads.push(Read { invoked: active.read_sent, returned: self.now, facts });
+                        let pause = self.applications.rng.range(1, active.job.pause);
+                        self.resume_application_after(number, pause);
+                    }
                 }
-            },
+            }
             Ok(Reply::Committed { .. }) => self.end_job(number, End::Done(Vec::new())),
             Ok(Reply::ConditionFailed { .. }) => self.end_job(number, End::ConditionFailed),
-            Err(RequestError::Aborted { id, cause: AbortCause::ReadInvalidated { .. } }) if active.reads.is_empty() => {
+            Err(RequestError::Aborted { id, cause: AbortCause::ReadInvalidated { .. } }) if has_read_nothing => {
                 self.fail("aborts", format!("{id} has read nothing, but was aborted with ReadInvalidated"));
             }
             Err(RequestError::Aborted { .. }) => self.end_job(number, End::Aborted),
@@ -258,7 +271,7 @@ impl World {
     }
 
     /// Handles a group's response to a single write.
-    pub(in crate::sim) fn application_is_answered(
+    pub(crate) fn on_single_write_response(
         &mut self,
         number: usize,
         attempt: u64,
@@ -288,21 +301,23 @@ impl World {
         let client = &mut clients[number];
         let Some(ActiveJob { job, reads, read_sent, sent, .. }) = client.active.take() else { return };
         client.attempt += 1;
-        self.record.event(self.now, &[71, number as u64], || format!("client {number} ends {job:?}: {end:?}"));
+        self.record.event(self.now, &[number as u64], || format!("client {number} ends {job:?}: {end:?}"));
         let (invoked, returned) = (sent.unwrap_or(read_sent), Some(self.now));
         let facts = Vec::from_iter(job.guard);
         let mut operation = serial_order::Operation { invoked, returned, reads, facts, writes: job.writes };
         match end {
             End::Done(facts) => {
                 tally.ok += 1;
-                self.record.reached(job.name);
+                if let Some(situation) = job.situation {
+                    self.record.count(situation);
+                }
                 operation.facts.extend(facts);
                 history.push(operation);
             }
             End::ConditionFailed => {
                 tally.failed += 1;
                 let is_fenced = client.lease.take().is_some();
-                self.record.reached(if is_fenced { "old token refused" } else { "lock or bound refused" });
+                self.record.count(if is_fenced { Situation::OldTokenRefused } else { Situation::LockOrBoundRefused });
                 operation.facts.iter_mut().for_each(|fact| fact.holds = false);
                 history.push(serial_order::Operation { writes: Vec::new(), ..operation });
             }

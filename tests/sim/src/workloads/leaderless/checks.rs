@@ -6,11 +6,11 @@
 //! 4. Overwrites with a context leave one value, and a context of at most N actors.
 //! 5. After all keys are deleted or expired, no disk contains any of them.
 
-use super::clients::{Call, KeyWrite, Wish};
+use super::clients::{Call, ClientRequest, KeyWrite};
 use super::ledger::Kind;
-use crate::sim::inspect::is_older;
-use crate::sim::time::{MS, SEC, Time};
-use crate::sim::world::World;
+use crate::checks::disks::is_older;
+use crate::environment::time::{MS, SEC, Time};
+use crate::world::World;
 use bytes::Bytes;
 use fulcrum_replication::leaderless::context_entries;
 use fulcrum_storage::Space;
@@ -21,17 +21,17 @@ use std::time::Duration;
 const KEY_PREFIX: &[u8] = b"key ";
 
 /// Ends all faults and runs the final checks.
-pub(in crate::sim) fn finish(world: &mut World) {
+pub(crate) fn finish(world: &mut World) {
     world.heal();
     world.run_until(world.now + 300 * MS);
-    world.load = false;
+    world.has_load = false;
     world.leaderless.drops_requests = true;
     // Writes wait up to 20 ms to be coalesced.
     world.run_until(world.now + 25 * MS);
     let steps =
         [World::converge, World::continue_sessions, World::await_disk_checks, World::overwrite_all, World::delete_all];
     for step in steps {
-        step(world, world.now + world.plan.healing);
+        step(world, world.now + world.plan.recovery_limit);
     }
     world.check_leaderless_replicas();
 }
@@ -43,7 +43,7 @@ impl World {
             world.hosts.values().all(|host| host.callers.is_empty())
         });
         // An iteration that was paused or stalled before the faults ended still waits for its planned time.
-        self.wait("progress (no stalled iteration)", due, |world| world.hosts.values().all(|host| !host.busy));
+        self.wait("progress (no stalled iteration)", due, |world| world.hosts.values().all(|host| !host.is_busy));
         // A healed link keeps its order, so a delayed message would hold back the responses below.
         self.run_until(self.now.max(self.network.last_arrival()));
         // A removed replica can still supply a write that no member has. Members give up after at most 4 s of silence.
@@ -59,7 +59,7 @@ impl World {
             self.wait("convergence", due, World::is_quiet);
         }
         for (group, node) in self.all_replicas() {
-            let mut call = Call::new(0, group, Wish::Scan(100, Level::Eventual), 0);
+            let mut call = Call::new(0, group, ClientRequest::Scan(100, Level::Eventual), 0);
             call.is_final = true;
             self.call_until_answered("progress (a scan at each replica)", &call, (group, node), due);
         }
@@ -105,10 +105,10 @@ impl World {
     fn continue_sessions(&mut self, due: Time) {
         let bounded = Level::Bounded(Duration::from_secs(5));
         for (number, (group, node)) in self.all_replicas().into_iter().enumerate() {
-            let call = Call::new(0, group, Wish::Scan(100, bounded), 0);
+            let call = Call::new(0, group, ClientRequest::Scan(100, bounded), 0);
             self.call_until_answered("progress (a bounded read)", &call, (group, node), due);
             let client = number % self.leaderless.clients();
-            let call = Call::new(client, group, Wish::Scan(100, Level::Session), 0);
+            let call = Call::new(client, group, ClientRequest::Scan(100, Level::Session), 0);
             self.call_until_answered("progress (a session read)", &call, (group, node), due);
         }
     }
@@ -161,24 +161,19 @@ impl World {
         })
     }
 
-    pub(super) fn all_replicas(&self) -> Vec<(GroupId, NodeId)> {
-        let groups = self.plan.groups.iter();
-        groups.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node))).collect()
-    }
-
     /// Sends a call for one key with the quorum N. Successive writes of the key go to different replicas, and each
     /// follows a read at the same replica.
-    fn call_all_replicas(&mut self, key: usize, wish: Wish, due: Time) -> Option<Answer> {
+    fn call_all_replicas(&mut self, key: usize, request: ClientRequest, due: Time) -> Option<Answer> {
         let group = self.leaderless.ledger.keys[key].group;
         let replicas = self.plan.map.replicas(group);
         let node = replicas[self.leaderless.ledger.writes_of(key) % replicas.len()];
-        let call = Call::new(0, group, wish, self.keyspace().replication_factor);
+        let call = Call::new(0, group, request, self.keyspace().replication_factor);
         self.call_until_answered("progress (a request to all replicas)", &call, (group, node), due)
     }
 
     /// Returns the number of values of a key, and its context.
     fn read_from_all(&mut self, key: usize, due: Time) -> Option<(usize, Bytes)> {
-        match self.call_all_replicas(key, Wish::Get(vec![key], Level::Eventual), due)? {
+        match self.call_all_replicas(key, ClientRequest::Get(vec![key], Level::Eventual), due)? {
             Answer::Objects(objects) => objects.first().map(|one| (one.values.len(), one.context.clone())),
             _ => None,
         }
@@ -189,7 +184,7 @@ impl World {
         let is_counter = self.keyspace().conflicts == Conflicts::Counter;
         let context = self.leaderless.clients[0].contexts[key].last().filter(|_| !is_counter);
         let write = KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None };
-        self.call_all_replicas(key, Wish::Write(vec![write]), due);
+        self.call_all_replicas(key, ClientRequest::Write(vec![write]), due);
     }
 
     /// Repeats a call until it succeeds. All faults have ended, so no write may have an unknown outcome.
@@ -203,7 +198,7 @@ impl World {
         while self.failure.is_none() {
             let mut call = call.clone();
             let operation = self.begin_call(&mut call);
-            let result = self.ask_node(node, group, operation, 2 * SEC);
+            let result = self.call_node(node, group, operation, 2 * SEC);
             self.end_leaderless_call(&call, &result);
             match result {
                 Ok(answered) => return Some(answered.answer),

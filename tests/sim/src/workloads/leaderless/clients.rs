@@ -4,15 +4,16 @@
 //!
 //! A response that arrives after its client has given up still counts, both for the ledger and for the session.
 
+use super::LeaderlessEvent;
 use super::ledger::{
     Acknowledgement, Guarantees, Kind, Replaced, SessionView, Violation, amount_of, increments_in, value_of,
 };
-use super::{BOUND_BY_REPAIR, DUPLICATED, LeaderlessEvent, RETRIED, SIBLINGS};
-use crate::sim::host::Caller;
-use crate::sim::network::Endpoint;
-use crate::sim::plan::Profile;
-use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
-use crate::sim::world::{SimulationEvent, World};
+use crate::environment::host::Caller;
+use crate::environment::network::Endpoint;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::plan::Profile;
+use crate::run::situations::Situation;
+use crate::world::{SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_server::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
@@ -66,7 +67,7 @@ pub(super) struct KeyWrite {
 
 /// What a client requests.
 #[derive(Clone, Debug)]
-pub(super) enum Wish {
+pub(super) enum ClientRequest {
     /// Reads these keys.
     Get(Vec<usize>, Level),
     /// Scans the group, up to this number of rows.
@@ -80,7 +81,7 @@ pub(super) enum Wish {
 pub(super) struct Call {
     client: usize,
     group: GroupId,
-    wish: Wish,
+    request: ClientRequest,
     /// The quorum of the request. 0 selects that of the keyspace.
     quorum: u32,
     attempts: u32,
@@ -96,11 +97,11 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(client: usize, group: GroupId, wish: Wish, quorum: u32) -> Self {
+    pub(super) fn new(client: usize, group: GroupId, request: ClientRequest, quorum: u32) -> Self {
         Self {
             client,
             group,
-            wish,
+            request,
             quorum,
             attempts: 0,
             route: None,
@@ -112,9 +113,9 @@ impl Call {
     }
 
     fn writes(&self) -> &[KeyWrite] {
-        match &self.wish {
-            Wish::Write(writes) => writes,
-            Wish::Get(..) | Wish::Scan(..) => &[],
+        match &self.request {
+            ClientRequest::Write(writes) => writes,
+            ClientRequest::Get(..) | ClientRequest::Scan(..) => &[],
         }
     }
 
@@ -130,37 +131,18 @@ fn bad_receipt(reason: &str, receipt: &Receipt) -> Violation {
 impl World {
     /// Starts a random call of a client.
     pub(super) fn next_leaderless_call(&mut self, client: usize) {
-        if !self.load {
+        if !self.has_load {
             return;
         }
-        let state = &mut self.leaderless;
-        let keys = &state.ledger.keys;
-        let first = state.rng.skewed(0, keys.len() as u64) as usize % keys.len();
-        let (group, second) = (keys[first].group, state.rng.below(keys.len() as u64) as usize);
-        let is_batch = second != first && keys[second].group == group && state.rng.percent(20);
-        let keys = if is_batch { vec![first, second] } else { vec![first] };
-        let writes = !state.rng.percent(self.plan.load.reads) && keys.iter().all(|key| state.ledger.has_room(*key));
-        let level = match state.rng.below(10) {
-            0..5 => Level::Session,
-            5..8 => Level::Bounded(Duration::from_nanos(state.rng.skewed(MS, 3 * SEC))),
-            _ => Level::Eventual,
-        };
-        let (wish, least) = match (writes, state.rng.percent(15)) {
-            (true, _) => {
-                let writes = keys.into_iter().map(|key| self.random_write(client, key)).collect();
-                (Wish::Write(writes), self.keyspace().write_quorum)
-            }
-            (false, true) => (Wish::Scan(state.rng.one_of(&[1, 3, 100]), level), self.keyspace().read_quorum_at(level)),
-            (false, false) => (Wish::Get(keys, level), self.keyspace().read_quorum_at(level)),
-        };
+
+        let (group, keys) = self.random_keys();
+        let (request, quorum_min) = self.random_request(client, keys);
         let factor = self.keyspace().replication_factor;
-        let quorum = if self.leaderless.rng.percent(10) {
-            self.leaderless.rng.range(least.into(), factor.into()) as u32
-        } else {
-            0
-        };
-        let mut call = Call::new(client, group, wish, quorum);
-        if writes && client.is_multiple_of(2) {
+        let rng = &mut self.leaderless.rng;
+        let quorum = if rng.percent(10) { rng.range(quorum_min.into(), factor.into()) as u32 } else { 0 };
+
+        let mut call = Call::new(client, group, request, quorum);
+        if !call.writes().is_empty() && client.is_multiple_of(2) {
             let idempotent = !call.has_increment() && self.keyspace().recognises_late_attempts();
             let mut attempts = Attempts::new(group, RequestKind::Write { idempotent }, 0);
             if let Next::Send(node) = attempts.next(&self.view_of(client)) {
@@ -170,23 +152,59 @@ impl World {
         self.send_leaderless(call, true);
     }
 
+    /// Draws one key, or two keys of one group.
+    fn random_keys(&mut self) -> (GroupId, Vec<usize>) {
+        let keys = &self.leaderless.ledger.keys;
+        let rng = &mut self.leaderless.rng;
+        let first = rng.skewed(0, keys.len() as u64) as usize % keys.len();
+        let second = rng.index(keys.len());
+
+        let group = keys[first].group;
+        let is_batch = second != first && keys[second].group == group && rng.percent(20);
+        (group, if is_batch { vec![first, second] } else { vec![first] })
+    }
+
+    /// Draws a request for these keys. Also returns the quorum that the keyspace requires for it.
+    fn random_request(&mut self, client: usize, keys: Vec<usize>) -> (ClientRequest, u32) {
+        let rng = &mut self.leaderless.rng;
+        let is_write =
+            !rng.percent(self.plan.load.reads) && keys.iter().all(|key| self.leaderless.ledger.has_room(*key));
+        let level = match rng.below(10) {
+            0..5 => Level::Session,
+            5..8 => Level::Bounded(Duration::from_nanos(rng.skewed(MS, 3 * SEC))),
+            _ => Level::Eventual,
+        };
+        let is_scan = rng.percent(15);
+
+        if is_write {
+            let writes = keys.into_iter().map(|key| self.random_write(client, key)).collect();
+            return (ClientRequest::Write(writes), self.keyspace().write_quorum);
+        }
+        let read = if is_scan {
+            ClientRequest::Scan(rng.one_of(&[1, 3, 100]), level)
+        } else {
+            ClientRequest::Get(keys, level)
+        };
+        (read, self.keyspace().read_quorum_at(level))
+    }
+
     fn view_of(&self, client: usize) -> RoutingView {
         RoutingView::new(self.map_at(Endpoint::Client(client as u64)))
     }
 
     /// Draws a write with the client's newest context, an older one, or none.
     fn random_write(&mut self, client: usize, key: usize) -> KeyWrite {
-        let chosen = self.plan.leaderless.as_ref().expect("clients need a plan");
+        let settings = self.plan.leaderless.as_ref().expect("clients need a plan");
         let (rng, contexts) = (&mut self.leaderless.rng, &self.leaderless.clients[client].contexts[key]);
-        let kind = match chosen.keyspace.conflicts {
-            _ if rng.percent(chosen.deletes) => Kind::Delete,
+        let kind = match settings.keyspace.conflicts {
+            _ if rng.percent(settings.deletes) => Kind::Delete,
             Conflicts::Counter => Kind::Increment,
-            _ => Kind::Put(rng.percent(chosen.expiring).then(|| rng.range(20, 1_500) * MS)),
+            _ => Kind::Put(rng.percent(settings.expiring).then(|| rng.range(20, 1_500) * MS)),
         };
         let context = match rng.percent(80) {
-            _ if chosen.keyspace.conflicts == Conflicts::Counter || rng.percent(chosen.blind) => None,
+            _ if settings.keyspace.conflicts == Conflicts::Counter || rng.percent(settings.blind) => None,
             true => contexts.last(),
-            false => contexts.get(rng.below(contexts.len() as u64) as usize),
+            false => contexts.get(rng.index(contexts.len())),
         };
         KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None }
     }
@@ -197,7 +215,7 @@ impl World {
         let map = self.map_at(from);
         let random = self.leaderless.rng.one_of(map.replicas(call.group));
         let to = call.route.as_ref().map_or(random, |(_, node)| *node);
-        let may_be_late = self.hostile && !self.plan.has_only_distance() && !call.writes().is_empty();
+        let may_be_late = self.injects_faults && !self.plan.has_only_distance() && !call.writes().is_empty();
         let is_late = !is_awaited || (may_be_late && self.leaderless.rng.percent(3));
         let timeout = self.leaderless.rng.range(100 * MS, SEC);
         let request = GroupRequest {
@@ -208,7 +226,7 @@ impl World {
             operation: self.begin_call(&mut call),
         };
         let number = self.leaderless.last_call;
-        self.record.event(self.now, &[70, number, to.0], || {
+        self.record.event(self.now, &[number, to.0], || {
             format!("{from} sends call {number} to {to}: {:?}", request.operation)
         });
         self.leaderless.calls.insert(number, call);
@@ -216,7 +234,7 @@ impl World {
             self.leaderless.clients[client].awaited = Some(number);
             // A client can give up before the deadline, like a router that turns to another replica.
             let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS) + 2 * self.plan.travel();
-            self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
+            self.schedule_leaderless_event(gives_up_after, LeaderlessEvent::Timeout(number));
         }
         let caller = Caller::Leaderless { client, number };
         let event = SimulationEvent::Request { to, caller, request };
@@ -224,9 +242,7 @@ impl World {
             let delay = self.leaderless.rng.skewed(10 * MS, 3 * SEC);
             return self.queue.at(self.now + delay, event);
         }
-        // A duplicate is an attempt of its own, because an error would otherwise not prove that it had no effect.
-        let mut event = Some(event);
-        self.transmit(from, Endpoint::Node(to), || event.take());
+        self.transmit(from, Endpoint::Node(to), event);
     }
 
     /// Enters an attempt into the ledger, and returns its operation.
@@ -238,13 +254,13 @@ impl World {
         }
         let (client, ledger) = (&state.clients[call.client], &mut state.ledger);
         (call.attempts, call.began, call.views) = (call.attempts + 1, self.now, client.views.clone());
-        let (level, query) = match &mut call.wish {
-            Wish::Get(keys, level) => {
+        let (level, query) = match &mut call.request {
+            ClientRequest::Get(keys, level) => {
                 let names = keys.iter().map(|key| ledger.keys[*key].name.clone());
                 (*level, Query::get(names.collect()))
             }
-            Wish::Scan(limit, level) => (*level, scan(*limit, call.first)),
-            Wish::Write(writes) => {
+            ClientRequest::Scan(limit, level) => (*level, scan(*limit, call.first)),
+            ClientRequest::Write(writes) => {
                 let ops = writes.iter_mut().map(|write| {
                     let number = ledger.begin(write.key, write.kind, self.now, write.context.covers, write.number);
                     write.number = Some(number);
@@ -265,23 +281,23 @@ impl World {
         })
     }
 
-    pub(super) fn leaderless_silence(&mut self, number: u64) {
+    pub(super) fn on_leaderless_timeout(&mut self, number: u64) {
         let Some(call) = self.leaderless.calls.get(&number) else {
             return;
         };
         if self.leaderless.clients[call.client].awaited == Some(number) {
             self.leaderless.tally.unknown += 1;
-            self.repeat_or_continue(call.clone(), AttemptError::Lost("silence".into()));
-            self.note_trouble(|| format!("call {number} got no response"));
+            self.repeat_or_continue(call.clone(), AttemptError::Lost("no response before the timeout".into()));
+            self.fail_if_only_distance(|| format!("call {number} got no response"));
         }
     }
 
     /// Handles the response to a call.
-    pub(in crate::sim) fn leaderless_reply(&mut self, number: u64, result: &Result<Answered, RequestError>) {
+    pub(crate) fn on_leaderless_response(&mut self, number: u64, result: &Result<Answered, RequestError>) {
         let Some(call) = self.leaderless.calls.remove(&number) else {
             return;
         };
-        self.record.event(self.now, &[71, number, u64::from(result.is_ok())], || {
+        self.record.event(self.now, &[number, u64::from(result.is_ok())], || {
             format!("client {} receives for call {number}: {result:?}", call.client)
         });
         self.end_leaderless_call(&call, result);
@@ -296,20 +312,20 @@ impl World {
         }
         if let Err(error) = result {
             if !matches!(error, RequestError::CannotServe { .. } | RequestError::TooManySiblings) {
-                self.note_trouble(|| format!("call {number} failed: {error}"));
+                self.fail_if_only_distance(|| format!("call {number} failed: {error}"));
             }
             return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
         }
         self.continue_client(call.client);
         if self.may_send_again(&call) && self.leaderless.rng.percent(10) {
-            self.record.reached(DUPLICATED);
+            self.record.count(Situation::LateDuplicate);
             self.send_leaderless(Call { route: None, ..call }, false);
         }
     }
 
     fn may_send_again(&self, call: &Call) -> bool {
         let has_room = |write: &KeyWrite| self.leaderless.ledger.has_room(write.key);
-        self.load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
+        self.has_load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
     }
 
     /// Repeats a write if its retry policy says so. A client without a router repeats a write with an unknown outcome.
@@ -331,14 +347,14 @@ impl World {
         if !repeats || !self.may_send_again(&call) {
             return self.continue_client(call.client);
         }
-        self.record.reached(RETRIED);
+        self.record.count(Situation::WriteRepeated);
         self.send_leaderless(call, true);
     }
 
     fn continue_client(&mut self, client: usize) {
         self.leaderless.clients[client].awaited = None;
         let pause = self.leaderless.rng.skewed(MS, self.plan.load.think_max);
-        self.plan_leaderless(pause, LeaderlessEvent::Next(client));
+        self.schedule_leaderless_event(pause, LeaderlessEvent::Next(client));
     }
 
     /// Enters a response into the ledger and the session, and checks it.
@@ -355,10 +371,10 @@ impl World {
 
     fn check_error(&mut self, call: &Call, error: &RequestError) -> Result<(), Violation> {
         if error.action() == ErrorAction::FixRequest && *error != RequestError::TooManySiblings {
-            return Err(("valid request rejected", format!("{error}: {:?}", call.wish)));
+            return Err(("valid request rejected", format!("{error}: {:?}", call.request)));
         }
-        match &call.wish {
-            Wish::Write(writes) if error.action() != ErrorAction::CheckOutcome => {
+        match &call.request {
+            ClientRequest::Write(writes) if error.action() != ErrorAction::CheckOutcome => {
                 let mut numbers = writes.iter().filter_map(|write| Some((write.key, write.number?)));
                 numbers.try_for_each(|(key, number)| self.leaderless.ledger.reject(key, number))
             }
@@ -367,9 +383,9 @@ impl World {
     }
 
     fn check_response(&mut self, call: &Call, Answered { answer, receipt }: &Answered) -> Result<(), Violation> {
-        let quorum = call.quorum.max(match &call.wish {
-            Wish::Write(_) => self.keyspace().write_quorum,
-            Wish::Get(_, level) | Wish::Scan(_, level) => self.keyspace().read_quorum_at(*level),
+        let quorum = call.quorum.max(match &call.request {
+            ClientRequest::Write(_) => self.keyspace().write_quorum,
+            ClientRequest::Get(_, level) | ClientRequest::Scan(_, level) => self.keyspace().read_quorum_at(*level),
         });
         let replicas: BTreeSet<&NodeId> = receipt.acknowledged_by.iter().collect();
         let Some(proof) = receipt.quorum.as_ref().filter(|_| replicas.len() >= quorum as usize) else {
@@ -383,21 +399,23 @@ impl World {
         let quorum = self.overlapping_quorum(call, quorum, receipt.replica);
         let clocks = &mut self.leaderless.clients[call.client].clocks;
         clocks.entry(call.group).or_default().merge(&proof.clock);
-        match (&call.wish, answer, answer.written()) {
-            (Wish::Write(writes), _, Some(outcomes)) if outcomes.len() == writes.len() => {
+        match (&call.request, answer, answer.written()) {
+            (ClientRequest::Write(writes), _, Some(outcomes)) if outcomes.len() == writes.len() => {
                 let mut both = writes.iter().zip(outcomes);
                 both.try_for_each(|(write, outcome)| self.check_written(call, write, outcome, (receipt, quorum)))
             }
-            (Wish::Get(keys, level), Answer::Objects(objects), _) if objects.len() == keys.len() => {
+            (ClientRequest::Get(keys, level), Answer::Objects(objects), _) if objects.len() == keys.len() => {
                 let mut both = keys.iter().zip(objects);
                 both.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
-            (Wish::Scan(limit, level), Answer::ObjectRows { rows, next }, _) if rows.len() <= *limit as usize => {
+            (ClientRequest::Scan(limit, level), Answer::ObjectRows { rows, next }, _)
+                if rows.len() <= *limit as usize =>
+            {
                 let objects = self.scanned(call.group, direction_of(*limit, call.first), rows, next.as_ref())?;
                 let mut objects = objects.iter();
                 objects.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
-            _ => Err(("unexpected response", format!("{answer:?} for {:?}", call.wish))),
+            _ => Err(("unexpected response", format!("{answer:?} for {:?}", call.request))),
         }
     }
 
@@ -405,13 +423,15 @@ impl World {
     /// keyspace do. A removed replica that answers a read alone may not know that it was removed.
     fn overlapping_quorum(&self, call: &Call, quorum: u32, replica: NodeId) -> u32 {
         let (keyspace, is_member) = (self.keyspace(), self.metadata.read(call.group).is_in_sync(replica));
-        match call.wish {
+        match call.request {
             _ if !self.leaderless.has_added_replica => quorum,
-            Wish::Write(_) => keyspace.write_quorum,
-            Wish::Get(_, Level::Session) | Wish::Scan(_, Level::Session) if is_member || keyspace.read_quorum > 1 => {
+            ClientRequest::Write(_) => keyspace.write_quorum,
+            ClientRequest::Get(_, Level::Session) | ClientRequest::Scan(_, Level::Session)
+                if is_member || keyspace.read_quorum > 1 =>
+            {
                 keyspace.read_quorum
             }
-            Wish::Get(..) | Wish::Scan(..) => 0,
+            ClientRequest::Get(..) | ClientRequest::Scan(..) => 0,
         }
     }
 
@@ -449,7 +469,7 @@ impl World {
         let (key, number) = (write.key, write.number.expect("the write was sent"));
         let (ledger, client) = (&mut self.leaderless.ledger, &mut self.leaderless.clients[call.client]);
         if *outcome == WriteOutcome::TooManySiblings {
-            self.record.reached("too many siblings");
+            self.record.count(Situation::TooManySiblings);
             return ledger.reject(key, number);
         }
         let (at, by) = (self.now, receipt.acknowledged_by.clone());
@@ -481,10 +501,10 @@ impl World {
             return Err(bad_receipt(&format!("the level is {level}"), receipt));
         }
         if object.values.len() > 1 {
-            self.record.reached(SIBLINGS);
+            self.record.count(Situation::ReadWithSiblings);
         }
         if receipt.basis == StalenessBasis::Repair {
-            self.record.reached(BOUND_BY_REPAIR);
+            self.record.count(Situation::BoundProvedByRepair);
         }
         let session = Some(call.views[key]).filter(|_| level == Level::Session);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);

@@ -18,8 +18,8 @@
 //! data too. A write that was never acknowledged may be lost with any one replica. If W replicas were without
 //! their data, the values that a lost write has replaced may stay replaced.
 
-use crate::sim::plan::{Plan, Profile};
-use crate::sim::time::{MS, Time};
+use crate::environment::time::{MS, Time};
+use crate::plan::{Plan, Profile};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, NodeId, Sibling};
 use std::collections::BTreeSet;
@@ -200,7 +200,7 @@ impl Ledger {
     /// Creates the empty ledger of a plan.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        let Some(chosen) = &plan.leaderless else {
+        let Some(settings) = &plan.leaderless else {
             return Self::default();
         };
         let keys = plan.groups.iter().flat_map(|of| {
@@ -214,15 +214,15 @@ impl Ledger {
         });
         // A replica extrapolates its peers' wall clocks with its monotonic clock, whose rate must be within the bound.
         let wall_error = match plan.profile {
-            Profile::BeyondBound => plan.safety / 1_000_000 * plan.rate_ppm,
+            Profile::BeyondBound => plan.safety_phase / 1_000_000 * plan.rate_ppm,
             _ => 0,
         };
         Self {
             keys: keys.collect(),
             wall_error,
-            conflicts: chosen.keyspace.conflicts,
-            factor: chosen.keyspace.replication_factor,
-            writes_overlap: 2 * chosen.keyspace.write_quorum > chosen.keyspace.replication_factor,
+            conflicts: settings.keyspace.conflicts,
+            factor: settings.keyspace.replication_factor,
+            writes_overlap: 2 * settings.keyspace.write_quorum > settings.keyspace.replication_factor,
             ..Self::default()
         }
     }
@@ -514,7 +514,7 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::time::SEC;
+    use crate::environment::time::SEC;
 
     const GROUP: GroupId = GroupId(1);
     const FINAL: Guarantees = Guarantees {

@@ -1,10 +1,11 @@
 //! The plan of a run with a `leaderless` keyspace.
 
-use crate::sim::faults::Fault;
-use crate::sim::plan::{Load, Plan, PlanOptions, Profile, cluster_map, groups};
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, SEC};
-use crate::sim::without_store::StoreLoss;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC};
+use crate::faults::Fault;
+use crate::plan::features::Feature;
+use crate::plan::parameters::{self, cluster_map, groups};
+use crate::plan::{Load, Plan, Profile, Selection};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::leaderless::Options;
 use fulcrum_types::{Conflicts, GroupId, KeyspaceId, Mode, NodeId};
@@ -35,11 +36,8 @@ pub struct LeaderlessPlan {
 }
 
 /// Returns the plan of a seed. The network, the disks and the clocks are those of the seed in `async`.
-#[must_use]
-pub fn of(seed: u64, choice: PlanOptions) -> Plan {
-    let ordered =
-        PlanOptions { mode: Some(Mode::Async), transactions: false, moves: false, applications: false, ..choice };
-    let drawn = Plan::of(seed, ordered);
+pub(crate) fn draw(seed: u64, selection: Selection) -> Plan {
+    let drawn = parameters::draw(seed, Selection { mode: Some(Mode::Async), ..selection });
     let mut rng = Rng::new(seed ^ 0x1ead);
     let keyspace = KeyspaceOptions { fsync: drawn.fsync, ..keyspace(&mut rng) };
     let spare = rng.one_of(&[0, 1, 1, 2]);
@@ -48,18 +46,17 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     Plan {
         mode: Mode::Leaderless,
         groups: groups(&map, KeyspaceId(1), rng.range(2, 8) as usize),
-        odd_clocks: nodes.iter().copied().filter(|_| rng.percent(20)).collect(),
+        jumping_clocks: nodes.iter().copied().filter(|_| rng.percent(20)).collect(),
         tick: rng.one_of(&[25, 50]) * MS,
         load: Load { processes: 0, think_max: rng.one_of(&[40, 120, 400]) * MS, ..drawn.load },
         faults: faults(&mut rng, &drawn),
         fault_every: rng.range(200 * MS, 2 * SEC),
         // The longest faults last until all faults end.
         fault_max: rng.one_of(&[300 * MS, SEC, 3 * SEC, 10 * SEC]),
-        safety: rng.range(3, 6) * SEC * if choice.distant { 2 } else { 1 },
-        healing: drawn.healing.max(30 * SEC),
-        leaderless: Some(chosen(&mut rng, keyspace, drawn.profile)),
-        // A single node has no relay.
-        store_loss: if nodes.len() > 1 { drawn.store_loss } else { StoreLoss::None },
+        safety_phase: rng.range(3, 6) * SEC * if drawn.has(Feature::Zones) { 2 } else { 1 },
+        recovery_limit: drawn.recovery_limit.max(30 * SEC),
+        leaderless: Some(draw_settings(&mut rng, keyspace, drawn.profile)),
+
         nodes,
         map,
         ..drawn
@@ -95,7 +92,7 @@ fn faults(rng: &mut Rng, drawn: &Plan) -> Vec<Fault> {
     faults
 }
 
-fn chosen(rng: &mut Rng, keyspace: KeyspaceOptions, profile: Profile) -> LeaderlessPlan {
+fn draw_settings(rng: &mut Rng, keyspace: KeyspaceOptions, profile: Profile) -> LeaderlessPlan {
     // Short intervals let repair and garbage collection run many times between two faults.
     let repair_every = Duration::from_millis(rng.one_of(&[100, 200, 400, 1_000]));
     let factor = keyspace.replication_factor as usize;

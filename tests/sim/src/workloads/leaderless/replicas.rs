@@ -1,10 +1,10 @@
 //! The replicas of leaderless groups: their state, their lost disks and their replacement.
 
 use super::ledger::Loss;
-use super::{FORCED, REPLACED};
-use crate::sim::metadata::Change;
-use crate::sim::time::{MS, SEC, Time};
-use crate::sim::world::World;
+use crate::environment::metadata::Change;
+use crate::environment::time::{MS, SEC, Time};
+use crate::run::situations::Situation;
+use crate::world::World;
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
@@ -34,7 +34,7 @@ impl World {
     }
 
     /// Returns whether all replicas of a leaderless group are in sync and know the newest configuration.
-    pub(in crate::sim) fn is_leaderless_settled(&self, group: GroupId) -> bool {
+    pub(crate) fn is_leaderless_settled(&self, group: GroupId) -> bool {
         let stored = self.metadata.read(group);
         let is_settled = |node: &NodeId| {
             self.leaderless_status(group, *node).is_some_and(|status| {
@@ -50,12 +50,7 @@ impl World {
     }
 
     /// Returns the keys that have values at a replica, without the values that have expired at `wall_ms`.
-    pub(in crate::sim) fn values_at(
-        &self,
-        group: GroupId,
-        node: NodeId,
-        wall_ms: u64,
-    ) -> Option<Vec<(Bytes, Vec<Sibling>)>> {
+    pub(crate) fn values_at(&self, group: GroupId, node: NodeId, wall_ms: u64) -> Option<Vec<(Bytes, Vec<Sibling>)>> {
         let conflicts = self.plan.map.keyspace_of(group)?.options.conflicts;
         let objects = self.hosts[&node].node.as_ref()?.objects(group).ok()??.into_iter();
         let values = objects.map(|(key, object)| (key, object.values(conflicts, wall_ms)));
@@ -63,14 +58,14 @@ impl World {
     }
 
     /// Returns whether all replicas of a leaderless group store the same values.
-    pub(in crate::sim) fn are_replicas_equal(&self, group: GroupId) -> bool {
+    pub(crate) fn are_replicas_equal(&self, group: GroupId) -> bool {
         let replicas = self.metadata.read(group).replicas.iter();
         let stored: Option<Vec<_>> = replicas.map(|node| self.stored_values(group, *node)).collect();
         stored.is_some_and(|stored| stored.iter().all(|one| *one == stored[0]))
     }
 
     /// Describes a leaderless replica, for the report of a failure.
-    pub(in crate::sim) fn describe_leaderless(&self, group: GroupId, node: NodeId) -> Option<String> {
+    pub(crate) fn describe_leaderless(&self, group: GroupId, node: NodeId) -> Option<String> {
         let status = self.leaderless_status(group, node)?;
         let objects = self.hosts[&node].node.as_ref()?.objects(group);
         Some(format!("{status:?}\n    {objects:?}"))
@@ -91,11 +86,11 @@ impl World {
                 }
             }
         }
-        self.must("convergence (replica damaged)", verdict);
+        self.require("convergence (replica damaged)", verdict);
     }
 
     /// Records that a wall clock, or an outdated reading of it, is wrong by this amount.
-    pub(in crate::sim) fn note_wall_error(&mut self, offset_ms: i64) {
+    pub(crate) fn note_wall_error(&mut self, offset_ms: i64) {
         let largest = &mut self.leaderless.ledger.wall_error;
         *largest = (offset_ms.unsigned_abs() * MS).max(*largest);
     }
@@ -117,13 +112,13 @@ impl World {
     }
 
     /// Returns whether the plan lets a replica of a leaderless group lose its disk now.
-    pub(in crate::sim) fn may_lose_leaderless_disk(&self, group: GroupId, node: NodeId) -> bool {
-        let chosen = self.plan.leaderless.as_ref();
-        chosen.is_some_and(|chosen| chosen.loses_too_many_disks) || !self.exceeds_quorum_without(group, node)
+    pub(crate) fn may_lose_leaderless_disk(&self, group: GroupId, node: NodeId) -> bool {
+        let settings = self.plan.leaderless.as_ref();
+        settings.is_some_and(|settings| settings.loses_too_many_disks) || !self.exceeds_quorum_without(group, node)
     }
 
     /// Records that a node may have lost acknowledged writes.
-    pub(in crate::sim) fn note_lost_data(&mut self, node: NodeId) {
+    pub(crate) fn note_lost_data(&mut self, node: NodeId) {
         for group in self.groups_on(node) {
             if self.plan.mode_of(group).is_ordered() {
                 continue;
@@ -136,7 +131,7 @@ impl World {
     }
 
     /// Records that a node has lost the writes that it had not synced.
-    pub(in crate::sim) fn note_crash(&mut self) {
+    pub(crate) fn note_crash(&mut self) {
         self.leaderless.ledger.last_crash = self.now;
     }
 
@@ -167,22 +162,22 @@ impl World {
             if !self.leaderless.ledger.losses.iter().any(|loss| loss.group == group && loss.exceeds_quorum) {
                 return self.fail("forced start", format!("{node} has stopped {group} without a loss of writes"));
             }
-            self.record.reached(FORCED);
+            self.record.count(Situation::ForcedStart);
             self.deliver(node, Event::ForcePromotion { group, checked: status.version });
         }
     }
 
     /// Sometimes copies a disk. A node that loses its disk can receive the copy.
-    pub(super) fn copy_a_disk(&mut self) {
+    pub(super) fn copy_random_disk(&mut self) {
         let node = self.leaderless.rng.one_of(&self.plan.nodes);
-        let is_due = self.hostile && self.leaderless.rng.percent(30);
-        if let Some(host) = self.hosts.get_mut(&node).filter(|host| is_due && host.copy.is_none()) {
-            host.copy = Some((host.disk.survivor(), host.disk_version));
+        let is_due = self.injects_faults && self.leaderless.rng.percent(30);
+        if let Some(host) = self.hosts.get_mut(&node).filter(|host| is_due && host.disk_copy.is_none()) {
+            host.disk_copy = Some((host.disk.survivor(), host.disk_version));
         }
     }
 
     /// Makes the copy of a disk old enough for the disk version to reveal it. Runs are too short for that otherwise.
-    pub(in crate::sim) fn age_disk_copy(&mut self, node: NodeId) {
+    pub(crate) fn age_disk_copy(&mut self, node: NodeId) {
         if let Some(host) = self.hosts.get_mut(&node).filter(|_| self.plan.leaderless.is_some()) {
             host.disk_version += 2;
         }
@@ -190,8 +185,8 @@ impl World {
 
     /// In some plans, keeps the disk version from revealing that a node has received an older copy of its disk. Its
     /// replicas then count for quorums although they lack writes, so any earlier write may be lost.
-    pub(in crate::sim) fn hide_older_disk(&mut self, node: NodeId) {
-        let hides = self.plan.leaderless.as_ref().is_some_and(|chosen| chosen.hides_older_disks);
+    pub(crate) fn hide_older_disk(&mut self, node: NodeId) {
+        let hides = self.plan.leaderless.as_ref().is_some_and(|settings| settings.hides_older_disks);
         let Some(host) = self.hosts.get_mut(&node).filter(|_| hides) else {
             return;
         };
@@ -204,7 +199,7 @@ impl World {
 
     /// Records that a replica has discarded its data. Only a hidden older disk excuses a loss, because such a replica
     /// accepts writes until a peer reveals the disk.
-    pub(in crate::sim) fn note_discarded(&mut self, group: GroupId, node: NodeId) {
+    pub(crate) fn note_discarded(&mut self, group: GroupId, node: NodeId) {
         if self.leaderless.on_hidden_disks.remove(&(group, node)) {
             self.note_loss(group, node, self.exceeds_quorum_without(group, node));
         }
@@ -213,15 +208,15 @@ impl World {
     // ---- placement ----
 
     /// Takes the next step of a replacement, or sometimes begins one.
-    pub(super) fn replace_a_replica(&mut self) {
+    pub(super) fn continue_replacement(&mut self) {
         if self.now < self.metadata.outage_until {
             return;
         }
         let Some(Replacement { group, old, new }) = self.leaderless.replacement else {
-            return self.add_a_replica();
+            return self.begin_replacement();
         };
         // Placement can be slow, so the group has N + 1 members for a while.
-        let hesitates = self.hostile && self.leaderless.rng.percent(75);
+        let hesitates = self.injects_faults && self.leaderless.rng.percent(75);
         if hesitates || !self.metadata.read(group).is_in_sync(new) {
             return;
         }
@@ -235,7 +230,7 @@ impl World {
         }
         self.note_removal(group, old);
         self.leaderless.replacement = None;
-        self.record.reached(REPLACED);
+        self.record.count(Situation::ReplicaReplaced);
         self.change_replicas(group, |configuration| {
             configuration.replicas.retain(|node| *node != old);
             configuration.in_sync.retain(|member| member.node != old);
@@ -243,13 +238,13 @@ impl World {
     }
 
     /// Adds a replica to a group. In a quarter of the cases, the node of the old replica crashes for a long time.
-    fn add_a_replica(&mut self) {
-        let percent = self.plan.leaderless.as_ref().map_or(0, |chosen| chosen.replacements);
+    fn begin_replacement(&mut self) {
+        let percent = self.plan.leaderless.as_ref().map_or(0, |settings| settings.replacements);
         let rng = &mut self.leaderless.rng;
-        let plan = &self.plan.groups[rng.below(self.plan.groups.len() as u64) as usize];
+        let plan = &self.plan.groups[rng.index(self.plan.groups.len())];
         let mut spare = self.plan.nodes.clone();
         spare.retain(|node| !plan.replicas.contains(node));
-        let Some(new) = rng.pick(&spare).filter(|_| self.hostile && rng.percent(percent)) else {
+        let Some(new) = rng.pick(&spare).filter(|_| self.injects_faults && rng.percent(percent)) else {
             return;
         };
         let (group, old) = (plan.group, rng.one_of(&plan.replicas));
@@ -290,7 +285,7 @@ fn placed(configuration: &GroupConfiguration) -> Vec<NodeId> {
 
 /// Checks a change of a leaderless group's configuration. A replica may change only its own entry of the in-sync set.
 /// A new timeline instead changes the epoch and the data ids of all members.
-pub(in crate::sim) fn check_change(change: &Change) -> Result<(), String> {
+pub(crate) fn check_change(change: &Change) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
     let begins_timeline = after.epoch > before.epoch && !before.in_sync.iter().any(|old| after.has_member(*old));
     let without_own = |configuration: &GroupConfiguration| {

@@ -6,13 +6,13 @@
 
 use super::MoveEvent;
 use super::judge::{Served, ServedAs};
-use crate::sim::client::Process;
-use crate::sim::network::Endpoint;
-use crate::sim::plan::Plan;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, Time, WALL_ORIGIN_MS};
-use crate::sim::transactions::group_calls::Owner;
-use crate::sim::world::World;
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time, WALL_ORIGIN_MS};
+use crate::plan::Plan;
+use crate::workloads::single_keys::Process;
+use crate::world::World;
+use crate::world::group_calls::Owner;
 use bytes::Bytes;
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, Direction, GroupId, IdempotencyKey, KeyRange, KeyspaceId, Level, MapVersion,
@@ -130,7 +130,7 @@ impl World {
         if let Some(batch) = batches.open.get(&client).copied() {
             return self.send_batch(client, batch);
         }
-        if !self.load {
+        if !self.has_load {
             return;
         }
         let count = batches.sent.len() as u64;
@@ -189,11 +189,11 @@ impl World {
         batches.last_call += 1;
         batches.calls.insert(batches.last_call, (client, call));
         let owner = Owner::Batch(batches.last_call, Endpoint::Client(FIRST_CLIENT + client as u64));
-        self.ask_group(owner, Participant::new(KEYSPACE, group), operation, ATTEMPT_WITHIN);
+        self.call_group(owner, Participant::new(KEYSPACE, group), operation, ATTEMPT_WITHIN);
     }
 
     /// Handles the response to a call of a batch client.
-    pub(in crate::sim) fn batch_is_answered(&mut self, number: u64, result: Result<Answered, RequestError>) {
+    pub(crate) fn batch_is_answered(&mut self, number: u64, result: Result<Answered, RequestError>) {
         let batches = &mut self.moves.batches;
         let Some((client, call)) = batches.calls.remove(&number) else {
             return;
@@ -220,7 +220,7 @@ impl World {
             batches.close(client);
         }
         let at = self.now + batches.rng.skewed(MS, 150 * MS);
-        self.plan_move_event(self.plan.after_common_pause(at), MoveEvent::Batch(client));
+        self.schedule_move_event(self.plan.after_idle_period(at), MoveEvent::Batch(client));
     }
 
     fn note_outcomes(&mut self, batch: usize, ops: &[usize], answered: &Answered) {

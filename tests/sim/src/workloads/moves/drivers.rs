@@ -3,12 +3,13 @@
 //! A node runs a driver while it believes that it leads the source of the move in its map. The driver dies with the
 //! node. A fault can also start a rival driver outside the cluster's partitions.
 
-use super::{CANCELLED, FINISHED, MoveEvent};
-use crate::sim::network::Endpoint;
-use crate::sim::plan::Plan;
-use crate::sim::time::{MS, SEC, Time};
-use crate::sim::transactions::group_calls::Owner;
-use crate::sim::world::World;
+use super::MoveEvent;
+use crate::environment::network::Endpoint;
+use crate::environment::time::{MS, SEC, Time};
+use crate::plan::Plan;
+use crate::run::situations::Situation;
+use crate::world::World;
+use crate::world::group_calls::Owner;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_replication::slot_move::{CALL_TIMEOUT, Driver, Effect, Input};
 use fulcrum_types::{
@@ -23,8 +24,6 @@ const OUTSIDE: Endpoint = Endpoint::Client(9_001);
 const NO_DRIVER: u64 = 0;
 /// Duration of a fault that a test has scheduled.
 pub const SCRIPTED_FAULT_LASTS: Time = SEC;
-/// Event name: a fault that a test had scheduled occurred.
-pub const SCRIPTED_FAULT: &str = "scheduled fault";
 
 /// A fault that concerns one move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -213,7 +212,7 @@ fn assignment(map: &ClusterMap, keyspace: KeyspaceId, id: MoveId) -> Option<Move
 
 impl World {
     /// Starts and stops the drivers of a node, according to the node's map and roles.
-    pub(in crate::sim) fn host_drivers(&mut self, node: NodeId) {
+    pub(crate) fn host_drivers(&mut self, node: NodeId) {
         if self.plan.moves.is_none() || self.hosts[&node].paused_until > self.now {
             return;
         }
@@ -243,7 +242,7 @@ impl World {
         let record = &assignment.record;
         let (id, source, destination) = (record.id, Participant::new(keyspace, record.from), record.to);
         if drivers.running.values().any(|one| one.source == source) {
-            self.record.reached("two drivers at once");
+            self.record.count(Situation::TwoDrivers);
         }
         drivers.last += 1;
         let number = drivers.last;
@@ -257,7 +256,7 @@ impl World {
             is_sealed: false,
         };
         drivers.running.insert(number, one);
-        self.record.event(self.now, &[82, number], || format!("driver {number} of {id} starts at {place:?}"));
+        self.record.event(self.now, &[number], || format!("driver {number} of {id} starts at {place:?}"));
         self.step_driver(number, Input::Wake);
     }
 
@@ -271,7 +270,7 @@ impl World {
     }
 
     /// Returns whether a driver still runs. The sender of duplicates always does.
-    pub(in crate::sim) fn is_driver_running(&self, number: u64) -> bool {
+    pub(crate) fn is_driver_running(&self, number: u64) -> bool {
         match self.moves.drivers.running.get(&number).map(|one| one.place) {
             Some(Place::Node(node, boot)) => self.hosts[&node].is_running(boot),
             Some(Place::Outside(until)) => self.now < until,
@@ -280,7 +279,7 @@ impl World {
     }
 
     /// Passes a group's response to a driver.
-    pub(in crate::sim) fn driver_is_answered(&mut self, number: u64, result: Result<Answered, RequestError>) {
+    pub(crate) fn driver_is_answered(&mut self, number: u64, result: Result<Answered, RequestError>) {
         let result = match result.map(|answered| answered.answer) {
             Ok(Answer::Move(answer)) => Ok(*answer),
             Ok(other) => return self.fail("moves", format!("unexpected response to a driver: {other:?}")),
@@ -303,7 +302,7 @@ impl World {
         let now = match one.place {
             Place::Node(node, _) if self.hosts[&node].paused_until > self.now => {
                 let at = self.hosts[&node].paused_until;
-                return self.plan_move_event(at, MoveEvent::Input(number, Box::new(input)));
+                return self.schedule_move_event(at, MoveEvent::Input(number, Box::new(input)));
             }
             Place::Node(node, _) => self.hosts[&node].now(self.now).mono,
             Place::Outside(_) => Mono(self.now),
@@ -315,7 +314,7 @@ impl World {
                 step == "seal" || (one.is_sealed && ["last pull", "confirm", "last import"].contains(&step));
             self.inject_scripted_fault(number, false);
         }
-        self.record.event(self.now, &[83, number], || format!("driver {number}: {effect:?}"));
+        self.record.event(self.now, &[number], || format!("driver {number}: {effect:?}"));
         if self.is_driver_running(number) {
             self.start_effect(number, effect);
         }
@@ -327,37 +326,37 @@ impl World {
         };
         let (from, keyspace, id) = (one.place.endpoint(), one.source.keyspace, one.id);
         let rng = &mut self.moves.rng;
-        let again_at = (self.hostile && rng.ppm(plan.duplicate_ppm)).then(|| self.now + rng.skewed(MS, SEC));
-        if self.hostile && rng.ppm(plan.fault_ppm) {
+        let again_at = (self.injects_faults && rng.ppm(plan.duplicate_ppm)).then(|| self.now + rng.skewed(MS, SEC));
+        if self.injects_faults && rng.ppm(plan.fault_ppm) {
             let fault = MoveEvent::Fault(rng.one_of(&MoveFault::ALL), one.source, one.destination);
             let at = self.now + rng.skewed(0, 20 * MS);
-            self.plan_move_event(at, fault);
+            self.schedule_move_event(at, fault);
         }
         match effect {
             Effect::Call { to, operation } => {
                 let (to, operation) = (Participant::new(keyspace, to), Box::new(operation));
                 if let Some(at) = again_at {
-                    self.plan_move_event(at, MoveEvent::Duplicate(to, operation.clone()));
+                    self.schedule_move_event(at, MoveEvent::Duplicate(to, operation.clone()));
                 }
                 let span = CALL_TIMEOUT.as_nanos() as Time;
-                self.ask_group(Owner::Driver(number, from), to, Operation::Move(operation), span);
+                self.call_group(Owner::Driver(number, from), to, Operation::Move(operation), span);
             }
             Effect::Send { to, operation } => {
                 let operation = Operation::Move(Box::new(operation));
                 let span = CALL_TIMEOUT.as_nanos() as Time;
-                self.ask_group(Owner::Driver(NO_DRIVER, from), Participant::new(keyspace, to), operation, span);
-                self.plan_move_event(self.now, MoveEvent::Input(number, Box::new(Input::Wake)));
+                self.call_group(Owner::Driver(NO_DRIVER, from), Participant::new(keyspace, to), operation, span);
+                self.schedule_move_event(self.now, MoveEvent::Input(number, Box::new(Input::Wake)));
             }
             Effect::Store { round, change } => {
                 let request = StoreRequest { keyspace, id, round, change, answer: None };
                 if let Some(at) = again_at {
-                    self.plan_move_event(at, MoveEvent::Store(Box::new(request.clone())));
+                    self.schedule_move_event(at, MoveEvent::Store(Box::new(request.clone())));
                 }
                 self.send_change(number, from, request);
             }
             Effect::Sleep(pause) => {
                 let at = self.now + pause.as_nanos() as Time;
-                self.plan_move_event(at, MoveEvent::Input(number, Box::new(Input::Wake)));
+                self.schedule_move_event(at, MoveEvent::Input(number, Box::new(Input::Wake)));
             }
             Effect::Done => drop(self.moves.drivers.running.remove(&number)),
         }
@@ -365,23 +364,23 @@ impl World {
 
     pub(super) fn send_duplicate(&mut self, to: Participant, operation: Box<MoveOperation>) {
         // A request that arrived after the load has stopped would be too late for the final checks.
-        if self.load {
-            self.record.reached("driver request duplicated");
-            self.ask_group(Owner::Driver(NO_DRIVER, OUTSIDE), to, Operation::Move(operation), 100 * MS);
+        if self.has_load {
+            self.record.count(Situation::DriverRequestDuplicated);
+            self.call_group(Owner::Driver(NO_DRIVER, OUTSIDE), to, Operation::Move(operation), 100 * MS);
         }
     }
 
     fn send_change(&mut self, number: u64, from: Endpoint, request: StoreRequest) {
         let reaches = !self.network.is_partitioned(from, Endpoint::Metadata);
         let hears = !self.network.is_partitioned(Endpoint::Metadata, from);
-        let passage = self.passage(from, (reaches, hears));
-        if let Some(at) = passage.lands {
-            let answer = passage.answered.then_some((number, passage.ends));
-            self.plan_move_event(at, MoveEvent::Store(Box::new(StoreRequest { answer, ..request })));
+        let delivery = self.store_delivery(from, (reaches, hears));
+        if let Some(at) = delivery.arrives_at {
+            let answer = delivery.is_answered.then_some((number, delivery.ends_at));
+            self.schedule_move_event(at, MoveEvent::Store(Box::new(StoreRequest { answer, ..request })));
         }
-        if !passage.answered {
-            self.record.reached("change of a move with an unknown outcome");
-            self.plan_move_event(passage.ends, MoveEvent::Input(number, Box::new(Input::StoreFailed)));
+        if !delivery.is_answered {
+            self.record.count(Situation::MoveChangeWithUnknownOutcome);
+            self.schedule_move_event(delivery.ends_at, MoveEvent::Input(number, Box::new(Input::StoreFailed)));
         }
     }
 
@@ -392,19 +391,19 @@ impl World {
         let record = map.keyspace(keyspace).and_then(|found| found.scaling.current.as_ref());
         let was_cancelled = record.is_some_and(|record| record.cancelled);
         if map.change_move(keyspace, id, request.round, change) {
-            self.record.reached(match change {
-                MoveChange::Claim { .. } => "move claimed",
-                MoveChange::Seal(_) => "batch sealed in the map",
-                MoveChange::Decide(_) => "batch decided",
-                MoveChange::Cancel => "move cancelled by its driver",
-                MoveChange::Finish if was_cancelled => CANCELLED,
-                MoveChange::Finish => FINISHED,
+            self.record.count(match change {
+                MoveChange::Claim { .. } => Situation::MoveClaimed,
+                MoveChange::Seal(_) => Situation::BatchSealedInMap,
+                MoveChange::Decide(_) => Situation::BatchDecided,
+                MoveChange::Cancel => Situation::MoveCancelledByDriver,
+                MoveChange::Finish if was_cancelled => Situation::MoveCancelled,
+                MoveChange::Finish => Situation::MoveFinished,
             });
             self.store_map(map, || format!("{change:?} of {id}"));
         }
         if let Some((number, at)) = request.answer {
             let stored = Input::Stored(assignment(&self.plan.map, keyspace, id));
-            self.plan_move_event(at, MoveEvent::Input(number, Box::new(stored)));
+            self.schedule_move_event(at, MoveEvent::Input(number, Box::new(stored)));
         }
     }
 
@@ -419,19 +418,19 @@ impl World {
         };
         drivers.script.pop_front();
         let (source, destination) = (one.source, one.destination);
-        self.record.reached(SCRIPTED_FAULT);
+        self.record.count(Situation::ScriptedMoveFault);
         self.inflict_on_move(next.fault, source, destination, SCRIPTED_FAULT_LASTS);
     }
 
     pub(super) fn hit_move(&mut self, fault: MoveFault, source: Participant, destination: GroupId) {
-        if self.hostile {
+        if self.injects_faults {
             let lasts = self.moves.rng.skewed(20 * MS, self.plan.fault_max);
             self.inflict_on_move(fault, source, destination, lasts);
         }
     }
 
     fn inflict_on_move(&mut self, fault: MoveFault, source: Participant, destination: GroupId, lasts: Time) {
-        self.record.event(self.now, &[84, fault as u64], || {
+        self.record.event(self.now, &[fault as u64], || {
             format!("FAULT {fault:?} in the move from {} to {destination}", source.group)
         });
         let group = match fault {

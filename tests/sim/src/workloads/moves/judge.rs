@@ -7,10 +7,9 @@
 //! - At the end, the last owner stores the last state of the key, and no other group stores the key.
 
 use super::logs::{Replay, Tenure};
-use super::{KEY_MOVED, MOVED_OUTCOME};
-use crate::sim::inspect::Inspection;
-use crate::sim::judge::broken;
-use crate::sim::world::{RunFailure, World};
+use crate::checks::disks::Inspection;
+use crate::run::situations::Situation;
+use crate::world::{RunFailure, World};
 use bytes::Bytes;
 use fulcrum_checker::{Operation, SurvivingLog};
 use fulcrum_cluster::ClusterMap;
@@ -139,12 +138,12 @@ impl KeyHistory {
 
 impl JoinedLogs {
     /// Returns the surviving logs of all groups, including removed ones.
-    pub(in crate::sim) fn logs(&self) -> impl Iterator<Item = (GroupId, SurvivingLog)> {
+    pub(crate) fn logs(&self) -> impl Iterator<Item = (GroupId, SurvivingLog)> {
         self.replays.iter().map(|(group, replay)| (*group, replay.log.clone()))
     }
 
     /// Returns the version of the first change of a read's key after the read's position, at any owner.
-    pub(in crate::sim) fn first_unseen(&self, read: &Operation) -> Option<Index> {
+    pub(crate) fn first_unseen(&self, read: &Operation) -> Option<Index> {
         let (receipt, of_key) = (read.receipt.as_ref()?, self.keys.get(&(KEYSPACE, read.key.clone()))?);
         let (_, count) = of_key.locate(receipt.group, receipt.position.index)?;
         let next = of_key.changes[count..].iter().find_map(|(_, change)| version_of(change));
@@ -160,11 +159,11 @@ impl JoinedLogs {
         let history = &self.keys[&(KEYSPACE, served.key.clone())];
         let tenures = &history.tenures;
         let Some((tenure, count)) = history.locate(served.group, served.position.index) else {
-            return Err(broken("moves (one owner)", format!("{served:?}, but the owners were {tenures:?}")));
+            return Err(RunFailure::new("moves (one owner)", format!("{served:?}, but the owners were {tenures:?}")));
         };
         if served.map_version < tenures[tenure].map_version {
             let reason = format!("the map of {served:?} does not name the owner; the owners were {tenures:?}");
-            return Err(broken("moves (map of the receipt)", reason));
+            return Err(RunFailure::new("moves (map of the receipt)", reason));
         }
         match &served.what {
             ServedAs::Read(found) => {
@@ -173,7 +172,7 @@ impl JoinedLogs {
                 if found.as_ref() == expected {
                     Ok(false)
                 } else {
-                    Err(broken("moves (reads)", format!("{served:?}, but the logs give {expected:?}")))
+                    Err(RunFailure::new("moves (reads)", format!("{served:?}, but the logs give {expected:?}")))
                 }
             }
             ServedAs::Write(WriteOutcome::Applied { version, .. }) => {
@@ -181,7 +180,9 @@ impl JoinedLogs {
                 Ok(earlier.any(|(_, change)| version_of(change) == Some(*version)))
             }
             ServedAs::Write(WriteOutcome::ConditionFailed { .. }) => Ok(false),
-            ServedAs::Write(other) => Err(broken("moves (writes)", format!("a put or delete returned {other:?}"))),
+            ServedAs::Write(other) => {
+                Err(RunFailure::new("moves (writes)", format!("a put or delete returned {other:?}")))
+            }
         }
     }
 
@@ -216,9 +217,9 @@ impl JoinedLogs {
 }
 
 impl World {
-    /// Records a response to a lane for the final checks.
-    pub(in crate::sim) fn note_served(&mut self, lane: usize, answered: &Answered) {
-        let Some(key) = self.lanes[lane].key().filter(|_| self.plan.moves.is_some()) else {
+    /// Records a response to a session for the final checks.
+    pub(crate) fn note_served(&mut self, session: usize, answered: &Answered) {
+        let Some(key) = self.sessions[session].key().filter(|_| self.plan.moves.is_some()) else {
             return;
         };
         let what = match (&answered.answer, answered.answer.written()) {
@@ -230,37 +231,37 @@ impl World {
     }
 
     /// Joins the logs of all groups and runs the checks of moves. Returns `None` in runs without moves.
-    pub(in crate::sim) fn judge_moves(
+    pub(crate) fn check_moves(
         &mut self,
         disks: &BTreeMap<(GroupId, NodeId), Inspection>,
     ) -> Result<Option<JoinedLogs>, RunFailure> {
         if self.plan.moves.is_none() {
             return Ok(None);
         }
-        let replays = self.replay_all(disks).map_err(|why| broken("moves (replay)", why))?;
-        let joined = self.join(replays).map_err(|why| broken("moves (one owner)", why))?;
+        let replays = self.replay_all(disks).map_err(|why| RunFailure::new("moves (replay)", why))?;
+        let joined = self.join(replays).map_err(|why| RunFailure::new("moves (one owner)", why))?;
         for history in joined.keys.values() {
-            history.check_order(&joined.replays).map_err(|why| broken("moves (history of a key)", why))?;
+            history.check_order(&joined.replays).map_err(|why| RunFailure::new("moves (history of a key)", why))?;
             for tenure in 1..history.tenures.len() {
                 let count = history.changes.partition_point(|(number, _)| *number < tenure);
                 if history.visible_after(count, ReplicatedTime::default()).is_some() {
-                    self.record.reached(KEY_MOVED);
+                    self.record.count(Situation::KeyMoved);
                 }
             }
         }
-        self.check_batches(&joined).map_err(|why| broken("moves (exactly once)", why))?;
+        self.check_batches(&joined).map_err(|why| RunFailure::new("moves (exactly once)", why))?;
         for served in &self.moves.served {
             if joined.survived(served.group, served.position) && joined.check_served(served)? {
-                self.record.reached(MOVED_OUTCOME);
+                self.record.count(Situation::RetryAnsweredFromMovedOutcome);
             }
         }
         joined
             .check_stored(&self.plan.map, self.plan.applications)
-            .map_err(|why| broken("moves (stored keys)", why))?;
+            .map_err(|why| RunFailure::new("moves (stored keys)", why))?;
         for ((group, node), disk) in disks {
             if disk.state(*group, *node).checksum != joined.replays[group].checksum {
                 let reason = format!("the state of {group} on {node} differs from the result of its log");
-                return Err(broken("moves (replay)", reason));
+                return Err(RunFailure::new("moves (replay)", reason));
             }
         }
         Ok(Some(joined))

@@ -3,10 +3,10 @@
 //! Replicas compact their logs, so the simulation records every entry that a protocol core appends. The replay must end
 //! in the state that the replicas have on disk.
 
-use crate::sim::inspect::Inspection;
-use crate::sim::plan::GroupPlan;
-use crate::sim::time::{MS, Time, WALL_ORIGIN_MS};
-use crate::sim::world::World;
+use crate::checks::disks::Inspection;
+use crate::environment::time::{MS, Time, WALL_ORIGIN_MS};
+use crate::plan::GroupPlan;
+use crate::world::World;
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;
 use fulcrum_node::state_machine::{Command, StateMachine, changes_of, ownership_change_of};
@@ -44,13 +44,13 @@ impl EntryTap {
         Box::new(TappedCore { core, group, tap })
     }
 
-    pub(in crate::sim) fn set_true_time(&self, now: Time) {
+    pub(crate) fn set_true_time(&self, now: Time) {
         self.now_ms.store(WALL_ORIGIN_MS + now / MS, Ordering::Relaxed);
     }
 
     /// Returns by how much a value can have expired early. Its command can have lagged behind the true time, and a
     /// later entry can have been ahead of it.
-    pub(in crate::sim) fn clock_error(&self) -> Time {
+    pub(crate) fn clock_error(&self) -> Time {
         let (mut behind, mut ahead) = (0, 0);
         for (entry, true_ms) in self.entries.lock().unwrap_or_else(PoisonError::into_inner).values() {
             ahead = entry.time.0.saturating_sub(*true_ms).max(ahead);

@@ -2,11 +2,13 @@
 //! that each process has.
 
 use super::MoveEvent;
-use crate::sim::network::Endpoint;
-use crate::sim::plan::{GroupPlan, Plan};
-use crate::sim::time::MS;
-use crate::sim::without_store::{MAP_FROM_PEER, StoreLoss};
-use crate::sim::world::{SimulationEvent, World};
+use crate::environment::network::Endpoint;
+use crate::environment::time::MS;
+use crate::plan::features::Feature;
+use crate::plan::{GroupPlan, Plan};
+use crate::run::situations::Situation;
+
+use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::map::ScaleRequest;
 use fulcrum_node::event::Event;
@@ -26,7 +28,7 @@ pub(super) struct Maps {
 
 impl Maps {
     pub(super) fn new(plan: &Plan) -> Self {
-        let coordinators = plan.transactions.as_ref().map_or(0, |chosen| chosen.coordinators);
+        let coordinators = plan.transactions.as_ref().map_or(0, |settings| settings.coordinators);
         let nodes = plan.nodes.iter().map(|node| Endpoint::Node(*node));
         let others = (0..coordinators as u64).map(Endpoint::Coordinator);
         let processes = nodes.chain(others).chain((0..ROUTERS).map(Endpoint::Client));
@@ -41,7 +43,7 @@ impl Maps {
 
 impl World {
     /// Returns the cluster map that a process has.
-    pub(in crate::sim) fn map_at(&self, process: Endpoint) -> Arc<ClusterMap> {
+    pub(crate) fn map_at(&self, process: Endpoint) -> Arc<ClusterMap> {
         let process = match process {
             Endpoint::Client(number) => Endpoint::Client(number % ROUTERS),
             other => other,
@@ -58,27 +60,27 @@ impl World {
         enough.cloned().unwrap_or(known)
     }
 
-    /// Selects the group for the next attempt of a lane, and returns the group's replicas.
-    pub(in crate::sim) fn route_lane(&mut self, number: usize) -> Option<Vec<NodeId>> {
-        if self.plan.moves.is_none() && self.plan.store_loss != StoreLoss::None {
-            let (group, map) = (self.lanes[number].group()?, self.map_at(Endpoint::Client(number as u64)));
-            self.lanes[number].set_map_version(map.version());
+    /// Selects the group for the next attempt of a session, and returns the group's replicas.
+    pub(crate) fn route_session(&mut self, number: usize) -> Option<Vec<NodeId>> {
+        if self.plan.moves.is_none() && self.plan.has(Feature::StoreLoss) {
+            let (group, map) = (self.sessions[number].group()?, self.map_at(Endpoint::Client(number as u64)));
+            self.sessions[number].set_map_version(map.version());
             return Some(map.replicas(group).to_vec());
         }
         let misrouted = self.plan.moves.as_ref()?.misrouted;
-        let map = self.map_for_session(self.lanes[number].map_version);
+        let map = self.map_for_session(self.sessions[number].map_version);
         let keyspace = map.keyspace(KeyspaceId(1))?;
         let group = if self.moves.rng.percent(misrouted) {
             self.moves.rng.pick(&map.groups_of(keyspace.id).collect::<Vec<_>>())?
         } else {
-            keyspace.group_of(self.lanes[number].key()?)
+            keyspace.group_of(self.sessions[number].key()?)
         };
-        self.lanes[number].route(group, map.version());
+        self.sessions[number].route(group, map.version());
         Some(map.replicas(group).to_vec())
     }
 
     /// Returns the first map of a node that starts. It can be outdated, and the newest map then follows.
-    pub(in crate::sim) fn first_map(&mut self, node: NodeId) -> Arc<ClusterMap> {
+    pub(crate) fn first_map(&mut self, node: NodeId) -> Arc<ClusterMap> {
         let stored = &self.moves.maps.stored;
         let behind =
             if self.moves.rng.percent(20) { self.moves.rng.below(stored.len().min(4) as u64) as usize } else { 0 };
@@ -91,9 +93,9 @@ impl World {
     }
 
     /// Returns the map in a node's copy of the metadata. The copy may lack the node's last map.
-    pub(in crate::sim) fn map_on_disk(&mut self, node: NodeId) -> Arc<ClusterMap> {
+    pub(crate) fn map_on_disk(&mut self, node: NodeId) -> Arc<ClusterMap> {
         let (node, known) = (Endpoint::Node(node), self.map_at(Endpoint::Node(node)));
-        let lags = self.hostile && self.moves.rng.percent(30);
+        let lags = self.injects_faults && self.moves.rng.percent(30);
         let mut older = self.moves.maps.stored.iter().filter(|map| map.version() < known.version());
         let map = older.next_back().filter(|_| lags).cloned().unwrap_or(known);
         self.moves.maps.known.insert(node, map.clone());
@@ -102,13 +104,13 @@ impl World {
     }
 
     /// Gives each process the newest map of the processes that it can exchange copies with.
-    pub(in crate::sim) fn exchange_maps(&mut self) {
+    pub(crate) fn exchange_maps(&mut self) {
         let known = self.moves.maps.known.clone();
         for (process, own) in &known {
             let offers = known.iter().filter(|(other, _)| self.can_exchange(*process, **other));
             let newest = offers.map(|(_, map)| map).max_by_key(|map| map.version());
             if let Some(map) = newest.filter(|map| map.version() > own.version()).cloned() {
-                self.record.reached(MAP_FROM_PEER);
+                self.record.count(Situation::MapFromPeer);
                 self.install_map(*process, map);
             }
         }
@@ -116,7 +118,7 @@ impl World {
 
     /// Starts a scale of a random keyspace, or sometimes cancels the scale in progress. Also removes retired groups.
     pub(super) fn operate(&mut self) {
-        let Some(plan) = self.plan.moves.as_ref().filter(|_| self.hostile) else {
+        let Some(plan) = self.plan.moves.as_ref().filter(|_| self.injects_faults) else {
             return;
         };
         let (every, groups_max, cancels) = (plan.operate_every, plan.groups_max, plan.cancels);
@@ -136,18 +138,18 @@ impl World {
         }
         if let Some(every) = every {
             let at = self.now + self.moves.rng.range(MS, every);
-            self.plan_move_event(at, MoveEvent::Operate);
+            self.schedule_move_event(at, MoveEvent::Operate);
         }
     }
 
-    pub(in crate::sim) fn scale(&mut self, id: KeyspaceId, groups: u32) {
+    pub(crate) fn scale(&mut self, id: KeyspaceId, groups: u32) {
         let mut map = ClusterMap::clone(&self.plan.map);
         let grows = map.active_groups_of(id).count() < groups as usize;
         let request = ScaleRequest { groups, ..ScaleRequest::default() };
         if let Err(error) = map.begin_scale(id, &request) {
             return self.fail("scale", error.to_string());
         }
-        self.record.reached(if grows { "scale up" } else { "scale down" });
+        self.record.count(if grows { Situation::ScaleUp } else { Situation::ScaleDown });
         self.store_map(map, || format!("the operator scales {id} to {groups} groups"));
     }
 
@@ -177,17 +179,17 @@ impl World {
         if let Some(moves) = &mut self.plan.moves {
             moves.removed_groups.push(plan);
         }
-        self.record.reached("group removed");
+        self.record.count(Situation::GroupRemoved);
         self.store_map(map, || format!("{group} is removed"));
     }
 
     /// Stores the next version of the map, and sends it to all processes.
-    pub(in crate::sim) fn store_map(&mut self, map: ClusterMap, describe: impl FnOnce() -> String) {
+    pub(crate) fn store_map(&mut self, map: ClusterMap, describe: impl FnOnce() -> String) {
         // Maps and configurations are revisions of one store, and nodes compare their versions.
         let revisions = self.metadata.all().values().map(|stored| stored.store_version().0);
         let version = MapVersion(revisions.fold(map.version().0, u64::max) + 1);
         let map = Arc::new(map.with_version(version));
-        self.record.event(self.now, &[80, version.0], || {
+        self.record.event(self.now, &[version.0], || {
             let moves = map.keyspaces().values().map(|keyspace| &keyspace.scaling.current);
             format!("map {version}: {}: {:?}", describe(), moves.collect::<Vec<_>>())
         });
@@ -215,10 +217,10 @@ impl World {
     /// Sends the newest map to a process, as a watch event of the metadata store.
     fn send_map(&mut self, to: Endpoint) {
         let delay_max = self.plan.moves.as_ref().map_or(0, |plan| plan.map_delay_max);
-        let is_late = self.hostile && (!matches!(to, Endpoint::Node(_)) || self.moves.rng.percent(10));
+        let is_late = self.injects_faults && (!matches!(to, Endpoint::Node(_)) || self.moves.rng.percent(10));
         let delay = self.moves.rng.skewed(MS / 2, if is_late { delay_max } else { 10 * MS });
         let at = self.now.max(self.metadata.outage_until) + delay + self.network.zones.delay(Endpoint::Metadata, to);
-        self.plan_move_event(at, MoveEvent::Map(to, self.plan.map.clone()));
+        self.schedule_move_event(at, MoveEvent::Map(to, self.plan.map.clone()));
     }
 
     /// Delivers a map. While a node cannot receive from the store, the delivery is retried every 50 ms.
@@ -228,7 +230,7 @@ impl World {
         }
         let is_unchecked = matches!(to, Endpoint::Node(node) if self.without_store.is_unchecked(node));
         if is_unchecked || self.network.is_partitioned(Endpoint::Metadata, to) {
-            return self.plan_move_event(self.now + 50 * MS, MoveEvent::Map(to, map));
+            return self.schedule_move_event(self.now + 50 * MS, MoveEvent::Map(to, map));
         }
         self.install_map(to, map);
     }
@@ -236,7 +238,7 @@ impl World {
     fn install_map(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
         let before = self.map_at(to);
         self.moves.maps.known.insert(to, map.clone());
-        self.record.event(self.now, &[81, map.version().0], || format!("{to} receives map {}", map.version()));
+        self.record.event(self.now, &[map.version().0], || format!("{to} receives map {}", map.version()));
         self.show_map_to_drivers(to, &map);
         let Endpoint::Node(node) = to else { return };
         let host = &self.hosts[&node];
@@ -245,7 +247,7 @@ impl World {
         }
         let is_new = |group: &GroupId| !before.replicas(*group).contains(&node);
         for group in map.groups_on(node).filter(is_new) {
-            self.queue.at(self.now + MS, SimulationEvent::Lookup(node, host.boot, group));
+            self.queue.at(self.now + MS, SimulationEvent::ReadConfiguration(node, host.boot, group));
         }
         self.deliver(node, Event::Map(map));
     }

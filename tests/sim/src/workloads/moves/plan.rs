@@ -1,9 +1,11 @@
 //! The move settings of a simulation run. They extend the run's plan of nodes, faults and transactions.
 
 use super::drivers::ScriptedFault;
-use crate::sim::plan::{GroupPlan, Plan, PlanOptions, Profile};
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, Time};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, Time};
+use crate::plan::features::Feature;
+use crate::plan::{GroupPlan, Plan, Profile, Selection, parameters};
+use crate::workloads::transactions;
 use fulcrum_replication::slot_move::Settings;
 use fulcrum_types::{Fsync, Mode};
 
@@ -38,51 +40,43 @@ pub struct MovePlan {
     pub script: Vec<ScriptedFault>,
 }
 
-/// Returns the plan of a seed with moves. Unless `choice` demands transactions, one seed in three has them.
-#[must_use]
-pub fn of(seed: u64, choice: PlanOptions) -> Plan {
+/// Returns the plan of a seed with moves.
+pub(crate) fn draw(seed: u64, selection: Selection, has_transactions: bool) -> Plan {
     let mut rng = Rng::new(seed ^ 0x5107_0001);
-    let may_transact = choice.mode.is_none_or(|mode| !mode.may_lose_writes());
-    let transactions = choice.transactions || (may_transact && seed.is_multiple_of(3));
-    let drawn = if transactions {
+    let drawn = if has_transactions {
         rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Raft, Mode::Paxos])
     } else {
         rng.one_of(&[Mode::Sync, Mode::Sync, Mode::Async, Mode::Async, Mode::Raft, Mode::Paxos])
     };
-    let choice = PlanOptions { mode: choice.mode.or(Some(drawn)), transactions, moves: false, ..choice };
+    let selection = Selection { mode: selection.mode.or(Some(drawn)), ..selection };
+    let draw_base = if has_transactions { transactions::plan::draw } else { parameters::draw };
     // Small clusters are faster to simulate. Every write must be synced, because the checks read the disks of a group
     // at the moment of its removal.
-    let mut plans = std::iter::repeat_with(|| Plan::of(rng.next(), choice));
+    let mut plans = std::iter::repeat_with(|| draw_base(rng.next(), selection));
     let is_small = |plan: &Plan| plan.nodes.len() <= 4 && plan.groups.len() <= 3;
     let found = plans.find(|plan| is_small(plan) && plan.fsync == Fsync::Always);
     let mut plan = found.expect("the iterator has no end");
     plan.seed = seed;
-    plan.safety = rng.range(1_200, 2_200) * MS;
-    if seed % 50 == 1 || seed % 50 == 2 {
-        // In long runs, slots move several times, and retry outcomes and tombstones expire.
-        plan.safety *= 4;
+    plan.safety_phase = rng.range(1_200, 2_200) * MS;
+    if plan.has(Feature::LongRun) {
+        plan.safety_phase *= 4;
     }
-    if choice.distant {
-        plan.safety *= 6;
+    if plan.has(Feature::Zones) {
+        plan.safety_phase *= 6;
     }
     // With few faults, more moves finish during the fault phase, and more faults hit their steps.
     plan.fault_every *= rng.one_of(&[1, 1, 4]);
-    plan.fault_max = plan.fault_max.min(plan.safety / 2);
+    plan.fault_max = plan.fault_max.min(plan.safety_phase / 2);
     plan.load.processes = plan.load.processes.min(2);
     plan.load.value_max = plan.load.value_max.min(100);
-    if rng.percent(10) {
-        plan.quiescence = true;
-        // Groups with short timeouts never become quiescent.
-        plan.options.silent_after = plan.options.silent_after.max(plan.options.lease);
-    }
     if let Some(transactions) = &mut plan.transactions {
         transactions.coordinators = transactions.coordinators.max(2);
         transactions.doubled = rng.one_of(&[10, 50, 100]);
         transactions.clients = transactions.clients.min(3);
         transactions.repeated = rng.one_of(&[10, 50, 100]);
     }
-    let drawn = chosen(&plan, &mut rng);
-    plan.moves = Some(if choice.distant { in_zones(drawn, plan.profile) } else { drawn });
+    let drawn = draw_settings(&plan, &mut rng);
+    plan.moves = Some(if plan.has(Feature::Zones) { in_zones(drawn, plan.profile) } else { drawn });
     plan
 }
 
@@ -97,7 +91,7 @@ fn in_zones(mut drawn: MovePlan, profile: Profile) -> MovePlan {
     drawn
 }
 
-fn chosen(plan: &Plan, rng: &mut Rng) -> MovePlan {
+fn draw_settings(plan: &Plan, rng: &mut Rng) -> MovePlan {
     MovePlan {
         first_groups: plan.groups.clone(),
         removed_groups: Vec::new(),

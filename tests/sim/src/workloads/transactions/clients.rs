@@ -7,15 +7,19 @@
 //!
 //! A client is a state machine. The simulated world delivers its calls, responses and timeouts.
 
+mod conditions;
+mod reused_ids;
 mod writes;
 
-use super::jobs::{ClientAction, Job, observed, plain_read, require, unchanged};
+pub(super) use reused_ids::ReusedId;
+
+use super::jobs::{ClientAction, Job, add_to_commit, observed, plain_read, unchanged};
 use super::plan::TransactionPlan;
-use super::twins::ReusedId;
-use super::workload::{CoordinatorRequest, Item, Workload, balance, decode, encode, reads_of};
-use crate::sim::client::Tally;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+
+use super::workload::{CoordinatorRequest, Item, Workload, balance, decode, encode, in_item_order, reads_of};
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::run::summary::Tally;
 use bytes::Bytes;
 use fulcrum_checker::bank::{BankLog, TransferTicket};
 use fulcrum_checker::{Element, Step, TransactionLog, TransactionOutcome, TransactionTicket};
@@ -29,7 +33,7 @@ use fulcrum_types::{
 };
 use std::sync::Arc;
 
-pub(super) enum Ticket {
+enum Ticket {
     Lists(TransactionTicket),
     Transfer(TransferTicket),
     None,
@@ -42,29 +46,29 @@ enum Phase {
     Settling,
 }
 
-pub(super) struct ActiveTransaction {
+struct ActiveTransaction {
     job: Job,
-    pub(super) id: TransactionId,
-    pub(super) priority: Priority,
+    id: TransactionId,
+    priority: Priority,
     began: Time,
     until: Time,
-    pub(super) ticket: Ticket,
+    ticket: Ticket,
     phase: Phase,
-    pub(super) items: Vec<Item>,
+    items: Vec<Item>,
     /// For each part of a read, the items that its values belong to.
     places: Vec<Vec<usize>>,
-    pub(super) commit: Option<Box<CommitRequest>>,
+    commit: Option<Box<CommitRequest>>,
     write: Option<Operation>,
     /// Whether an earlier commit may have taken effect.
-    ambiguous: bool,
+    may_be_applied: bool,
     /// Whether an earlier attempt of a read-only commit got no response. A read-only commit changes no state, so the
     /// outcome of a retry may differ from the outcome of the unanswered attempt.
-    unanswered: bool,
+    is_unanswered: bool,
     sends: u32,
-    pub(super) seen: Vec<Observed>,
+    seen: Vec<Observed>,
     /// Whether the client also used this transaction's id for another transaction. If so, a lookup by id cannot give
     /// the outcome of this transaction.
-    pub(super) reused: bool,
+    is_reused: bool,
 }
 
 /// A client.
@@ -73,32 +77,33 @@ pub struct Client {
     pub tally: Tally,
     /// The last transaction, with the outcome that the client knows.
     pub last: Option<(TransactionId, TransactionOutcome)>,
-    pub(super) number: usize,
+    number: usize,
     /// How far the issue time of new transaction ids is ahead of true time, in milliseconds.
     pub(super) ids_ahead_ms: u64,
     /// The map that assigns keys to groups. `None` in runs without moves, where the assignment never changes.
-    pub(super) map: Option<Arc<ClusterMap>>,
-    banker: bool,
-    pub(super) chosen: TransactionPlan,
-    pub(super) rng: Rng,
-    pub(super) log: TransactionLog,
+    map: Option<Arc<ClusterMap>>,
+    is_banker: bool,
+    settings: TransactionPlan,
+    rng: Rng,
+    log: TransactionLog,
     bank: BankLog,
     session: SessionToken,
     ids: u64,
-    pub(super) elements: u64,
+    elements: u64,
     attempts: u64,
     awaited: Option<u64>,
-    pub(super) open: Option<ActiveTransaction>,
-    again: Option<(Job, Priority)>,
+    open: Option<ActiveTransaction>,
+    /// A job that the client repeats after an abort, with the priority of its first attempt.
+    retried_job: Option<(Job, Priority)>,
     /// Whether the bank accounts already existed when the client tried to create them.
-    found_open: bool,
+    found_accounts: bool,
     /// The commit request of the client's last transaction.
-    pub(super) last_commit: Option<Box<CommitRequest>>,
-    pub(super) twin: Option<ReusedId>,
+    last_commit: Option<Box<CommitRequest>>,
+    reused_id: Option<ReusedId>,
 }
 
 impl Client {
-    pub(super) fn new(number: usize, chosen: &TransactionPlan, mut rng: Rng) -> Self {
+    pub(super) fn new(number: usize, settings: &TransactionPlan, mut rng: Rng) -> Self {
         let id = ClientId(number as u64 + 1);
         Self {
             tally: Tally::default(),
@@ -106,8 +111,8 @@ impl Client {
             number,
             ids_ahead_ms: 0,
             map: None,
-            banker: number > 0 && rng.percent(chosen.bankers),
-            chosen: chosen.clone(),
+            is_banker: number > 0 && rng.percent(settings.bankers),
+            settings: settings.clone(),
             rng,
             log: TransactionLog::new(id),
             bank: BankLog::new(id),
@@ -117,10 +122,10 @@ impl Client {
             attempts: 0,
             awaited: None,
             open: None,
-            again: None,
-            found_open: false,
+            retried_job: None,
+            found_accounts: false,
             last_commit: None,
-            twin: None,
+            reused_id: None,
         }
     }
 
@@ -149,19 +154,14 @@ impl Client {
     }
 
     /// Returns the pause before the next transaction.
-    pub fn think(&mut self) -> Time {
+    pub fn think_time(&mut self) -> Time {
         // Pause for at least a nanosecond, so that transactions of one client do not overlap.
-        1 + self.rng.skewed(0, self.chosen.think_max)
-    }
-
-    /// Selects a coordinator.
-    pub fn pick(&mut self, coordinators: usize) -> usize {
-        self.rng.below(coordinators as u64) as usize
+        1 + self.rng.skewed(0, self.settings.think_max)
     }
 
     /// Starts a random job from the configured workload mix. Bank clients first create the accounts.
     pub fn begin(&mut self, now: Time, workload: &Workload) -> ClientAction {
-        let (job, priority) = match self.again.take() {
+        let (job, priority) = match self.retried_job.take() {
             Some((job, priority)) => (job, Some(priority)),
             None => (self.choose(workload), None),
         };
@@ -169,15 +169,15 @@ impl Client {
     }
 
     fn choose(&mut self, workload: &Workload) -> Job {
-        let plain = self.rng.percent(self.chosen.plain);
-        if !self.banker {
-            let list = self.rng.below(workload.lists.len() as u64) as usize;
+        let plain = self.rng.percent(self.settings.plain);
+        if !self.is_banker {
+            let list = self.rng.index(workload.lists.len());
             if plain {
                 return Job::Plain { list, append: self.rng.percent(50), scan: self.rng.percent(20) };
             }
             return self.choose_lists(workload);
         }
-        if !workload.opened {
+        if !workload.has_accounts {
             return Job::Open;
         }
         let accounts = workload.accounts.len() as u64;
@@ -199,29 +199,26 @@ impl Client {
         let appends = self.rng.one_of(&[0, 50, 70, 100]);
         Job::Lists {
             touched: all.into_iter().map(|list| (list, self.rng.percent(appends))).collect(),
-            tested: self.rng.percent(25),
+            uses_conditions: self.rng.percent(25),
             consistent: self.rng.percent(50),
         }
     }
 
+    fn next_id(&mut self, now: Time) -> TransactionId {
+        self.ids += 1;
+        let age_ms = self.rng.one_of(&self.settings.id_ages_ms);
+        TransactionId::new(WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms - age_ms, self.number as u64 + 1, self.ids)
+    }
+
+    /// Returns an element that no other transaction appends.
+    fn next_element(&mut self) -> Element {
+        self.elements += 1;
+        Element(self.number as u64 * 100_000 + self.elements)
+    }
+
     /// Starts a job.
     pub fn start(&mut self, now: Time, workload: &Workload, job: Job, priority: Option<Priority>) -> ClientAction {
-        self.ids += 1;
-        let before = self.rng.one_of(&self.chosen.issued_before_ms.clone());
-        let id = TransactionId::new(
-            WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms - before,
-            self.number as u64 + 1,
-            self.ids,
-        );
-        let list = |place: &usize| workload.lists[*place].clone();
-        let account = |place: &usize| workload.accounts[*place].clone();
-        let items = match &job {
-            Job::Lists { touched, .. } => touched.iter().map(|(place, _)| list(place)).collect(),
-            Job::Plain { list: place, .. } => vec![list(place)],
-            Job::Transfer { from, to, .. } => vec![account(from), account(to)],
-            Job::Rewrite(place) => vec![account(place)],
-            Job::Statement | Job::Open => workload.accounts.clone(),
-        };
+        let id = self.next_id(now);
         let ticket = match &job {
             Job::Lists { .. } | Job::Plain { .. } => Ticket::Lists(self.log.begin(now)),
             Job::Transfer { from, to, amount } => Ticket::Transfer(self.bank.begin(now, *from, *to, *amount as u64)),
@@ -231,21 +228,21 @@ impl Client {
             id,
             priority: priority.unwrap_or(Priority(id)),
             began: now,
-            until: now + self.chosen.timeout + 2 * SEC,
+            until: now + self.settings.timeout + 2 * SEC,
             ticket,
             phase: Phase::Reading,
-            items,
+            items: job.items(workload),
             places: Vec::new(),
             commit: None,
             write: None,
-            ambiguous: false,
-            unanswered: false,
+            may_be_applied: false,
+            is_unanswered: false,
             sends: 0,
             seen: Vec::new(),
-            reused: false,
+            is_reused: false,
             job,
         });
-        self.again(now)
+        self.next_call(now)
     }
 
     /// Looks up the groups of the current transaction's keys in `map`, and keeps the map for the next calls.
@@ -259,11 +256,11 @@ impl Client {
     }
 
     /// Returns the call for the current phase, as a first attempt or a retry.
-    pub fn again(&mut self, now: Time) -> ClientAction {
+    pub fn next_call(&mut self, now: Time) -> ClientAction {
         self.route(self.map.clone());
         self.attempts += 1;
         self.awaited = Some(self.attempts);
-        let timeout = self.rng.range(self.chosen.timeout / 4, self.chosen.timeout);
+        let timeout = self.rng.range(self.settings.timeout / 4, self.settings.timeout);
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
         };
@@ -279,9 +276,8 @@ impl Client {
                     Job::Lists { touched, consistent, .. } => *consistent && touched.iter().all(|(_, append)| !append),
                     job => *job == Job::Statement,
                 };
-                let want = CoordinatorRequest::Read { id: open.id, parts, consistent };
-                let copies = 1;
-                ClientAction::Call { copies, want, timeout }
+                let request = CoordinatorRequest::Read { id: open.id, parts, consistent };
+                ClientAction::Call { request, timeout, is_doubled: false }
             }
             Phase::Committing => self.send(now, timeout),
             Phase::Settling => self.settle(timeout),
@@ -296,27 +292,28 @@ impl Client {
         open.sends += 1;
         if let Some(operation) = open.write.clone() {
             let to = open.items[0].at;
-            return ClientAction::Ask { to, operation, timeout };
+            return ClientAction::CallGroup { to, operation, timeout };
         }
         let Some(commit) = open.commit.clone() else {
             return ClientAction::Done;
         };
         let writes = !commit.writes.is_empty();
-        if writes && open.sends == 1 && matches!(open.job, Job::Lists { .. }) && self.rng.percent(self.chosen.reused) {
-            self.use_id_twice(now);
+        if writes && open.sends == 1 && matches!(open.job, Job::Lists { .. }) && self.rng.percent(self.settings.reused)
+        {
+            self.reuse_id(now);
         }
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
         };
-        if writes && self.rng.percent(self.chosen.vanishing) {
-            let want = CoordinatorRequest::Commit(commit);
+        if writes && self.rng.percent(self.settings.disconnects) {
+            let request = CoordinatorRequest::Commit(commit);
             self.awaited = None;
             self.end(now, TransactionOutcome::Unknown);
-            return ClientAction::Vanish(want);
+            return ClientAction::Disconnect(request);
         }
-        let copies = if writes && self.rng.percent(self.chosen.doubled) { 2 } else { 1 };
-        open.ambiguous |= copies > 1;
-        ClientAction::Call { copies, want: CoordinatorRequest::Commit(commit), timeout }
+        let is_doubled = writes && self.rng.percent(self.settings.doubled);
+        open.may_be_applied |= is_doubled;
+        ClientAction::Call { is_doubled, request: CoordinatorRequest::Commit(commit), timeout }
     }
 
     fn settle(&mut self, timeout: Time) -> ClientAction {
@@ -334,66 +331,58 @@ impl Client {
             (home.map(|item| item.at).into_iter().collect(), Some(AbortCause::Client))
         };
         let slot = |(map, home): (&Arc<ClusterMap>, &Item)| map.keyspaces()[&home.at.keyspace].slot_of(&home.key.key);
-        let want = CoordinatorRequest::LookUp {
+        let request = CoordinatorRequest::LookUp {
             id: open.id,
             places,
             home_slot: settle.and(self.map.as_ref()).zip(home).map(slot),
             settle,
         };
-        let copies = 1;
-        ClientAction::Call { copies, want, timeout }
+        ClientAction::Call { request, timeout, is_doubled: false }
     }
 
     /// Handles a call that got no response in time.
-    pub fn silence(&mut self, now: Time) -> ClientAction {
+    pub fn on_timeout(&mut self, now: Time) -> ClientAction {
         self.awaited = None;
-        self.unsure(now)
+        self.on_unknown_outcome(now)
     }
 
     /// Handles an unknown outcome. The client retries, looks up the outcome or gives up.
-    fn unsure(&mut self, now: Time) -> ClientAction {
+    fn on_unknown_outcome(&mut self, now: Time) -> ClientAction {
         let at = now + self.rng.skewed(MS, 50 * MS);
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
         };
-        let reads_only = open.commit.as_ref().is_none_or(|commit| commit.writes.is_empty()) && open.write.is_none();
-        if reads_only {
-            open.unanswered = true;
+        let is_read_only = open.commit.as_ref().is_none_or(|commit| commit.writes.is_empty()) && open.write.is_none();
+        if is_read_only {
+            open.is_unanswered = true;
             if now < open.until {
-                return ClientAction::Again(at);
+                return ClientAction::Retry(at);
             }
             return self.end(now, TransactionOutcome::Failed);
         }
-        open.ambiguous = true;
+        open.may_be_applied = true;
         let plain = open.write.is_some();
         // Retry for up to 4 s past the deadline if the client can still learn the outcome. Fewer unknown outcomes let
         // the checker reach a verdict on more histories.
-        if plain || open.reused && open.sends > 3 || now > open.until + 4 * SEC || self.rng.percent(4) {
+        if plain || open.is_reused && open.sends > 3 || now > open.until + 4 * SEC || self.rng.percent(4) {
             return self.end(now, TransactionOutcome::Unknown);
         }
         let settles = open.phase == Phase::Settling || open.sends > 3 || self.rng.percent(35);
-        if settles && !open.reused {
+        if settles && !open.is_reused {
             open.phase = Phase::Settling;
         }
-        ClientAction::Again(at)
+        ClientAction::Retry(at)
     }
 
     /// Handles a response from a coordinator.
-    pub fn hears(&mut self, now: Time, result: Result<Reply, RequestError>) -> ClientAction {
+    pub fn on_response(&mut self, now: Time, result: Result<Reply, RequestError>) -> ClientAction {
         self.awaited = None;
         match result {
             Ok(Reply::Values { parts, receipts }) => {
                 self.observe(&receipts);
-                let Some(open) = &self.open else {
-                    return ClientAction::Done;
-                };
-                let mut seen = vec![Observed::default(); open.items.len()];
-                for (places, part) in open.places.iter().zip(parts) {
-                    for (place, observed) in places.iter().zip(part.observed) {
-                        seen[*place] = observed;
-                    }
-                }
-                self.has_read(now, &seen)
+                let Some(open) = &self.open else { return ClientAction::Done };
+                let seen = in_item_order(&open.places, parts);
+                self.choose_writes(now, &seen)
             }
             Ok(Reply::Committed { receipts, parts, as_planned, .. }) => {
                 self.observe(&receipts);
@@ -405,7 +394,7 @@ impl Client {
             }
             Ok(Reply::ConditionFailed { receipts, group, condition, current }) => {
                 self.observe(&receipts);
-                self.found_open |= self.job() == Some(&Job::Open);
+                self.found_accounts |= self.job() == Some(&Job::Open);
                 self.condition_failed(now, group, condition, current);
                 self.end(now, TransactionOutcome::Failed)
             }
@@ -413,40 +402,40 @@ impl Client {
                 TransactionState::Decided(Decision::Committed { .. }) => self.end(now, TransactionOutcome::Committed),
                 TransactionState::Decided(Decision::Aborted(_)) => self.end(now, TransactionOutcome::Failed),
                 TransactionState::Expired => self.end(now, TransactionOutcome::Unknown),
-                TransactionState::Promised { .. } | TransactionState::NotSeen => self.unsure(now),
+                TransactionState::Promised { .. } | TransactionState::NotSeen => self.on_unknown_outcome(now),
             },
-            Err(error) => self.refused(now, &error),
+            Err(error) => self.on_error(now, &error),
         }
     }
 
-    fn refused(&mut self, now: Time, error: &RequestError) -> ClientAction {
+    fn on_error(&mut self, now: Time, error: &RequestError) -> ClientAction {
         let Some(open) = &self.open else {
             return ClientAction::Done;
         };
-        let definite = match error {
+        let is_definite = match error {
             RequestError::Aborted { cause, .. } => {
                 if cause.is_worth_a_retry() && self.rng.percent(70) {
-                    self.again = Some((open.job.clone(), open.priority));
+                    self.retried_job = Some((open.job.clone(), open.priority));
                 }
                 open.phase == Phase::Committing
             }
             RequestError::Unknown { .. } => false,
             RequestError::OutcomeExpired if open.phase == Phase::Reading => true,
             RequestError::OutcomeExpired => {
-                let reads_only = open.commit.as_ref().is_some_and(|commit| commit.writes.is_empty());
-                let outcome = if reads_only { TransactionOutcome::Failed } else { TransactionOutcome::Unknown };
+                let is_read_only = open.commit.as_ref().is_some_and(|commit| commit.writes.is_empty());
+                let outcome = if is_read_only { TransactionOutcome::Failed } else { TransactionOutcome::Unknown };
                 return self.end(now, outcome);
             }
-            _ => !open.ambiguous && open.phase == Phase::Committing,
+            _ => !open.may_be_applied && open.phase == Phase::Committing,
         };
-        if definite {
+        if is_definite {
             return self.end(now, TransactionOutcome::Failed);
         }
-        self.unsure(now)
+        self.on_unknown_outcome(now)
     }
 
     /// Handles a group's response to a single-key operation that uses no coordinator.
-    pub fn is_answered(&mut self, now: Time, result: Result<Answered, RequestError>) -> ClientAction {
+    pub fn on_group_response(&mut self, now: Time, result: Result<Answered, RequestError>) -> ClientAction {
         self.awaited = None;
         let Some(open) = &self.open else {
             return ClientAction::Done;
@@ -454,13 +443,13 @@ impl Client {
         match result {
             Ok(Answered { answer: Answer::Values(values), receipt }) => {
                 self.observe(&[receipt]);
-                self.has_read(now, &[observed(values.into_iter().next().flatten())])
+                self.choose_writes(now, &[observed(values.into_iter().next().flatten())])
             }
             Ok(Answered { answer: Answer::Rows { rows, .. }, receipt }) => {
                 let key = open.items[0].key.key.clone();
                 self.observe(&[receipt]);
                 let row = rows.into_iter().find(|(found, _)| *found == key);
-                self.has_read(now, &[observed(row.map(|(_, value)| value))])
+                self.choose_writes(now, &[observed(row.map(|(_, value)| value))])
             }
             Ok(Answered { answer: answer @ Answer::Written(_), receipt }) => {
                 self.observe(&[receipt]);
@@ -468,7 +457,7 @@ impl Client {
                 let outcome = if applied { TransactionOutcome::Committed } else { TransactionOutcome::Failed };
                 self.end(now, outcome)
             }
-            Ok(_) | Err(RequestError::Unknown { .. }) => self.unsure(now),
+            Ok(_) | Err(RequestError::Unknown { .. }) => self.on_unknown_outcome(now),
             Err(_) => self.end(now, TransactionOutcome::Failed),
         }
     }
@@ -481,9 +470,14 @@ impl Client {
     }
 
     /// Commits on the condition that no key has changed since it was read. By default, the commit has a read check for
-    /// each key. If `tested` is true, written keys and keys at odd indexes get an explicit key condition instead of a
-    /// read check.
-    fn commit(&mut self, now: Time, seen: &[Observed], values: Vec<Option<Bytes>>, tested: bool) -> ClientAction {
+    /// each key. With `uses_conditions`, written keys and keys at odd indexes get a key condition instead.
+    fn commit(
+        &mut self,
+        now: Time,
+        seen: &[Observed],
+        values: Vec<Option<Bytes>>,
+        uses_conditions: bool,
+    ) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
         };
@@ -493,17 +487,17 @@ impl Client {
             session: self.session.clone(),
             ..CommitRequest::default()
         };
-        for (place, ((item, observed), value)) in open.items.iter().zip(seen).zip(values).enumerate() {
-            let tested = tested && (value.is_some() || place % 2 == 1);
-            require(&mut commit, item, observed, value, tested);
+        for (index, ((item, observed), value)) in open.items.iter().zip(seen).zip(values).enumerate() {
+            let uses_conditions = uses_conditions && (value.is_some() || index % 2 == 1);
+            add_to_commit(&mut commit, item, observed, value, uses_conditions);
         }
         open.seen = seen.to_vec();
         open.commit = Some(Box::new(commit));
         open.phase = Phase::Committing;
-        self.again(now)
+        self.next_call(now)
     }
 
-    fn write_plainly(&mut self, now: Time, seen: &Observed, value: Bytes) -> ClientAction {
+    fn write_without_coordinator(&mut self, now: Time, seen: &Observed, value: Bytes) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
         };
@@ -529,10 +523,10 @@ impl Client {
             quorum: 0,
         }]));
         open.phase = Phase::Committing;
-        self.again(now)
+        self.next_call(now)
     }
 
-    pub(super) fn end(&mut self, now: Time, outcome: TransactionOutcome) -> ClientAction {
+    fn end(&mut self, now: Time, outcome: TransactionOutcome) -> ClientAction {
         let Some(open) = self.open.take() else {
             return ClientAction::Done;
         };
@@ -541,25 +535,26 @@ impl Client {
             TransactionOutcome::Failed => self.tally.failed += 1,
             TransactionOutcome::Unknown => self.tally.unknown += 1,
         }
-        if outcome == TransactionOutcome::Unknown || self.again.as_ref().is_some_and(|(job, _)| *job != open.job) {
-            self.again = None;
+        if outcome == TransactionOutcome::Unknown || self.retried_job.as_ref().is_some_and(|(job, _)| *job != open.job)
+        {
+            self.retried_job = None;
         }
         match open.ticket {
             Ticket::Lists(ticket) => self.log.end(ticket, now, outcome),
             Ticket::Transfer(ticket) => self.bank.end(ticket, now, outcome),
             Ticket::None => {}
         }
-        let is_definite = !open.unanswered || outcome != TransactionOutcome::Failed;
+        let is_definite = !open.is_unanswered || outcome != TransactionOutcome::Failed;
         self.last = is_definite.then_some((open.id, outcome));
-        let repeatable = outcome == TransactionOutcome::Committed && !open.reused;
+        let repeatable = outcome == TransactionOutcome::Committed && !open.is_reused;
         self.last_commit = open.commit.filter(|commit| repeatable && !commit.writes.is_empty());
         ClientAction::Done
     }
 
     /// Returns whether the bank's accounts exist after `job`, the client's last job.
     #[must_use]
-    pub fn has_opened(&self, job: &Job) -> bool {
-        self.found_open || (*job == Job::Open && matches!(self.last, Some((_, TransactionOutcome::Committed))))
+    pub fn has_opened_accounts(&self, job: &Job) -> bool {
+        self.found_accounts || (*job == Job::Open && matches!(self.last, Some((_, TransactionOutcome::Committed))))
     }
 
     /// Returns the current job.

@@ -1,21 +1,23 @@
 //! Simulated coordinator processes around the production core. A coordinator can crash before any effect and then loses
 //! its whole state.
 
-use super::TransactionSimEvent;
-use super::group_calls::Owner;
+use super::TransactionEvent;
+use super::crash_points::{CommitProgress, name_of_effect};
+use super::internal_attempts::RepeatedCommit;
 use super::plan::TransactionPlan;
-use super::rows::{CommitProgress, name_of};
-use super::traffic::FIRST_ASIDE;
 use super::workload::{Call, CoordinatorRequest};
-use crate::sim::moves::NEW_HOME;
-use crate::sim::network::Endpoint;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MS, NodeClock, Time};
-use crate::sim::world::{SimulationEvent, World, rate};
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, NodeClock, Time};
+use crate::run::situations::Situation;
+use crate::world::group_calls::Owner;
+use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, plan};
-use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Plan, PlannedRead, Reply, RequestId, Status, TwoPhase};
-use fulcrum_types::{Mono, Operation, Priority, RequestError, TransactionId};
+use fulcrum_two_phase::{
+    Coordinate, Effect, Input, InternalAttempts, Observation, Options, Reply, RequestId, Status, TwoPhase,
+};
+use fulcrum_types::{Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,300 +28,270 @@ const REPLAN_AFTER: Time = 20 * MS;
 /// A coordinator's response to a client.
 #[derive(Clone, Debug)]
 pub struct CoordinatorResponse {
-    /// The client.
-    pub client: usize,
+    pub(super) client: usize,
     /// The attempt that is answered.
-    pub attempt: u64,
-    /// The response.
-    pub result: Result<Reply, RequestError>,
+    pub(super) attempt: u64,
+    pub(super) result: Result<Reply, RequestError>,
     /// The map by which the coordinator planned a commit, in runs with moves.
-    pub planned_by: Option<Arc<ClusterMap>>,
+    pub(super) planned_by: Option<Arc<ClusterMap>>,
 }
 
 /// A client's call that a coordinator has not answered yet.
-struct OpenCall {
+pub(super) struct OpenCall {
     call: Call,
     /// When the call times out.
-    until: Time,
+    pub(super) until: Time,
     planned_by: Option<Arc<ClusterMap>>,
+    pub(super) repeated: Option<RepeatedCommit>,
 }
 
 /// A coordinator.
 pub struct Coordinator {
     clock: NodeClock,
-    incarnation: u64,
+    pub(super) incarnation: u64,
     core: Option<TwoPhase>,
     options: Options,
     crash_ppm: u32,
-    away_max: Time,
-    rng: Rng,
-    requests: BTreeMap<RequestId, OpenCall>,
+    downtime_max: Time,
+    pub(super) rng: Rng,
+    pub(super) requests: BTreeMap<RequestId, OpenCall>,
     last_request: u64,
-    /// A crash that a test script has scheduled, as an effect name and a count. The coordinator executes that many
-    /// effects with this name, then crashes before the next one.
-    pub dies_before: Option<(&'static str, usize)>,
+    /// A crash that a script has scheduled. The coordinator executes this many effects with this name, and crashes
+    /// before the next one.
+    pub crashes_before: Option<(&'static str, usize)>,
     /// What this incarnation has done for each of its transactions.
-    pub(super) follows: BTreeMap<TransactionId, CommitProgress>,
+    pub(super) commits: BTreeMap<TransactionId, CommitProgress>,
 }
 
 impl Coordinator {
-    pub(super) fn new(chosen: &TransactionPlan, rate_ppm: u64, mut rng: Rng) -> Self {
+    pub(super) fn new(settings: &TransactionPlan, rate_ppm: u64, mut rng: Rng) -> Self {
         Self {
-            clock: NodeClock::new(rng.range(0, 1 << 40), rate(&mut rng, rate_ppm)),
+            clock: NodeClock::random(&mut rng, rate_ppm),
             incarnation: 0,
             core: None,
-            options: chosen.options,
-            crash_ppm: chosen.crash_ppm,
-            away_max: chosen.away_max,
+            options: settings.options,
+            crash_ppm: settings.crash_ppm,
+            downtime_max: settings.downtime_max,
             rng,
             requests: BTreeMap::new(),
             last_request: 0,
-            dies_before: None,
-            follows: BTreeMap::new(),
+            crashes_before: None,
+            commits: BTreeMap::new(),
         }
     }
 
     /// Returns whether this incarnation is running.
-    #[must_use]
-    pub fn is_running(&self, incarnation: u64) -> bool {
+    pub(crate) fn is_running(&self, incarnation: u64) -> bool {
         self.core.is_some() && self.incarnation == incarnation
     }
 
-    /// Returns the number of the current or last incarnation.
-    #[must_use]
-    pub fn incarnation(&self) -> u64 {
-        self.incarnation
-    }
-
     /// Returns the work in flight, if the coordinator is running.
-    #[must_use]
-    pub fn status(&self) -> Option<Status> {
+    pub(super) fn status(&self) -> Option<Status> {
         self.core.as_ref().map(Coordinate::status)
     }
 
-    fn is_doomed(&mut self, effect: &str) -> bool {
-        match &mut self.dies_before {
-            Some((name, 0)) => *name == effect,
-            Some((name, more)) => {
-                *more -= usize::from(*name == effect);
-                false
-            }
-            None => false,
-        }
+    /// Returns whether the coordinator is running and has no work in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        let work = |status: Status| status.preparing + status.deciding + status.resolving + status.reading;
+        self.requests.is_empty() && self.status().map(work) == Some(0)
     }
 
-    fn now(&self, at: Time) -> Mono {
-        self.clock.read(at).mono
+    /// Stores a call under a new request id. No id is used twice, even after a crash.
+    pub(super) fn register(&mut self, open: OpenCall) -> RequestId {
+        self.last_request += 1;
+        self.requests.insert(RequestId(self.last_request), open);
+        RequestId(self.last_request)
+    }
+
+    /// Converts the true time `until` to a deadline on the coordinator's clock.
+    pub(super) fn deadline(&self, now: Time, until: Time) -> Mono {
+        self.clock.read(now).mono + Duration::from_nanos(until.saturating_sub(now))
+    }
+
+    /// Counts an effect towards the scripted crash. Returns whether the crash is due.
+    fn is_scripted_crash_due(&mut self, effect: &Effect) -> bool {
+        let Some((name, remaining)) = &mut self.crashes_before else { return false };
+        if *name != name_of_effect(effect) {
+            return false;
+        }
+
+        let is_due = *remaining == 0;
+        *remaining = remaining.saturating_sub(1);
+        is_due
     }
 }
 
 impl World {
+    /// Starts all coordinators that are off.
+    pub(crate) fn start_coordinators(&mut self) {
+        for number in 0..self.transactions.coordinators.len() {
+            self.schedule_transaction_event(self.now + MS, TransactionEvent::Start(number));
+        }
+    }
+
     pub(super) fn start_coordinator(&mut self, number: usize) {
         let coordinator = &mut self.transactions.coordinators[number];
         if coordinator.core.is_some() {
             return;
         }
+
         coordinator.incarnation += 1;
         coordinator.core = Some(TwoPhase::new(coordinator.options));
         let incarnation = coordinator.incarnation;
-        self.record.event(self.now, &[60, number as u64, incarnation], || {
+        self.record.event(self.now, &[number as u64, incarnation], || {
             format!("coordinator {number} starts as incarnation {incarnation}")
         });
-        self.coordinator_tick(number, incarnation);
+        self.tick_coordinator(number, incarnation);
     }
 
-    pub(super) fn coordinator_tick(&mut self, number: usize, incarnation: u64) {
+    pub(super) fn tick_coordinator(&mut self, number: usize, incarnation: u64) {
         let coordinator = &self.transactions.coordinators[number];
         if !coordinator.is_running(incarnation) {
             return;
         }
-        let every = coordinator.options.heartbeat.as_nanos() as Time / 4;
-        let at = self.now + coordinator.clock.true_span(every);
-        self.plan_step(at, TransactionSimEvent::Tick(number, incarnation));
-        self.feed(number, Input::Tick);
-    }
 
-    /// Starts all crashed coordinators.
-    pub(in crate::sim) fn heal_coordinators(&mut self) {
-        for number in 0..self.transactions.coordinators.len() {
-            self.plan_step(self.now + MS, TransactionSimEvent::Start(number));
-        }
+        let interval = coordinator.clock.true_span(coordinator.options.heartbeat.as_nanos() as Time / 4);
+        self.schedule_transaction_event(self.now + interval, TransactionEvent::Tick(number, incarnation));
+        self.step_coordinator(number, Input::Tick);
     }
 
     /// Handles a client's call. A process that is off refuses the connection.
-    pub(super) fn called(&mut self, number: usize, call: Call) {
-        let (client, attempt) = (call.client, call.attempt);
-        // After the load has stopped, drop background calls such as duplicate commits. Such calls would arrive too late
-        // for the final checks. Do not drop the calls of test scripts, because scripts always run without load.
-        if attempt > FIRST_ASIDE && !self.load && !self.transactions.is_story(client, attempt) {
+    pub(super) fn on_client_call(&mut self, number: usize, call: Call) {
+        // After the load has stopped, a background commit would arrive too late for the final checks.
+        if !self.has_load && self.transactions.is_background_commit(call.attempt) {
             return;
         }
         let coordinator = &mut self.transactions.coordinators[number];
         if coordinator.core.is_none() {
-            let reason = "connection refused".into();
-            let result = Err(RequestError::Unreachable { reason });
-            return self.plan_step(
-                self.now + MS,
-                TransactionSimEvent::Heard(Box::new(CoordinatorResponse { client, attempt, result, planned_by: None })),
-            );
+            let result = Err(RequestError::Unreachable { reason: "connection refused".into() });
+            let response = CoordinatorResponse { client: call.client, attempt: call.attempt, result, planned_by: None };
+            return self.schedule_transaction_event(self.now + MS, TransactionEvent::Response(Box::new(response)));
         }
-        if let CoordinatorRequest::Leave(before) = call.want {
-            let left = |(_, open): &(&RequestId, &OpenCall)| (open.call.client, open.call.attempt) == (client, before);
-            let request = coordinator.requests.iter().find(left).map(|(request, _)| *request);
-            if let Some(request) = request {
-                coordinator.requests.remove(&request);
-                self.feed(number, Input::Cancelled { request });
-            }
-            return;
-        }
-        coordinator.last_request += 1;
-        let request = RequestId(coordinator.last_request);
-        let deadline = coordinator.now(self.now) + Duration::from_nanos(call.timeout);
-        let can_move = self.plan.moves.is_some() && matches!(call.want, CoordinatorRequest::Commit(_));
-        let (want, until) = (call.want.clone(), self.now + call.timeout);
-        let planned_by = can_move.then(|| self.map_at(Endpoint::Coordinator(number as u64)));
-        let open = OpenCall { call, until, planned_by };
-        self.transactions.coordinators[number].requests.insert(request, open);
-        match self.input_of(number, request, want, deadline) {
-            Ok(input) => {
-                self.follow(number, &input);
-                self.feed(number, input);
-            }
-            Err(error) => self.answer_client(number, request, Err(error)),
-        }
-    }
 
-    /// Splits a commit by the groups of the coordinator's map.
-    fn plan_commit(&mut self, number: usize, asked: CommitRequest) -> Result<Plan, RequestError> {
-        let mut plan = plan(&self.map_at(Endpoint::Coordinator(number as u64)), asked)?;
-        if self.plan.moves.is_none() {
-            plan.home_slot = None;
-        } else if (self.moves.homes.insert(plan.id, plan.home)).is_some_and(|before| before != plan.home) {
-            self.record.reached(NEW_HOME);
-        }
-        Ok(plan)
-    }
-
-    /// Asks for read locks beside every third read. The requests race with the read and the commit, because no result
-    /// may depend on them. Each lock is released, is broken by a commit, or expires.
-    fn lock_read(&mut self, reader: TransactionId, parts: &[PlannedRead]) {
-        let is_enabled = self.load && self.plan.transactions.as_ref().is_some_and(|plan| plan.read_locks);
-        if !is_enabled || !self.transactions.rng.percent(33) {
-            return;
-        }
-        self.record.reached("read locks requested");
-        let id = TransactionId::new(reader.begun_at_ms, !reader.client.0, reader.sequence);
-        // No client waits for an attempt with the number 0.
-        let owner = Owner::Client(0, 0);
-        for part in parts {
-            let unlock = self.transactions.rng.percent(60).then(|| PlannedRead::unlock(id));
-            for operation in [part.lock(id, Priority(reader), false)].into_iter().chain(unlock) {
-                self.ask_group(owner, part.participant, Operation::Transaction(operation), 500 * MS);
-            }
-        }
-    }
-
-    fn input_of(
-        &mut self,
-        number: usize,
-        request: RequestId,
-        want: CoordinatorRequest,
-        deadline: Mono,
-    ) -> Result<Input, RequestError> {
-        Ok(match want {
+        let until = self.now + call.timeout;
+        let deadline = coordinator.deadline(self.now, until);
+        let content = call.request.clone();
+        let request = coordinator.register(OpenCall { call, until, planned_by: None, repeated: None });
+        match content {
             CoordinatorRequest::Read { id, parts, consistent } => {
-                self.lock_read(id, &parts);
-                Input::Read { request, id, parts, consistent, deadline }
+                self.lock_some_reads(id, &parts);
+                self.step_coordinator(number, Input::Read { request, id, parts, consistent, deadline });
             }
-            CoordinatorRequest::Commit(asked) => {
-                Input::Commit { request, plan: self.plan_commit(number, *asked)?, deadline }
-            }
+            CoordinatorRequest::Commit(commit) => self.begin_commit(number, request, *commit, deadline),
             CoordinatorRequest::LookUp { id, places, home_slot, settle } => {
-                Input::LookUp { request, id, places, home_slot, settle, deadline }
+                self.step_coordinator(number, Input::LookUp { request, id, places, home_slot, settle, deadline });
             }
-            CoordinatorRequest::Leave(_) => return Err(RequestError::DeadlineExceeded),
-        })
+            CoordinatorRequest::Disconnect => self.cancel_call(number, request),
+        }
     }
 
-    /// Passes an input to the coordinator's core and executes the resulting effects. If the coordinator crashes, the
-    /// remaining effects are not executed.
-    pub(super) fn feed(&mut self, number: usize, input: Input) {
-        let coordinator = &mut self.transactions.coordinators[number];
-        let now = coordinator.now(self.now);
-        let Some(core) = &mut coordinator.core else {
-            return;
+    /// Cancels the call that has the same client and attempt as the request `notice`.
+    fn cancel_call(&mut self, number: usize, notice: RequestId) {
+        let requests = &mut self.transactions.coordinators[number].requests;
+        let Some(notice) = requests.remove(&notice) else { return };
+        let is_same = |call: &Call| (call.client, call.attempt) == (notice.call.client, notice.call.attempt);
+        let Some((&request, _)) = requests.iter().find(|(_, open)| is_same(&open.call)) else { return };
+
+        requests.remove(&request);
+        self.step_coordinator(number, Input::Cancelled { request });
+    }
+
+    /// Splits a commit by the groups of the coordinator's map, and passes it to the core.
+    fn begin_commit(&mut self, number: usize, request: RequestId, commit: CommitRequest, deadline: Mono) {
+        let map = self.map_at(Endpoint::Coordinator(number as u64));
+        let mut plan = match plan(&map, commit) {
+            Ok(plan) => plan,
+            Err(error) => return self.answer_client(number, request, Err(error)),
         };
+        self.limit_some_commits(&mut plan);
+
+        if self.plan.moves.is_some() {
+            let requests = &mut self.transactions.coordinators[number].requests;
+            requests.entry(request).and_modify(|open| open.planned_by = Some(map));
+            if self.moves.homes.insert(plan.id, plan.home).is_some_and(|earlier| earlier != plan.home) {
+                self.record.count(Situation::CommitAtNewHome);
+            }
+        }
+
+        if InternalAttempts::are_needed(&plan) {
+            return self.begin_internal_attempts(number, request, plan);
+        }
+        self.track_commit(number, request, &plan);
+        self.step_coordinator(number, Input::Commit { request, plan, deadline });
+    }
+
+    /// Passes an input to the coordinator's core and executes the resulting effects, until the coordinator crashes.
+    pub(crate) fn step_coordinator(&mut self, number: usize, input: Input) {
+        let coordinator = &mut self.transactions.coordinators[number];
+        let now = coordinator.clock.read(self.now).mono;
+        let Some(core) = &mut coordinator.core else { return };
         let mut effects = Vec::new();
         core.step(now, input, &mut effects);
         let verdict = core.check_invariants();
-        self.must("coordinator", verdict);
+        self.require("coordinator", verdict);
+
         for effect in effects {
             let coordinator = &mut self.transactions.coordinators[number];
-            let doomed = coordinator.is_doomed(name_of(&effect));
-            if doomed || (self.hostile && coordinator.rng.ppm(coordinator.crash_ppm)) {
-                coordinator.dies_before = None;
-                self.record.died_before(name_of(&effect));
-                return self.kill_coordinator(number, &format!("before {effect:?}"));
+            let is_scripted = coordinator.is_scripted_crash_due(&effect);
+            if is_scripted || (self.injects_faults && coordinator.rng.ppm(coordinator.crash_ppm)) {
+                coordinator.crashes_before = None;
+                return self.crash_coordinator(number, &format!("before {effect:?}"));
             }
-            self.run_effect(number, now, effect);
+            self.execute_effect(number, now, effect);
         }
     }
 
-    fn run_effect(&mut self, number: usize, now: Mono, effect: Effect) {
-        self.note_effect(number, &effect);
+    fn execute_effect(&mut self, number: usize, now: Mono, effect: Effect) {
+        let coordinator = &mut self.transactions.coordinators[number];
+        coordinator.track_effect(&effect);
         match effect {
-            Effect::Call { call, to, operation, deadline, request: _ } => {
-                let coordinator = &self.transactions.coordinators[number];
-                let span = coordinator.clock.true_span(deadline.since(now).as_nanos() as Time);
+            Effect::Call { call, to, operation, deadline, .. } => {
+                let timeout = coordinator.clock.true_span(deadline.since(now).as_nanos() as Time);
                 let owner = Owner::Coordinator(number, coordinator.incarnation, call);
-                self.ask_group(owner, to, Operation::Transaction(operation), span);
+                self.call_group(owner, to, Operation::Transaction(operation), timeout);
             }
-            Effect::Reply { request, result } => self.answer_client(number, request, result),
-            Effect::Observed(observation) => {
-                if let fulcrum_two_phase::Observation::ReadRestarted { .. } = observation {
-                    self.record.reached("consistent read restarted");
+            Effect::Reply { request, result } => {
+                if let Some(result) = self.reply_after_internal_attempts(number, request, result) {
+                    self.answer_client(number, request, result);
                 }
             }
+            Effect::Observed(Observation::ReadRestarted { .. }) => {
+                self.record.count(Situation::ConsistentReadRestarted)
+            }
+            Effect::Observed(_) => {}
         }
     }
 
+    /// Sends a response to its client. Plans a commit again instead if a slot has moved.
     fn answer_client(&mut self, number: usize, request: RequestId, result: Result<Reply, RequestError>) {
-        let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else {
-            return;
-        };
-        let OpenCall { call, until, planned_by } = open;
-        let at = self.now + REPLAN_AFTER;
-        if planned_by.is_some() && at < until && matches!(result, Err(RequestError::WrongGroup { .. })) {
-            self.record.reached("commit planned again");
-            let again = Call { timeout: until - at, ..call };
-            return self.plan_step(at, TransactionSimEvent::Call(number, Box::new(again)));
+        let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else { return };
+        let OpenCall { call, until, planned_by, .. } = open;
+
+        let replan_at = self.now + REPLAN_AFTER;
+        if planned_by.is_some() && replan_at < until && matches!(result, Err(RequestError::WrongGroup { .. })) {
+            self.record.count(Situation::CommitPlannedAgain);
+            let call = Call { timeout: until - replan_at, ..call };
+            return self.schedule_transaction_event(replan_at, TransactionEvent::Call(number, Box::new(call)));
         }
+
         self.check_transaction_result(&result);
-        let Call { client, attempt, .. } = call;
-        let ends = (Endpoint::Coordinator(number as u64), Endpoint::Client(client as u64));
-        self.transmit(ends.0, ends.1, || {
-            let (result, planned_by) = (result.clone(), planned_by.clone());
-            Some(SimulationEvent::Transactions(TransactionSimEvent::Heard(Box::new(CoordinatorResponse {
-                client,
-                attempt,
-                result,
-                planned_by,
-            }))))
-        });
+        let response = CoordinatorResponse { client: call.client, attempt: call.attempt, result, planned_by };
+        let arrival = SimulationEvent::Transactions(TransactionEvent::Response(Box::new(response)));
+        self.transmit(Endpoint::Coordinator(number as u64), Endpoint::Client(call.client as u64), arrival);
     }
 
-    /// Crashes a coordinator. The coordinator loses its state and restarts later.
-    pub fn kill_coordinator(&mut self, number: usize, moment: &str) {
-        self.note_rows_of_coordinator(number);
+    /// Crashes a coordinator, which loses its state and restarts later. `moment` appears in the trace.
+    pub fn crash_coordinator(&mut self, number: usize, moment: &str) {
+        self.record.count(Situation::CoordinatorCrashed);
+        self.record.event(self.now, &[number as u64], || format!("coordinator {number} crashes {moment}"));
+        self.count_crash_points_of_coordinator(number);
+        self.group_calls.forget_coordinator(number);
+
         let coordinator = &mut self.transactions.coordinators[number];
-        let incarnation = coordinator.incarnation;
         coordinator.core = None;
         coordinator.requests.clear();
-        coordinator.follows.clear();
-        let at = self.now + coordinator.rng.skewed(5 * MS, coordinator.away_max);
-        let is_own = |owner: &Owner| matches!(owner, Owner::Coordinator(n, l, _) if (*n, *l) == (number, incarnation));
-        self.transactions.group_calls.forget(is_own);
-        self.record.event(self.now, &[61, number as u64], || format!("coordinator {number} crashes {moment}"));
-        self.plan_step(at, TransactionSimEvent::Start(number));
+        coordinator.commits.clear();
+        let downtime = coordinator.rng.skewed(5 * MS, coordinator.downtime_max);
+        self.schedule_transaction_event(self.now + downtime, TransactionEvent::Start(number));
     }
 }

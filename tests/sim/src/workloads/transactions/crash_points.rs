@@ -1,209 +1,228 @@
-//! Counts the crash points that a run has covered, by row of the table in `docs/design/transactions.md`. The row
-//! depends on the step that a transaction had reached when its coordinator or a primary crashed. The step is derived
-//! from the groups' records rather than from the state of the crashed process.
+//! Counts the steps that transactions had reached when their coordinator or a primary crashed. The step is derived from
+//! the groups' records rather than from the state of the crashed process.
 
-use crate::sim::world::World;
-use fulcrum_two_phase::{Effect, Input, Shape};
-use fulcrum_types::{GroupId, NodeId, Operation, Participant, TransactionId, TransactionOperation, Verdict};
-use std::collections::BTreeSet;
+use super::coordinators::Coordinator;
+use crate::world::World;
+use fulcrum_node::Node;
+use fulcrum_two_phase::{Effect, Plan, RequestId, Shape};
+use fulcrum_types::{GroupId, NodeId, Operation, TransactionId, TransactionOperation, Verdict};
+
+/// A row of the table of crash points in `docs/design/transactions.md`. The letter names the process that crashes: the
+/// coordinator, a participant's primary, or the home group's primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(strum::Display, strum::EnumString, strum::VariantArray)]
+pub enum CrashPoint {
+    /// Before any prepare.
+    C1,
+    /// Some prepares are sent.
+    C2,
+    /// All other participants are prepared.
+    C3,
+    /// The commit is requested, but not recorded.
+    C4,
+    /// The commit is recorded, but the client is not answered.
+    C5,
+    /// The client is answered, but no participant has resolved.
+    C6,
+    /// Some participants have resolved.
+    C7,
+    /// All participants have resolved, but `Forget` is not sent.
+    C8,
+    /// An abort is requested, but not recorded.
+    C9,
+    /// The prepare is not in the log.
+    P1,
+    /// The prepare is not committed.
+    P2,
+    /// The prepare is not answered.
+    P3,
+    /// The transaction is prepared.
+    P4,
+    /// The resolve is not committed.
+    P5,
+    /// The resolve is not answered.
+    P6,
+    /// The decision is not in the log.
+    H1,
+    /// The decision is not committed.
+    H2,
+    /// The decision is not answered.
+    H3,
+    /// Before `Forget`.
+    H4,
+}
+
+/// The decision that a coordinator has requested from the home group.
+#[derive(Clone, Copy, Debug)]
+enum Requested {
+    Nothing,
+    Commit,
+    Abort,
+}
 
 /// The progress of a multi-group transaction in one incarnation of a coordinator.
 #[derive(Clone, Debug)]
-pub struct CommitProgress {
-    home: Participant,
-    others: Vec<Participant>,
-    prepares: usize,
-    asked: Option<bool>,
-    answered: bool,
-    forgotten: bool,
-    request: fulcrum_two_phase::RequestId,
+pub(super) struct CommitProgress {
+    request: RequestId,
+    home: GroupId,
+    others: Vec<GroupId>,
+    has_sent_prepare: bool,
+    requested: Requested,
+    is_answered: bool,
+    is_forgotten: bool,
 }
 
-/// The crash points, one for each row of the table in `docs/design/transactions.md`. The report prints all of them,
-/// including those that the run never reached.
-pub const ROWS: [&str; 19] = [
-    "C1 before any prepare",
-    "C2 some prepares sent",
-    "C3 all prepared",
-    "C4 commit asked, not recorded",
-    "C5 recorded, not answered",
-    "C6 answered, nothing resolved",
-    "C7 some resolved",
-    "C8 all resolved, not forgotten",
-    "C9 abort asked, not recorded",
-    "P1 prepare not ordered",
-    "P2 prepare ordered, not committed",
-    "P3 prepared, not answered",
-    "P4 prepared, not resolved",
-    "P5 resolve ordered, not committed",
-    "P6 resolved, not answered",
-    "H1 decision not ordered",
-    "H2 decision ordered, not committed",
-    "H3 decided, not answered",
-    "H4 not forgotten",
-];
-
-impl World {
-    /// Registers a transaction that a coordinator has received.
-    pub(super) fn follow(&mut self, number: usize, input: &Input) {
-        let Input::Commit { plan, request, .. } = input else {
-            return;
-        };
-        let groups = plan.parts.iter().map(|part| part.participant.group).collect();
-        // After a slot move, a repeated one-group commit can span several groups.
-        if plan.shape() == Shape::Spanning || (plan.shape() == Shape::OneGroup && self.plan.moves.is_some()) {
-            let records = &mut self.watch.records;
-            records.begin(plan.id, plan.fingerprint, plan.home.group, groups, self.now);
-        }
-        if plan.shape() != Shape::Spanning {
-            return;
-        }
-        let all = plan.parts.iter().map(|part| part.participant);
-        let followed = CommitProgress {
-            home: plan.home,
-            others: all.filter(|participant| *participant != plan.home).collect(),
-            prepares: 0,
-            asked: None,
-            answered: false,
-            forgotten: false,
-            request: *request,
-        };
-        self.transactions.coordinators[number].follows.entry(plan.id).or_insert(followed);
-    }
-
-    /// Records an effect of a coordinator.
-    pub(super) fn note_effect(&mut self, number: usize, effect: &Effect) {
-        let follows = &mut self.transactions.coordinators[number].follows;
+impl Coordinator {
+    /// Updates the progress of the transactions that an effect concerns.
+    pub(super) fn track_effect(&mut self, effect: &Effect) {
         match effect {
-            Effect::Call { operation, .. } => match operation {
-                TransactionOperation::Prepare(prepare) => {
-                    if let Some(followed) = follows.get_mut(&prepare.id) {
-                        if prepare.decides() { followed.asked = Some(true) } else { followed.prepares += 1 }
-                    }
-                }
-                TransactionOperation::Decide(decide) => {
-                    if let Some(followed) = follows.get_mut(&decide.id) {
-                        followed.asked = Some(false);
-                    }
-                }
-                TransactionOperation::Forget(ids) => {
-                    for id in ids {
-                        if let Some(followed) = follows.get_mut(id) {
-                            followed.forgotten = true;
-                        }
-                    }
-                }
-                _ => {}
-            },
+            Effect::Call { operation, .. } => self.track_call(operation),
             Effect::Reply { request, .. } => {
-                for followed in follows.values_mut().filter(|followed| followed.request == *request) {
-                    followed.answered = true;
+                for progress in self.commits.values_mut().filter(|progress| progress.request == *request) {
+                    progress.is_answered = true;
                 }
             }
             Effect::Observed(_) => {}
         }
     }
 
-    /// Counts the crash points of the transactions of a coordinator that is about to crash.
-    pub(super) fn note_rows_of_coordinator(&mut self, number: usize) {
-        let rows: Vec<_> = self.transactions.coordinators[number]
-            .follows
-            .iter()
-            .filter_map(|(id, followed)| self.row_of(*id, followed))
-            .collect();
-        rows.into_iter().for_each(|row| self.record.row(row));
-    }
-
-    fn row_of(&self, id: TransactionId, followed: &CommitProgress) -> Option<&'static str> {
-        let recorded = |at: &Participant| self.watch.records.verdict(at.group, id);
-        match (recorded(&followed.home), followed.asked) {
-            (Some(Verdict::Abort { .. }), _) => None,
-            (Some(Verdict::Commit(_)), _) if !followed.answered => Some(ROWS[4]),
-            (Some(Verdict::Commit(_)), _) => {
-                let resolved = followed.others.iter().filter(|other| recorded(other).is_some()).count();
-                if resolved == 0 {
-                    Some(ROWS[5])
-                } else if resolved < followed.others.len() {
-                    Some(ROWS[6])
-                } else {
-                    (!followed.forgotten).then_some(ROWS[7])
-                }
-            }
-            (None, Some(false)) => Some(ROWS[8]),
-            (None, Some(true)) => Some(ROWS[3]),
-            (None, None) if followed.prepares == 0 => Some(ROWS[0]),
-            (None, None) => {
-                let mut others = followed.others.iter();
-                let all = others.all(|at| self.watch.records.is_prepared(at.group, id));
-                Some(ROWS[if all { 2 } else { 1 }])
-            }
-        }
-    }
-
-    /// Counts the transaction crash points of a node that is about to crash. A crash point is the step that a
-    /// transaction has reached in a group that the node leads.
-    pub(in crate::sim) fn note_rows_of_node(&mut self, node: NodeId) {
-        if self.transactions.coordinators.is_empty() {
-            return;
-        }
-        let led = self.primaries().into_iter().filter(|(_, primary)| *primary == node);
-        let led: Vec<GroupId> = led.map(|(group, _)| group).collect();
-        let Some(running) = &self.hosts[&node].node else {
-            return;
+    fn track_call(&mut self, operation: &TransactionOperation) {
+        let mut update = |id: TransactionId, change: fn(&mut CommitProgress)| {
+            self.commits.entry(id).and_modify(change);
         };
-        let mut rows = Vec::new();
-        let mut asked = BTreeSet::new();
-        for (number, call) in self.transactions.group_calls.open() {
-            let group = call.to.group;
-            if call.at != Some(node) || !led.contains(&group) {
-                continue;
+        match operation {
+            TransactionOperation::Prepare(prepare) if prepare.decides() => {
+                update(prepare.id, |progress| progress.requested = Requested::Commit);
             }
-            let Operation::Transaction(operation) = &call.operation else {
-                continue;
-            };
-            let taken = self.hosts[&node].has_taken(number);
-            let ended = |id| running.verdict_on(group, id).ok().flatten().is_some();
-            let prepared = |id| self.watch.records.is_prepared(group, id);
-            let decided = |id| match (ended(id), taken) {
-                (true, _) => ROWS[17],
-                (false, true) => ROWS[16],
-                (false, false) => ROWS[15],
-            };
-            match operation {
-                TransactionOperation::Prepare(prepare) if prepare.decides() => rows.push(decided(prepare.id)),
-                TransactionOperation::Decide(decide) => rows.push(decided(decide.id)),
-                TransactionOperation::Prepare(prepare) => {
-                    asked.insert((group, prepare.id));
-                    rows.push(match (prepared(prepare.id) || ended(prepare.id), taken) {
-                        (true, _) => ROWS[11],
-                        (false, true) => ROWS[10],
-                        (false, false) => ROWS[9],
-                    });
+            TransactionOperation::Prepare(prepare) => update(prepare.id, |progress| progress.has_sent_prepare = true),
+            TransactionOperation::Decide(decide) => update(decide.id, |progress| progress.requested = Requested::Abort),
+            TransactionOperation::Forget(ids) => {
+                for id in ids {
+                    update(*id, |progress| progress.is_forgotten = true);
                 }
-                TransactionOperation::Resolve(all) => rows.extend(all.iter().filter_map(|one| {
-                    asked.insert((group, one.id));
-                    match (ended(one.id), taken) {
-                        (true, _) => Some(ROWS[14]),
-                        (false, true) => Some(ROWS[13]),
-                        (false, false) => prepared(one.id).then_some(ROWS[12]),
-                    }
-                })),
-                _ => {}
             }
+            _ => {}
         }
-        for group in led {
-            let Ok(Some(unfinished)) = running.unfinished(group) else {
-                continue;
-            };
-            let waiting = |(id, _): &&(TransactionId, Participant)| !asked.contains(&(group, *id));
-            rows.extend(unfinished.prepared.iter().filter(waiting).map(|_| ROWS[12]));
-            rows.extend(unfinished.unresolved.iter().map(|_| ROWS[18]));
-        }
-        rows.into_iter().for_each(|row| self.record.row(row));
     }
 }
 
-/// Returns the name of an operation in reports and scripts.
+impl World {
+    /// Registers a commit that a coordinator passes to its core.
+    pub(super) fn track_commit(&mut self, number: usize, request: RequestId, plan: &Plan) {
+        // Runs with applications do not observe the records.
+        if self.plan.applications {
+            return;
+        }
+
+        let home = plan.home.group;
+        let groups = || plan.parts.iter().map(|planned| planned.participant.group);
+        // After a slot move, a repeated one-group commit can span several groups.
+        if plan.shape() == Shape::Spanning || (plan.shape() == Shape::OneGroup && self.plan.moves.is_some()) {
+            self.invariants.records.begin(plan.id, plan.fingerprint, home, groups().collect(), self.now);
+        }
+        if plan.shape() != Shape::Spanning {
+            return;
+        }
+
+        self.transactions.coordinators[number].commits.entry(plan.id).or_insert_with(|| CommitProgress {
+            request,
+            home,
+            others: groups().filter(|group| *group != home).collect(),
+            has_sent_prepare: false,
+            requested: Requested::Nothing,
+            is_answered: false,
+            is_forgotten: false,
+        });
+    }
+
+    /// Counts the crash points of the transactions of a coordinator that is about to crash.
+    pub(super) fn count_crash_points_of_coordinator(&mut self, number: usize) {
+        for (id, progress) in &self.transactions.coordinators[number].commits {
+            if let Some(point) = self.crash_point_of_commit(*id, progress) {
+                self.record.count(point);
+            }
+        }
+    }
+
+    fn crash_point_of_commit(&self, id: TransactionId, progress: &CommitProgress) -> Option<CrashPoint> {
+        let records = &self.invariants.records;
+        let resolved = progress.others.iter().filter(|group| records.verdict(**group, id).is_some()).count();
+        let are_prepared = progress.others.iter().all(|group| records.is_prepared(*group, id));
+
+        match (records.verdict(progress.home, id), progress.requested) {
+            (Some(Verdict::Abort { .. }), _) => None,
+            (Some(_), _) if !progress.is_answered => Some(CrashPoint::C5),
+            (Some(_), _) if resolved == 0 => Some(CrashPoint::C6),
+            (Some(_), _) if resolved < progress.others.len() => Some(CrashPoint::C7),
+            (Some(_), _) => (!progress.is_forgotten).then_some(CrashPoint::C8),
+            (None, Requested::Abort) => Some(CrashPoint::C9),
+            (None, Requested::Commit) => Some(CrashPoint::C4),
+            (None, Requested::Nothing) if !progress.has_sent_prepare => Some(CrashPoint::C1),
+            (None, Requested::Nothing) if are_prepared => Some(CrashPoint::C3),
+            (None, Requested::Nothing) => Some(CrashPoint::C2),
+        }
+    }
+
+    /// Counts the crash points in the groups that a node leads, just before it crashes.
+    pub(crate) fn count_crash_points_of_node(&mut self, node: NodeId) {
+        let host = &self.hosts[&node];
+        let Some(running) = host.node.as_ref().filter(|_| self.plan.transactions.is_some()) else { return };
+        for (group, _) in self.primaries().into_iter().filter(|(_, primary)| *primary == node) {
+            let mut points = Vec::new();
+            for (number, call) in self.group_calls.in_flight() {
+                if let Operation::Transaction(operation) = &call.operation
+                    && (call.node, call.to.group) == (Some(node), group)
+                {
+                    points.extend(self.crash_points_of_call(running, group, operation, host.has_taken(number)));
+                }
+            }
+
+            let unfinished = self.unfinished_at(group, node).unwrap_or_default();
+            let has_call = |id| points.iter().any(|(other, _)| *other == id);
+            let waiting = unfinished.prepared.iter().filter(|(id, _)| !has_call(*id)).map(|_| CrashPoint::P4);
+            let unresolved = unfinished.unresolved.iter().map(|_| CrashPoint::H4);
+            for point in points.iter().map(|(_, point)| *point).chain(waiting).chain(unresolved) {
+                self.record.count(point);
+            }
+        }
+    }
+
+    /// Returns the crash point of each transaction in a call. `is_taken` says whether the node has begun to execute it.
+    fn crash_points_of_call(
+        &self,
+        node: &Node,
+        group: GroupId,
+        operation: &TransactionOperation,
+        is_taken: bool,
+    ) -> Vec<(TransactionId, CrashPoint)> {
+        use CrashPoint::*;
+        let has_ended = |id| node.verdict_on(group, id).ok().flatten().is_some();
+        let is_prepared = |id| self.invariants.records.is_prepared(group, id);
+        let select = |id, is_applied: bool, [waiting, taken, applied]: [CrashPoint; 3]| match (is_applied, is_taken) {
+            (true, _) => (id, applied),
+            (false, true) => (id, taken),
+            (false, false) => (id, waiting),
+        };
+
+        match operation {
+            TransactionOperation::Prepare(prepare) if prepare.decides() => {
+                vec![select(prepare.id, has_ended(prepare.id), [H1, H2, H3])]
+            }
+            TransactionOperation::Decide(decide) => vec![select(decide.id, has_ended(decide.id), [H1, H2, H3])],
+            TransactionOperation::Prepare(prepare) => {
+                vec![select(prepare.id, is_prepared(prepare.id) || has_ended(prepare.id), [P1, P2, P3])]
+            }
+            TransactionOperation::Resolve(resolutions) => {
+                let ids = resolutions.iter().map(|resolution| resolution.id);
+                let points = ids.map(|id| select(id, has_ended(id), [P4, P5, P6]));
+                points.filter(|(id, point)| *point != P4 || is_prepared(*id)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Returns the name of an operation in scripts.
 #[must_use]
 pub fn name_of_operation(operation: &TransactionOperation) -> &'static str {
     match operation {
@@ -213,11 +232,11 @@ pub fn name_of_operation(operation: &TransactionOperation) -> &'static str {
     }
 }
 
-/// Returns the name of an effect in reports and scripts.
-pub(super) fn name_of(effect: &Effect) -> &'static str {
+/// Returns the name of an effect in scripts.
+pub(super) fn name_of_effect(effect: &Effect) -> &'static str {
     match effect {
         Effect::Call { operation, .. } => name_of_operation(operation),
         Effect::Reply { .. } => "answer",
-        Effect::Observed(_) => "note",
+        Effect::Observed(_) => "observation",
     }
 }

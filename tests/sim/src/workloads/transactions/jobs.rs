@@ -1,10 +1,10 @@
 //! The jobs of clients, the actions that they request from the simulated world, and the contents of commits.
 
-use super::workload::{CoordinatorRequest, Item};
-use crate::sim::time::Time;
+use super::workload::{CoordinatorRequest, Item, Workload};
+use crate::environment::time::Time;
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_coordinator::{CommitRequest, InKeyspace};
+use fulcrum_coordinator::CommitRequest;
 use fulcrum_types::{
     Condition, Direction, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query,
     ReadRequest, ScanQuery, Version,
@@ -19,7 +19,7 @@ pub enum Job {
         touched: Vec<(usize, bool)>,
         /// Whether the commit uses key conditions instead of read checks for the written lists and for some of the
         /// lists that were only read.
-        tested: bool,
+        uses_conditions: bool,
         /// Whether a job without appends uses a consistent read. Such a job needs no commit.
         consistent: bool,
     },
@@ -50,6 +50,19 @@ pub enum Job {
 }
 
 impl Job {
+    /// Returns the keys that the job reads.
+    pub(super) fn items(&self, workload: &Workload) -> Vec<Item> {
+        let list = |index: &usize| workload.lists[*index].clone();
+        let account = |index: &usize| workload.accounts[*index].clone();
+        match self {
+            Job::Lists { touched, .. } => touched.iter().map(|(index, _)| list(index)).collect(),
+            Job::Plain { list: index, .. } => vec![list(index)],
+            Job::Transfer { from, to, .. } => vec![account(from), account(to)],
+            Job::Rewrite(index) => vec![account(index)],
+            Job::Statement | Job::Open => workload.accounts.clone(),
+        }
+    }
+
     /// Returns whether the job uses no coordinator.
     pub(super) fn is_plain(&self) -> bool {
         matches!(self, Job::Plain { .. } | Job::Rewrite(_))
@@ -61,17 +74,17 @@ impl Job {
 pub enum ClientAction {
     /// Calls coordinators.
     Call {
-        /// Number of coordinators to call.
-        copies: usize,
+        /// Whether the client calls two coordinators.
+        is_doubled: bool,
         /// The request.
-        want: CoordinatorRequest,
+        request: CoordinatorRequest,
         /// How long the client waits.
         timeout: Time,
     },
     /// Calls a coordinator and does not wait for the response.
-    Vanish(CoordinatorRequest),
+    Disconnect(CoordinatorRequest),
     /// Calls a group without a coordinator.
-    Ask {
+    CallGroup {
         /// The group.
         to: Participant,
         /// The operation.
@@ -80,31 +93,30 @@ pub enum ClientAction {
         timeout: Time,
     },
     /// Repeats the call at this time.
-    Again(Time),
+    Retry(Time),
     /// The job has ended.
     Done,
     /// The client read a value that no client has written.
-    Broken(String),
+    Fail(String),
 }
 
-/// Adds a key to a commit, with the requirement that the key has not changed since `seen` was read. The requirement is
-/// a key condition if `tested` is true, and a read check otherwise. If `value` is given, the commit also writes the
-/// value.
-pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
-    let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
-    if tested {
-        let what = KeyCondition { key: key.clone(), condition: unchanged(seen) };
-        let keyspace = keyspace.clone();
-        commit.conditions.push(InKeyspace { keyspace, what });
+/// Adds a key to a commit, which then requires that the key has not changed since `seen` was read. The requirement is
+/// a key condition or a read check. If `value` is given, the commit also writes it.
+pub(super) fn add_to_commit(
+    commit: &mut CommitRequest,
+    item: &Item,
+    seen: &Observed,
+    value: Option<Bytes>,
+    uses_condition: bool,
+) {
+    let key = || item.key.key.clone();
+    if uses_condition {
+        commit.conditions.push(item.in_keyspace(KeyCondition { key: key(), condition: unchanged(seen) }));
     } else {
-        let what = seen.check(key.clone());
-        let keyspace = keyspace.clone();
-        commit.reads.push(InKeyspace { keyspace, what });
+        commit.reads.push(item.in_keyspace(seen.check(key())));
     }
     if let Some(value) = value {
-        let mutation = Mutation::Put { value, ttl: None };
-        let what = KeyWrite { key, mutation };
-        commit.writes.push(InKeyspace { keyspace, what });
+        commit.writes.push(item.in_keyspace(KeyWrite::new(key(), Mutation::Put { value, ttl: None })));
     }
 }
 
@@ -124,7 +136,7 @@ pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeo
         slots: keyspace.map(|keyspace| Box::new(keyspace.slots.set_of(item.at.group))),
         ..ReadRequest::new(Level::Linearizable, query)
     };
-    ClientAction::Ask { to: item.at, operation: Operation::Read(read), timeout }
+    ClientAction::CallGroup { to: item.at, operation: Operation::Read(read), timeout }
 }
 
 /// Converts a value to `Observed`, the result type of a transactional read.

@@ -1,17 +1,17 @@
 //! The keys that transaction clients use, and the clients' calls to coordinators. The keys hold lists and bank
 //! accounts.
 
-use crate::sim::plan::Plan;
+use crate::plan::{GroupPlan, Plan};
 use bytes::Bytes;
 use fulcrum_checker::bank::Account;
 use fulcrum_checker::{Element, TransactionKey};
-use fulcrum_coordinator::CommitRequest;
+use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_two_phase::PlannedRead;
-use fulcrum_types::{AbortCause, Observed, Participant, SessionToken, Slot, TransactionId};
+use fulcrum_types::{AbortCause, Observations, Observed, Participant, SessionToken, Slot, TransactionId};
 use std::collections::BTreeMap;
 
 /// Opening balance of each account.
-pub const OPENING: i64 = 100;
+pub const OPENING_BALANCE: i64 = 100;
 
 /// A call to a coordinator.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Call {
     /// The timeout, in nanoseconds.
     pub timeout: u64,
     /// The request.
-    pub want: CoordinatorRequest,
+    pub request: CoordinatorRequest,
 }
 
 /// A request to a coordinator.
@@ -51,8 +51,8 @@ pub enum CoordinatorRequest {
         /// If set, an undecided transaction is aborted with this cause.
         settle: Option<AbortCause>,
     },
-    /// Notifies the coordinator that the client closed the connection of the attempt with this number.
-    Leave(u64),
+    /// Notifies the coordinator that the client has closed the connection of this attempt.
+    Disconnect,
 }
 
 /// A key that transactions use.
@@ -66,6 +66,13 @@ pub struct Item {
     pub at: Participant,
 }
 
+impl Item {
+    /// Names the keyspace of a read, a condition or a write of this key.
+    pub fn in_keyspace<T>(&self, what: T) -> InKeyspace<T> {
+        InKeyspace { keyspace: self.keyspace.clone(), what }
+    }
+}
+
 /// All keys that transaction clients use: lists and bank accounts.
 #[derive(Clone, Debug, Default)]
 pub struct Workload {
@@ -74,7 +81,7 @@ pub struct Workload {
     /// The accounts, spread over the groups.
     pub accounts: Vec<Item>,
     /// Whether the opening balances were written.
-    pub opened: bool,
+    pub has_accounts: bool,
 }
 
 impl Workload {
@@ -82,8 +89,8 @@ impl Workload {
         if plan.transactions.is_none() {
             return Self::default();
         }
-        let item = |group: &crate::sim::plan::GroupPlan, key: Bytes| Item {
-            keyspace: plan.map.keyspace(group.keyspace).map(|k| k.name.clone()).unwrap_or_default(),
+        let item = |group: &GroupPlan, key: Bytes| Item {
+            keyspace: plan.map.keyspace(group.keyspace).map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
             key: TransactionKey { keyspace: group.keyspace, key },
             at: Participant::new(group.keyspace, group.group),
         };
@@ -94,13 +101,13 @@ impl Workload {
             let own = |name: &Bytes| plan.map.group_of(group.keyspace, name) == Some(group.group);
             item(group, names.find(own).unwrap_or_default())
         });
-        Self { lists: lists.collect(), accounts: accounts.collect(), opened: false }
+        Self { lists: lists.collect(), accounts: accounts.collect(), has_accounts: false }
     }
 
     /// Returns the accounts in the form that the checker needs.
     #[must_use]
     pub fn ledger(&self) -> Vec<Account> {
-        let account = |item: &Item| Account { key: item.key.clone(), opening: OPENING };
+        let account = |item: &Item| Account { key: item.key.clone(), opening: OPENING_BALANCE };
         self.accounts.iter().map(account).collect()
     }
 }
@@ -115,10 +122,18 @@ pub fn reads_of(items: &[Item], session: &SessionToken) -> (Vec<PlannedRead>, Ve
     let read = |(participant, places): (&Participant, &Vec<usize>)| PlannedRead {
         participant: *participant,
         seen: session.groups.get(&participant.group).copied(),
-        keys: places.iter().map(|place| items[*place].key.key.clone()).collect(),
+        keys: places.iter().map(|index| items[*index].key.key.clone()).collect(),
         ranges: Vec::new(),
     };
     (groups.iter().map(read).collect(), groups.values().cloned().collect())
+}
+
+/// Returns the values of the reads from [`reads_of`] in the order of its items.
+#[must_use]
+pub fn in_item_order(places: &[Vec<usize>], parts: Vec<Observations>) -> Vec<Observed> {
+    let values = parts.into_iter().flat_map(|part| part.observed);
+    let by_index: BTreeMap<&usize, Observed> = places.iter().flatten().zip(values).collect();
+    by_index.into_values().collect()
 }
 
 /// Encodes a list as a value.

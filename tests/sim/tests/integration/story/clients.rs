@@ -3,12 +3,12 @@
 use super::{CommandOutput, Story, Transaction, text};
 use bytes::Bytes;
 use fulcrum_coordinator::{CommitRequest, InKeyspace};
-use fulcrum_sim::sim::time::{MS, Time, WALL_ORIGIN_MS};
-use fulcrum_sim::sim::transactions::STORY_WAITS;
-use fulcrum_sim::sim::transactions::workload::{CoordinatorRequest, reads_of};
+use fulcrum_sim::environment::time::{MS, Time, WALL_ORIGIN_MS};
+use fulcrum_sim::workloads::transactions::workload::{CoordinatorRequest, in_item_order, reads_of};
+use fulcrum_sim::world::SCRIPT_TIMEOUT;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, Decision, KeyWrite, Mutation, Observed, Priority, RangeRows, RequestError, SessionToken, TransactionId,
+    AbortCause, Decision, KeyWrite, Mutation, Priority, RangeRows, RequestError, SessionToken, TransactionId,
     TransactionState,
 };
 
@@ -35,18 +35,15 @@ impl Story {
         let items = keys.iter().map(|key| self.item(key)).collect::<Result<Vec<_>, _>>()?;
         let id = self.transaction(name)?.id;
         let (parts, places) = reads_of(&items, &SessionToken::default());
-        let want = CoordinatorRequest::Read { id, parts, consistent };
-        let values = match self.world.call_from_script(self.coordinator, want) {
+        let request = CoordinatorRequest::Read { id, parts, consistent };
+        let values = match self.world.call_from_script(self.coordinator, request) {
             Some(Ok(Reply::Values { parts, .. })) => parts,
             other => return Err(format!("no values: {other:?}")),
         };
-        let mut seen = vec![Observed::default(); items.len()];
-        for (places, part) in places.iter().zip(values) {
-            places.iter().zip(part.observed).for_each(|(place, value)| seen[*place] = value);
-        }
-        let reported: Vec<String> = keys.iter().zip(&seen).map(|(key, seen)| format!("{key}={}", text(seen))).collect();
+        let seen = in_item_order(&places, values);
+        let response: Vec<String> = keys.iter().zip(&seen).map(|(key, seen)| format!("{key}={}", text(seen))).collect();
         self.transaction(name)?.reads.extend(items.into_iter().zip(seen));
-        Ok(vec![format!("{name} reads {}", reported.join(" "))])
+        Ok(vec![format!("{name} reads {}", response.join(" "))])
     }
 
     pub(super) fn scan(&mut self, name: &str, prefix: &str) -> CommandOutput {
@@ -68,50 +65,50 @@ impl Story {
     }
 
     /// Commits and waits for the response.
-    pub(super) fn commit(&mut self, name: &str, mishaps: &[&str]) -> CommandOutput {
-        self.send_commit(name, STORY_WAITS, mishaps)?;
-        self.hear(name)
+    pub(super) fn commit(&mut self, name: &str, faults: &[&str]) -> CommandOutput {
+        self.send_commit(name, SCRIPT_TIMEOUT, faults)?;
+        self.await_commit(name)
     }
 
     /// Sends a commit with everything that the transaction has read and written. A repeated commit uses the same id.
-    pub(super) fn send_commit(&mut self, name: &str, timeout: Time, mishaps: &[&str]) -> CommandOutput {
+    pub(super) fn send_commit(&mut self, name: &str, timeout: Time, faults: &[&str]) -> CommandOutput {
         let commit = Box::new(self.transaction(name)?.as_request());
-        self.world.transactions.coordinators[self.coordinator].dies_before = None;
-        for mishap in mishaps {
-            self.have_in_store(mishap)?;
+        self.world.transactions.coordinators[self.coordinator].crashes_before = None;
+        for fault in faults {
+            self.schedule_fault(fault)?;
         }
-        let dies = self.world.transactions.coordinators[self.coordinator].dies_before.is_some();
-        let called = (self.world).begin_script_call(self.coordinator, CoordinatorRequest::Commit(commit), timeout);
-        self.called = Some(called);
+        let dies = self.world.transactions.coordinators[self.coordinator].crashes_before.is_some();
+        let call = self.world.begin_script_call(self.coordinator, CoordinatorRequest::Commit(commit), timeout);
+        self.call = Some(call);
         if dies {
             self.coordinator = 1 - self.coordinator;
         }
         Ok(Vec::new())
     }
 
-    pub(super) fn hear(&mut self, name: &str) -> CommandOutput {
-        let called = self.called.take().ok_or("no commit is in flight")?;
-        let reported = self.world.await_script_response(&called);
-        Ok(vec![self.reported(name, reported)])
+    pub(super) fn await_commit(&mut self, name: &str) -> CommandOutput {
+        let call = self.call.take().ok_or("no commit is in flight")?;
+        let response = self.world.await_script_response(&call);
+        Ok(vec![self.describe_outcome(name, response)])
     }
 
     /// Looks up the outcome of a transaction. With `settle`, an undecided transaction is aborted.
     pub(super) fn look_up(&mut self, name: &str, settle: bool) -> CommandOutput {
         let transaction = self.transaction(name)?;
-        let want = CoordinatorRequest::LookUp {
+        let request = CoordinatorRequest::LookUp {
             home_slot: None,
             id: transaction.id,
             places: transaction.writes.first().map(|(item, _)| item.at).into_iter().collect(),
             settle: settle.then_some(AbortCause::Client),
         };
-        let reported = self.world.call_from_script(self.coordinator, want);
-        Ok(vec![self.reported(name, reported)])
+        let response = self.world.call_from_script(self.coordinator, request);
+        Ok(vec![self.describe_outcome(name, response)])
     }
 
-    fn reported(&self, name: &str, reported: Option<Result<Reply, RequestError>>) -> String {
-        match reported {
+    fn describe_outcome(&self, name: &str, response: Option<Result<Reply, RequestError>>) -> String {
+        match response {
             Some(Ok(Reply::Committed { .. })) => format!("{name} is committed"),
-            Some(Ok(Reply::State { state, .. })) => format!("{name} is {}", state_in_words(&state)),
+            Some(Ok(Reply::State { state, .. })) => format!("{name} is {}", describe_state(&state)),
             Some(Ok(other)) => format!("{name} receives {other:?}"),
             Some(Err(RequestError::Unknown { .. })) => format!("{name} has an unknown outcome"),
             Some(Err(error)) => format!("{name} fails: {}", self.with_names(&error.to_string())),
@@ -120,13 +117,15 @@ impl Story {
     }
 
     /// Replaces transaction ids with their names in the script.
-    fn with_names(&self, reported: &str) -> String {
+    fn with_names(&self, response: &str) -> String {
         let named = self.transactions.iter();
-        named.fold(reported.to_owned(), |reported, (name, one)| reported.replace(&one.id.to_string(), name))
+        named.fold(response.to_owned(), |response, (name, transaction)| {
+            response.replace(&transaction.id.to_string(), name)
+        })
     }
 }
 
-fn state_in_words(state: &TransactionState) -> String {
+fn describe_state(state: &TransactionState) -> String {
     match state {
         TransactionState::Decided(Decision::Committed { .. }) => "found committed".into(),
         TransactionState::Decided(Decision::Aborted(cause)) => format!("found aborted ({})", cause.name()),
@@ -141,15 +140,10 @@ impl Transaction {
         let mut commit = CommitRequest { id: self.id, priority: self.priority, ..CommitRequest::default() };
         commit.ranges.clone_from(&self.ranges);
         for (item, seen) in &self.reads {
-            let what = seen.check(item.key.key.clone());
-            let keyspace = item.keyspace.clone();
-            commit.reads.push(InKeyspace { keyspace, what });
+            commit.reads.push(item.in_keyspace(seen.check(item.key.key.clone())));
         }
         for (item, value) in &self.writes {
-            let (key, value) = (item.key.key.clone(), value.clone());
-            let mutation = Mutation::Put { value, ttl: None };
-            let (keyspace, what) = (item.keyspace.clone(), KeyWrite { key, mutation });
-            commit.writes.push(InKeyspace { keyspace, what });
+            commit.writes.push(item.in_keyspace(KeyWrite::new(item.key.key.clone(), Mutation::put(value.clone()))));
         }
         commit
     }

@@ -1,8 +1,8 @@
 //! Logs failed conditions for the checkers. A failed condition reveals state to the client, like a read.
 
-use super::clients::{ActiveTransaction, Client, Ticket};
-use super::workload::Item;
-use crate::sim::time::Time;
+use super::Item;
+use super::{ActiveTransaction, Client, Ticket};
+use crate::environment::time::Time;
 use bytes::Bytes;
 use fulcrum_checker::{TransactionKey, TransactionOutcome};
 use fulcrum_coordinator::InKeyspace;
@@ -40,7 +40,7 @@ impl Client {
     /// identified.
     pub(super) fn condition_failed(&mut self, now: Time, group: GroupId, condition: u32, found: Option<Version>) {
         let Some(open) = &mut self.open else { return };
-        let Some(commit) = open.commit.as_ref().filter(|_| !open.reused) else {
+        let Some(commit) = open.commit.as_ref().filter(|_| !open.is_reused) else {
             return;
         };
         let in_group = commit.conditions.iter().filter_map(|test| open.item(test, &test.what.key));

@@ -1,20 +1,21 @@
 //! How a simulated client chooses the writes of a transaction from the values that it has read.
 
 use super::*;
+use crate::workloads::transactions::workload::OPENING_BALANCE;
 
 impl Client {
     /// Handles the values that were read, and chooses the writes.
-    pub(super) fn has_read(&mut self, now: Time, seen: &[Observed]) -> ClientAction {
+    pub(super) fn choose_writes(&mut self, now: Time, seen: &[Observed]) -> ClientAction {
         let Some(open) = &self.open else {
             return ClientAction::Done;
         };
         match open.job.clone() {
-            Job::Lists { touched, tested, consistent } => {
+            Job::Lists { touched, uses_conditions, consistent } => {
                 let appends: Vec<bool> = touched.iter().map(|(_, append)| *append).collect();
-                self.has_read_lists(now, seen, &appends, tested, consistent)
+                self.append_to_lists(now, seen, &appends, uses_conditions, consistent)
             }
-            Job::Plain { append, .. } => self.has_read_lists(now, seen, &[append], true, true),
-            Job::Transfer { amount, .. } => self.has_read_balances(now, seen, amount),
+            Job::Plain { append, .. } => self.append_to_lists(now, seen, &[append], true, true),
+            Job::Transfer { amount, .. } => self.transfer(now, seen, amount),
             Job::Statement => {
                 let balances = seen.iter().map(balance).collect();
                 self.bank.statement(open.began, now, balances);
@@ -22,61 +23,52 @@ impl Client {
             }
             Job::Rewrite(_) => match &seen[0].value {
                 None => self.end(now, TransactionOutcome::Failed),
-                Some(value) => self.write_plainly(now, &seen[0], value.value.clone()),
+                Some(value) => self.write_without_coordinator(now, &seen[0], value.value.clone()),
             },
             Job::Open => ClientAction::Done,
         }
     }
 
-    fn has_read_lists(
+    /// Logs the lists that were read, and appends to those that `appends` selects.
+    fn append_to_lists(
         &mut self,
         now: Time,
         seen: &[Observed],
         appends: &[bool],
-        tested: bool,
+        uses_conditions: bool,
         consistent: bool,
     ) -> ClientAction {
-        let mut lists = Vec::new();
-        for observed in seen {
-            match decode(observed) {
-                Ok(list) => lists.push(list),
-                Err(reason) => return ClientAction::Broken(reason),
-            }
-        }
+        let lists: Vec<_> = match seen.iter().map(decode).collect() {
+            Ok(lists) => lists,
+            Err(reason) => return ClientAction::Fail(reason),
+        };
+        let elements: Vec<_> = appends.iter().map(|appends| appends.then(|| self.next_element())).collect();
         let Some(ActiveTransaction { ticket: Ticket::Lists(ticket), items, job, .. }) = &self.open else {
             return ClientAction::Done;
         };
+
         for ((item, list), observed) in items.iter().zip(&lists).zip(seen) {
-            let (key, seen) = (item.key.clone(), list.clone());
-            self.log.saw_version(&key, observed.version, seen.len());
-            self.log.step(ticket, Step::Read { key, seen });
+            self.log.saw_version(&item.key, observed.version, list.len());
+            self.log.step(ticket, Step::Read { key: item.key.clone(), seen: list.clone() });
         }
-        let mut values: Vec<Option<Bytes>> = Vec::new();
-        for ((item, list), append) in items.iter().zip(&mut lists).zip(appends) {
-            if !append {
-                values.push(None);
-                continue;
+        let mut values = Vec::new();
+        for ((item, list), element) in items.iter().zip(lists).zip(elements) {
+            if let Some(element) = element {
+                self.log.step(ticket, Step::Append { key: item.key.clone(), element });
             }
-            self.elements += 1;
-            let element = Element(self.number as u64 * 100_000 + self.elements);
-            let key = item.key.clone();
-            self.log.step(ticket, Step::Append { key, element });
-            list.push(element);
-            values.push(Some(encode(list)));
+            values.push(element.map(|element| encode(&[list, vec![element]].concat())));
         }
-        let reads_only = values.iter().all(Option::is_none);
-        if reads_only && consistent {
-            return self.end(now, TransactionOutcome::Committed);
-        }
+
         match values.as_slice() {
-            [Some(value)] if job.is_plain() => self.write_plainly(now, &seen[0], value.clone()),
-            _ => self.commit(now, seen, values, tested),
+            _ if consistent && !appends.contains(&true) => self.end(now, TransactionOutcome::Committed),
+            [Some(value)] if job.is_plain() => self.write_without_coordinator(now, &seen[0], value.clone()),
+            _ => self.commit(now, seen, values, uses_conditions),
         }
     }
 
-    fn has_read_balances(&mut self, now: Time, seen: &[Observed], amount: i64) -> ClientAction {
+    fn transfer(&mut self, now: Time, seen: &[Observed], amount: i64) -> ClientAction {
         let (Some(from), Some(to)) = (balance(&seen[0]), balance(&seen[1])) else {
-            return ClientAction::Broken("an opened account has no balance".into());
+            return ClientAction::Fail("an opened account has no balance".into());
         };
         if from < amount {
             return self.end(now, TransactionOutcome::Failed);
@@ -91,7 +83,7 @@ impl Client {
             return ClientAction::Done;
         };
         let absent = vec![Observed::default(); open.items.len()];
-        let value = Bytes::from(crate::sim::transactions::workload::OPENING.to_string());
+        let value = Bytes::from(OPENING_BALANCE.to_string());
         let values = vec![Some(value); open.items.len()];
         self.commit(now, &absent, values, true)
     }

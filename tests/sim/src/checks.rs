@@ -1,0 +1,13 @@
+//! The checks that all workloads share.
+//!
+//! The [`invariants`] must hold after every iteration of a node's event loop. [`recovery`] checks progress after all
+//! faults have ended. Finally, [`history`] examines the responses to clients and the data on the [`disks`].
+
+pub mod disks;
+pub mod history;
+pub mod invariants;
+pub mod recovery;
+
+mod distance;
+mod elections;
+mod expiry;

@@ -1,0 +1,98 @@
+//! The kinds of runs that the program `sim` offers.
+
+use super::{SeedReport, run};
+use crate::plan::features::Features;
+use crate::plan::{PlanOptions, Profile, Workload};
+use fulcrum_types::Mode;
+
+/// A kind of run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(clap::ValueEnum, strum::Display, strum::EnumString, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Kind {
+    /// Single keys in any ordered mode.
+    #[default]
+    Default,
+    /// Single keys in `raft`.
+    Raft,
+    /// Single keys in `paxos`.
+    Paxos,
+    /// Coordinators, and clients that commit transactions over several groups.
+    Transactions,
+    /// Ranges, counters and locks, with transactions and slot moves.
+    Applications,
+    /// Keyspaces that grow and shrink, so that slots move between groups.
+    Moves,
+    /// A `leaderless` keyspace.
+    Leaderless,
+}
+
+impl Kind {
+    /// Returns how many seeds of this kind `sim --all-kinds` runs for each of `--seeds`.
+    #[must_use]
+    pub fn weight(self) -> u64 {
+        match self {
+            // These runs are short, and a rare order of events needs more of them.
+            Kind::Moves => 10,
+            Kind::Applications => 2,
+            _ => 1,
+        }
+    }
+
+    /// Runs one seed. The kind replaces the workload of `options`, and its mode if the kind has one.
+    #[must_use]
+    pub fn run(self, seed: u64, options: PlanOptions, trace: bool) -> SeedReport {
+        let run_cluster = |workload, mode| run(seed, PlanOptions { workload, mode, ..options }, trace);
+        match self {
+            Kind::Default => run_cluster(Workload::SingleKeys, options.mode),
+            Kind::Raft => run_cluster(Workload::SingleKeys, Some(Mode::Raft)),
+            Kind::Paxos => run_cluster(Workload::SingleKeys, Some(Mode::Paxos)),
+            Kind::Transactions => run_cluster(Workload::Transactions, options.mode),
+            Kind::Applications => run_cluster(Workload::Applications, options.mode),
+            Kind::Moves => run_cluster(Workload::Moves, options.mode),
+            Kind::Leaderless => run_cluster(Workload::SingleKeys, Some(Mode::Leaderless)),
+        }
+    }
+}
+
+/// Everything that determines one run.
+#[derive(Clone, Copy, Debug)]
+pub struct SeedRun {
+    /// The kind.
+    pub kind: Kind,
+    /// The seed.
+    pub seed: u64,
+    /// The mode, the profile and the forced features.
+    pub options: PlanOptions,
+}
+
+impl SeedRun {
+    /// Runs the seed.
+    #[must_use]
+    pub fn execute(&self, trace: bool) -> SeedReport {
+        self.kind.run(self.seed, self.options, trace)
+    }
+
+    /// Returns the command that replays the run with its trace.
+    #[must_use]
+    pub fn command(&self) -> String {
+        let PlanOptions { mode, profile, with, without, .. } = self.options;
+        let mut command = format!("cargo xtask sim --kind {} --seed {} --trace", self.kind, self.seed);
+        if let Some(mode) = mode {
+            command += &format!(" --mode {mode}");
+        }
+        if profile != Profile::Mixed {
+            command += &format!(" --profile {profile}");
+        }
+
+        if without == with.complement() {
+            return format!("{command} --only '{with}'");
+        }
+        for (flag, features) in [("with", with), ("without", without)] {
+            if features != Features::default() {
+                command += &format!(" --{flag} {features}");
+            }
+        }
+        command
+    }
+}

@@ -1,0 +1,283 @@
+//! The rare situations that runs count. A check proves little if no run reaches the situation that it is about.
+
+/// A rare situation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Situation {
+    // The network.
+    /// The network lost a message.
+    MessageLost,
+    /// The network duplicated a message.
+    MessageDuplicated,
+    /// A partition dropped a message.
+    MessageDroppedByPartition,
+    /// A node could not connect to a stopped peer.
+    ConnectionRefused,
+    /// A node could not connect to a running peer.
+    ConnectionToLiveNodeClosed,
+
+    // Nodes and their disks.
+    /// An iteration of an event loop stalled after it had read the clock.
+    IterationStalled,
+    /// A crash lost batches that were not synced.
+    UnsyncedBatchesLost,
+    /// A node received an older copy of its disk.
+    OlderDisk,
+    /// The real storage engine recovered after a crash.
+    EngineRecovered,
+    /// A node crashed while its disk was writing.
+    CrashDuringSync,
+    /// A node crashed while its disk was idle.
+    CrashWithIdleDisk,
+    /// A primary crashed.
+    CrashAsPrimary,
+    /// A primary crashed before it was ready.
+    CrashDuringTakeover,
+    /// A backup crashed.
+    CrashAsBackup,
+    /// A learner crashed.
+    CrashAsLearner,
+    /// A leaderless replica crashed.
+    CrashAsPeer,
+    /// A primary crashed while it sent a snapshot.
+    CrashWhileSendingSnapshot,
+
+    // The metadata store.
+    /// A node got no response to a compare-and-swap.
+    SwapWithUnknownOutcome,
+    /// The store applied such a compare-and-swap.
+    SwapAppliedWithoutResponse,
+    /// A group got its first members.
+    FirstStart,
+    /// A replica joined an in-sync set.
+    Admission,
+    /// A replica left an in-sync set.
+    Eviction,
+    /// The store recorded a new primary.
+    Promotion,
+    /// The store recorded the configuration of a voting group.
+    VotingConfigurationRecorded,
+    /// A node started from its copy of the metadata.
+    StartWithoutStore,
+    /// A process took a newer map from another one.
+    MapFromPeer,
+    /// A voting group failed over while the store was unreachable.
+    FailoverWithoutStore,
+
+    // Ordered groups.
+    /// A replica changed its role.
+    RoleChange,
+    /// A primary began to serve.
+    Takeover,
+    /// A voting group elected a primary.
+    Election,
+    /// A voting group added or removed a voter.
+    VoterChange,
+    /// The winner of a `paxos` election fetched entries that it lacked.
+    Fetch,
+    /// A failover in `async` opened a loss certificate.
+    LossCertificate,
+    /// A replica recorded entries that a failover had lost.
+    DivergenceRecorded,
+    /// It did so after an election with a voter that had not verified its log.
+    DivergenceAfterUnverifiedElection,
+    /// A primary began to send a snapshot.
+    SnapshotSent,
+    /// A replica installed a snapshot.
+    SnapshotInstalled,
+    /// A replica began to rebuild its state.
+    ReplicaRebuilt,
+    /// A replica took a new data id.
+    NewDataId,
+    /// A scrub found a range equal on two replicas.
+    RangeCompared,
+    /// A node acknowledged the heartbeat of quiescent groups.
+    NodeHeartbeatAcknowledged,
+    /// The store took over the elections of a group.
+    ChangedToSync,
+    /// A frozen voter cancelled a change to `sync`.
+    ChangeToSyncCancelled,
+
+    // Lasting faults.
+    /// All groups served and ended their repairs while a node was faulty.
+    LiveWithLastingFaults,
+    /// They did so with a node that sends to the store, but hears no response.
+    LiveWithoutStoreResponses,
+    /// A slot move ended while a node was faulty.
+    MovedWithLastingFaults,
+    /// All transactions were resolved while a node was faulty.
+    ResolvedWithLastingFaults,
+
+    // Single keys and watches.
+    /// Several writes reached a node as one request.
+    WritesCoalesced,
+    /// One write of such a request failed.
+    CoalescedWriteFailed,
+    /// A node rejected such a request, and its writes were sent separately.
+    CoalescedRequestSplit,
+    /// A watch received a response.
+    WatchStep,
+    /// A watch skipped entries that all replicas had compacted.
+    WatchSkippedEntries,
+    /// A watch started again, because a failover had lost changes that it had reported.
+    WatchRestarted,
+
+    // Transactions.
+    /// A coordinator crashed.
+    CoordinatorCrashed,
+    /// A request waited for a lock.
+    LockWait,
+    /// Such a wait timed out.
+    LockTimeout,
+    /// A group resolved an in-doubt transaction by itself.
+    ResolvedWithoutCoordinator,
+    /// The validation of a consistent read failed.
+    ConsistentReadRestarted,
+    /// A client used one id for two transactions.
+    IdUsedTwice,
+    /// A client disconnected during a commit.
+    DisconnectDuringCommit,
+    /// A coordinator answered a commit that its client already knew as committed.
+    CommitRepeatedAfterResponse,
+    /// A coordinator repeated increments after a lock conflict.
+    InternalAttemptRepeated,
+    /// The internal attempts ended with an abort of the client's id.
+    InternalAttemptsAborted,
+    /// The abort of the client's id found the commit of an earlier request.
+    EarlierAttemptCommitted,
+    /// A read asked for read locks.
+    ReadLocksRequested,
+    /// A read asked for limited read locks.
+    LimitedReadLocksRequested,
+    /// A commit had a part with limited locks.
+    LimitedCommit,
+    /// A greedy reader got at least two turns of limited read locks.
+    TurnsMeasured,
+    /// A write waited for overlapping limited commits, and succeeded.
+    WriteDelayedByLimitedCommits,
+
+    // Backups.
+    /// A backup read a whole cut.
+    CutRead,
+    /// That cut omitted some groups.
+    PartialCutRead,
+    /// A cut failed.
+    CutFailed,
+    /// A backup could not read its cut.
+    CutAbandoned,
+    /// A second cut competed with that of a backup.
+    CompetingCut,
+    /// A backup looked up the decision of an intent.
+    CutWithIntent,
+    /// A cut lacked the home group of an intent.
+    CutWithoutHomeGroup,
+    /// The home group could not tell whether a cut contains a transaction.
+    CutWithUndeterminedTransaction,
+    /// A cut had a slot twice or not at all.
+    CutBetweenOwners,
+
+    // Applications.
+    /// An application wrote one item without a coordinator.
+    SingleWrite,
+    /// An application committed only writes.
+    CommitWithoutReads,
+    /// An application committed writes after reading ranges.
+    CommitWithRanges,
+    /// An application validated the ranges that it had read.
+    ReadOnlyCommitWithRanges,
+    /// An application read several ranges at one moment.
+    ConsistentReadOfRanges,
+    /// An application transferred between two counters.
+    TransferByIncrements,
+    /// An application acquired a lock.
+    LockAcquired,
+    /// It renewed the lease.
+    LeaseRenewed,
+    /// It released the lock.
+    LockReleased,
+    /// It committed with the token of its lock.
+    FencedCommit,
+    /// A group refused the token of an expired lock.
+    OldTokenRefused,
+    /// A lock was taken, or a counter was at its bound.
+    LockOrBoundRefused,
+    /// Replicated time was wrong by more than 500 ms.
+    ReplicatedTimeFarOff,
+
+    // Slot moves.
+    /// The operator added groups to a keyspace.
+    ScaleUp,
+    /// The operator removed groups from a keyspace.
+    ScaleDown,
+    /// A driver claimed a move.
+    MoveClaimed,
+    /// The map recorded the seal of a batch of slots.
+    BatchSealedInMap,
+    /// The map gave a batch of slots to the destination.
+    BatchDecided,
+    /// A move finished, and all its slots have a new owner.
+    MoveFinished,
+    /// A move ended after it was cancelled.
+    MoveCancelled,
+    /// A driver cancelled its move.
+    MoveCancelledByDriver,
+    /// A driver got no response from the store.
+    MoveChangeWithUnknownOutcome,
+    /// Two drivers worked on one move.
+    TwoDrivers,
+    /// A request of a driver arrived again.
+    DriverRequestDuplicated,
+    /// A fault that a test had scheduled hit a move.
+    ScriptedMoveFault,
+    /// The operator removed a retired group.
+    GroupRemoved,
+    /// A key with a value changed its owner.
+    KeyMoved,
+    /// A group answered a retry with an outcome that another group had recorded.
+    RetryAnsweredFromMovedOutcome,
+    /// A coordinator planned a commit again after `WrongGroup`.
+    CommitPlannedAgain,
+    /// A commit had another home group than an earlier request with its id.
+    CommitAtNewHome,
+    /// A call went to the new owner of a home slot.
+    CallFollowedHomeSlot,
+
+    // Leaderless groups.
+    /// A read returned several values of a key.
+    ReadWithSiblings,
+    /// A replica rejected a write, because its key had too many values.
+    TooManySiblings,
+    /// A client repeated a write whose outcome was unknown.
+    WriteRepeated,
+    /// The network delivered an acknowledged write again.
+    LateDuplicate,
+    /// A read stated a staleness bound that repair had proved.
+    BoundProvedByRepair,
+    /// Placement replaced a replica.
+    ReplicaReplaced,
+    /// A replica discarded its data.
+    DataDiscarded,
+    /// A group stopped, because too many members had lost their data.
+    MembersLostData,
+    /// An operator forced the start of a group.
+    ForcedStart,
+}
+
+impl Situation {
+    /// Returns whether `sim --require-all` passes without this situation.
+    #[must_use]
+    pub fn is_optional(self) -> bool {
+        let needs_a_test = [Self::EngineRecovered, Self::ScriptedMoveFault];
+        let too_rare = [
+            Self::DivergenceAfterUnverifiedElection,
+            Self::WatchRestarted,
+            Self::CutWithUndeterminedTransaction,
+            Self::BatchSealedInMap,
+            Self::MoveCancelledByDriver,
+            Self::TooManySiblings,
+            Self::MembersLostData,
+        ];
+        needs_a_test.contains(&self) || too_rare.contains(&self)
+    }
+}

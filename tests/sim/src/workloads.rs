@@ -1,0 +1,8 @@
+//! The simulated clients. Each [`Workload`](crate::plan::Workload) has a module, and so has the mode `leaderless`.
+
+pub mod applications;
+pub mod leaderless;
+pub mod moves;
+pub mod single_keys;
+pub mod transactions;
+pub mod watches;

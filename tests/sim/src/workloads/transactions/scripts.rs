@@ -1,0 +1,79 @@
+//! Calls of scripts to coordinators.
+
+use super::TransactionEvent;
+use super::actions::BackgroundCall;
+use super::workload::{Call, CoordinatorRequest};
+use crate::environment::time::{MS, Time};
+use crate::world::{SCRIPT_TIMEOUT, World};
+use bytes::Bytes;
+use fulcrum_two_phase::{PlannedRead, Reply};
+use fulcrum_types::{Participant, RangeRead, RangeRows, RequestError, TransactionId};
+
+/// How long a script waits beyond its deadline, so that a response sent right at the deadline still arrives.
+const LINGER: Time = 100 * MS;
+
+/// A script's call in flight.
+#[derive(Debug)]
+pub struct ScriptCall {
+    coordinator: usize,
+    incarnation: u64,
+    attempt: u64,
+    until: Time,
+}
+
+impl World {
+    /// Calls a coordinator and waits. Returns `None` if no response arrives.
+    pub fn call_from_script(
+        &mut self,
+        coordinator: usize,
+        request: CoordinatorRequest,
+    ) -> Option<Result<Reply, RequestError>> {
+        let call = self.begin_script_call(coordinator, request, SCRIPT_TIMEOUT);
+        self.await_script_response(&call)
+    }
+
+    /// Reads the keys with a prefix for a transaction.
+    ///
+    /// # Errors
+    /// The coordinator returned no rows.
+    pub fn read_prefix_from_script(
+        &mut self,
+        coordinator: usize,
+        id: TransactionId,
+        participant: Participant,
+        prefix: Bytes,
+    ) -> Result<RangeRows, String> {
+        let ranges = vec![RangeRead { prefix, ..RangeRead::default() }.query()];
+        let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges }];
+        match self.call_from_script(coordinator, CoordinatorRequest::Read { id, parts, consistent: false }) {
+            Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),
+            other => Err(format!("no rows: {other:?}")),
+        }
+    }
+
+    /// Calls a coordinator without waiting.
+    pub fn begin_script_call(&mut self, coordinator: usize, request: CoordinatorRequest, timeout: Time) -> ScriptCall {
+        let attempt = self.transactions.register_background(BackgroundCall::Script);
+        self.transactions.script_response = None;
+        let call = Call { client: 0, attempt, timeout, request };
+        self.schedule_transaction_event(self.now + MS, TransactionEvent::Call(coordinator, Box::new(call)));
+
+        let incarnation = self.transactions.coordinators[coordinator].incarnation;
+        ScriptCall { coordinator, incarnation, attempt, until: self.now + timeout + LINGER }
+    }
+
+    /// Waits for the response to the last call. Returns `None` if no response arrives.
+    pub fn await_script_response(&mut self, call: &ScriptCall) -> Option<Result<Reply, RequestError>> {
+        while self.now < call.until && self.transactions.script_response.is_none() && self.failure.is_none() {
+            self.run_until(self.now + MS);
+            if !self.transactions.coordinators[call.coordinator].is_running(call.incarnation) {
+                // Responses that the coordinator sent before its crash still arrive.
+                self.run_until(self.now + 10 * MS);
+                break;
+            }
+        }
+
+        self.transactions.background.remove(&call.attempt);
+        self.transactions.script_response.take()
+    }
+}
