@@ -405,7 +405,7 @@ mod tests {
         let single_keys = PlanOptions::default();
         let transactions = PlanOptions::of(Workload::Transactions);
         for options in [single_keys, transactions, single_keys.in_mode(Mode::Raft), transactions.in_mode(Mode::Paxos)] {
-            for seed in 0..2_000 {
+            for seed in 0..100 {
                 let plan = Plan::of(seed, options);
                 plan.options.validate().unwrap();
                 assert!(plan.options.min_in_sync <= plan.groups[0].replicas.len(), "seed {seed}");

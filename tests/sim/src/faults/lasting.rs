@@ -6,8 +6,8 @@
 //! cut in one or both directions. Each of these [checks] must then pass within the time limit for a recovery:
 //!
 //! 1. Every slot move ends.
-//! 2. For 2 s, every group accepts writes and reads at its strongest level. Every repair has ended, at each replica that
-//!    can work with the serving ones.
+//! 2. For 2 s, every group accepts writes and reads at its strongest level. Every repair has ended, at each replica
+//! that can work with the serving ones.
 //! 3. A transaction over all groups commits. The groups resolve all transactions, also those of dead coordinators.
 //!
 //! | mode | the core has |

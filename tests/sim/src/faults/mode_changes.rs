@@ -28,7 +28,8 @@ impl World {
         let records: Vec<_> = groups.iter().map(|group| self.metadata.read(*group).clone()).collect();
         keyspace.continue_alter(&records);
         if keyspace != before && self.now >= self.metadata.outage_until {
-            let (mut map, alteration) = (ClusterMap::clone(&self.plan.map), keyspace.alteration.clone());
+            let mut map = ClusterMap::clone(&self.plan.map);
+            let alteration = keyspace.alteration.clone();
             map.insert_keyspace(keyspace);
             self.store_map(map, || format!("{KEYSPACE} changes: {alteration:?}"));
         }
@@ -64,7 +65,8 @@ impl World {
         }
         let primary = self.newest_configuration(group).primary;
         let primary = primary.filter(|node| frozen.contains(node) && self.fault_rng.percent(60));
-        let (target, lasts) = (primary.unwrap_or(voter), self.fault_rng.range(MS, 2 * SEC));
+        let target = primary.unwrap_or(voter);
+        let lasts = self.fault_rng.range(MS, 2 * SEC);
         if self.plan.faults.contains(&Fault::Crash) {
             self.power_off(target, lasts)
         } else {

@@ -1,8 +1,8 @@
 //! Simulation of applications that use ranges, counters and locks, during failovers and slot moves.
 //!
-//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves](crate::workloads::moves). **Simulated:** the
-//! clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own clock, so only the
-//! servers protect a lock.
+//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves](crate::workloads::moves).
+//! **Simulated:** the clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own
+//! clock, so only the servers protect a lock.
 //!
 //! **Faults:** those of both kinds of runs, except jumps of wall clocks. In addition, some calls of coordinators start
 //! late, so that transactions stay prepared for longer and groups validate at different times. Clients lose a fifth of

@@ -1,6 +1,7 @@
 //! Simulation of slot moves: keyspaces grow and shrink while clients work and faults occur.
 //!
-//! **Real code:** the driver (`fulcrum_replication::slot_move::Driver`), the changes of the cluster map, and both groups of a move.
+//! **Real code:** the driver (`fulcrum_replication::slot_move::Driver`), the changes of the cluster map, and both
+//! groups of a move.
 //! **Simulated:** the operator and the delivery of maps (`maps`), the process around each driver ([`drivers`]), and
 //! clients that send batches and scans (`batches`). The other simulated clients route each attempt by their own map.
 //!

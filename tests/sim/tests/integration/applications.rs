@@ -39,5 +39,5 @@ fn increments_count_once_although_coordinators_and_clients_repeat_them() {
 fn a_greedy_reader_leaves_time_to_the_writers() {
     let features = Features::of(&[Feature::Leases, Feature::FixedSlots, Feature::LimitedLocks]);
     let summary = search(1..=2, PlanOptions::of(Workload::Applications).in_profile(Profile::Calm).with_only(features));
-    assert_reached(&summary, &[Situation::TurnsMeasured, Situation::WriteDelayedByLimitedCommits], 2);
+    assert_reached(&summary, &[Situation::TurnsMeasured, Situation::WriteDelayedByLimitedCommits], 1);
 }

@@ -44,7 +44,8 @@ fn count(report: &SeedReport, situation: Situation) -> usize {
 
 /// Runs one row and checks it.
 fn run_row(mut plan: Plan, row: ScriptedFault) -> SeedReport {
-    let (mode, script) = (plan.mode, script(row));
+    let mode = plan.mode;
+    let script = script(row);
     plan.moves.as_mut().unwrap().script.clone_from(&script);
     let report = run_plan(plan, false);
     assert_eq!(report.failure, None, "{row:?} in {mode}");
@@ -70,7 +71,8 @@ fn run_rows(fault: MoveFault, modes: &[Mode]) -> Vec<SeedReport> {
     let reports: Vec<SeedReport> = rows.iter().map(|(plan, row)| run_row(Plan::clone(plan), *row)).collect();
     let sum = |situation| reports.iter().map(|report| count(report, situation)).sum::<usize>();
     let lost: u64 = reports.iter().map(|report| report.lost).sum();
-    let (finished, cancelled) = (sum(Situation::MoveFinished), sum(Situation::MoveCancelled));
+    let finished = sum(Situation::MoveFinished);
+    let cancelled = sum(Situation::MoveCancelled);
     println!("{fault:?}: {} runs, {finished} finished, {cancelled} cancelled, {lost} async writes lost", rows.len());
     reports
 }

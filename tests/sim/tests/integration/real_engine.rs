@@ -1,5 +1,5 @@
-//! Runs the simulation with the real storage engine on a simulated file system. `ENGINE_SEEDS=0..1000` selects the seeds
-//! of each kind of run.
+//! Runs the simulation with the real storage engine on a simulated file system. `ENGINE_SEEDS=0..1000` selects the
+//! seeds of each kind of run.
 
 use crate::searches::{MODES, in_mode, search_plans, seeds};
 use fulcrum_sim::environment::host::Engine;

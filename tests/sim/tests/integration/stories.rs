@@ -109,7 +109,8 @@ fn world_with_delay(mode: Mode, one_way: (Time, Time), quiescence: bool) -> Worl
 
 /// Kills the primary, and returns the time until its successor is ready.
 fn failover_time(world: &mut World) -> Time {
-    let (old, killed) = (primary(world), world.now);
+    let old = primary(world);
+    let killed = world.now;
     world.power_off(old, SEC);
     world.close_connections_to(old);
     let serves =
@@ -141,12 +142,15 @@ fn far_replicas_keep_their_lease_become_quiescent_and_elect_a_successor() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
         let mut world = world_with_delay(mode, (70 * MS, 95 * MS), true);
         world.run_until(world.now + 2 * SEC);
-        let (old, mut quiescent, mut leased) = (primary(&world), 0, 0);
+        let old = primary(&world);
+        let mut quiescent = 0;
+        let mut leased = 0;
         world.has_load = false;
         for _ in 0..600 {
             world.run_until(world.now + 10 * MS);
             let host = world.hosts.get_mut(&old).unwrap();
-            let (now, node) = (host.now(world.now), host.node.as_mut().unwrap());
+            let now = host.now(world.now);
+            let node = host.node.as_mut().unwrap();
             node.update_quiescent(now);
             quiescent += node.status().quiescent;
             leased += usize::from(node.group_status(GROUP, now).unwrap().lease_left.is_some());

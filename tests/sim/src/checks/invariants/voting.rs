@@ -105,7 +105,8 @@ impl Voting {
     }
 
     fn check_primary(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
-        let (epoch, leads) = (status.epoch, status.role == Role::Primary);
+        let epoch = status.epoch;
+        let leads = status.role == Role::Primary;
         let known = self.primaries.remove(&(group, node));
         if let Some(old) = known.filter(|known| !leads || known.epoch != epoch) {
             self.ended.insert((group, old.epoch));
@@ -206,7 +207,8 @@ mod tests {
     fn a_replica_votes_once_per_epoch_and_durably() {
         let mut seen = Voting::default();
         let mut votes = |epoch, candidate, on_disk: (u64, u64)| {
-            let (voter, on_disk) = (Member::new(3, 3), (Epoch(on_disk.0), NodeId(on_disk.1)));
+            let voter = Member::new(3, 3);
+            let on_disk = (Epoch(on_disk.0), NodeId(on_disk.1));
             seen.check_vote(GROUP, Epoch(epoch), (voter, NodeId(candidate)), Some(on_disk))
         };
         assert_eq!(votes(2, 1, (2, 1)), Ok(()));

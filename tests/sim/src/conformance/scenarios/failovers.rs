@@ -43,7 +43,8 @@ fn certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String>
     let certificates = world.hosts[&node].node.as_ref()?.certificates().ok()?;
     let mut diverged = certificates.iter().flat_map(|certificate| &certificate.diverged);
     let record = diverged.find(|record| record.entries.iter().any(|entry| entry.position == lost))?;
-    let (from, to) = (record.old_epoch, record.new_epoch);
+    let from = record.old_epoch;
+    let to = record.new_epoch;
     Some(format!("loss certificate on {node}: the failover from {from} to {to} lost entry {lost}"))
 }
 
@@ -79,7 +80,8 @@ pub(super) fn old_value(stage: &mut Stage) -> Outcome {
 
 /// The primary crashes while no node reaches the metadata store.
 pub(super) fn store_outage(stage: &mut Stage) -> Outcome {
-    let (old, backup) = (stage.primary()?, stage.last_backup()?);
+    let old = stage.primary()?;
+    let backup = stage.last_backup()?;
     stage.log("the metadata store fails");
     stage.world.metadata.is_unreachable = true;
     stage.crash(old);
@@ -94,7 +96,8 @@ pub(super) fn store_outage(stage: &mut Stage) -> Outcome {
 
 /// Two of a group's four replicas crash at once. Groups have four replicas while one replica is being replaced.
 pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
-    let (old, backup) = (stage.primary()?, stage.last_backup()?);
+    let old = stage.primary()?;
+    let backup = stage.last_backup()?;
     let left = stage.others(old)[0];
     stage.crash(old);
     stage.crash(backup);
@@ -110,7 +113,8 @@ pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
 
 /// Delays every vote until the candidate has begun its next election. No message is lost.
 pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
-    let (old, backup) = (stage.primary()?, stage.last_backup()?);
+    let old = stage.primary()?;
+    let backup = stage.last_backup()?;
     // Delay messages by at least 2 ms, so that they are still queued when `delay_votes` inspects the queue.
     stage.world.network.quality = Quality { delay_min: 2 * MS, delay_max: 4 * MS, ..Quality::GOOD };
     stage.crash(old);

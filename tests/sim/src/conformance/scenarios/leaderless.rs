@@ -122,10 +122,13 @@ pub(super) static ALL: [Scenario; 14] = [
 impl Stage {
     /// Prints the group, and writes the first value.
     pub(super) fn start_leaderless(&mut self) -> Result<(), String> {
-        let (plan, group) = (&self.world.plan, &self.world.plan.groups[0]);
+        let plan = &self.world.plan;
+        let group = &self.world.plan.groups[0];
         let options = &plan.map.keyspaces()[&group.keyspace].options;
         let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
-        let (conflicts, w, r) = (options.conflicts, options.write_quorum, options.read_quorum);
+        let conflicts = options.conflicts;
+        let w = options.write_quorum;
+        let r = options.read_quorum;
         let line = format!("g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}", nodes.join(" "));
         self.lines.push(line);
         self.write(N1, "1")?;
@@ -146,7 +149,8 @@ impl Stage {
             Ok(Answer::Objects(objects)) if objects.len() == 1 => objects[0].context.clone(),
             other => return Err(format!("a read at {node} failed: {other:?}")),
         };
-        let (since, key) = (self.world.now, self.key(0));
+        let since = self.world.now;
+        let key = self.key(0);
         let request = format!("{}, with that context", describe_write(&key, value, node));
         let op = WriteOp::new(key, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
         let response = self.retry_until_done(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
@@ -184,7 +188,8 @@ fn missed_write(stage: &mut Stage) -> Outcome {
     let Err(illegal @ RequestError::IllegalLevel { .. }) = stage.try_read(N1, Level::Linearizable, None) else {
         return Err("a linearizable read was not rejected, although the mode cannot promise it".into());
     };
-    let (answered, code) = (receipt.acknowledged_by.len(), illegal.code());
+    let answered = receipt.acknowledged_by.len();
+    let code = illegal.code();
     Ok((value != "2").then(|| Anomaly {
         what: format!("another client reads {value} after the write of 2 was acknowledged"),
         reported_by: format!("receipt: {answered} replica has answered; {code} for linearizable reads"),

@@ -7,7 +7,8 @@ use fulcrum_types::Level;
 
 /// A client reads at a backup that is partitioned from its primary.
 pub(super) fn stale_read(stage: &mut Stage) -> Outcome {
-    let (primary, backup) = (stage.primary()?, stage.last_backup()?);
+    let primary = stage.primary()?;
+    let backup = stage.last_backup()?;
     stage.isolate(backup);
     stage.write(primary, "2")?;
     let acknowledged = stage.world.now;
@@ -43,7 +44,8 @@ pub(super) fn minority_side(stage: &mut Stage) -> Outcome {
 /// The primary crashes. Of the other four replicas, only one (the hub) still reaches the rest. The hub lacks the last
 /// write.
 pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
-    let (old, hub) = (stage.primary()?, stage.last_backup()?);
+    let old = stage.primary()?;
+    let hub = stage.last_backup()?;
     stage.cut(old, hub);
     stage.log(format!("the link between {old} and {hub} fails"));
     // Ignore the result. In `sync` mode, the write never completes: the primary waits for an acknowledgement from the

@@ -56,7 +56,8 @@ impl Stage {
         let primary = self.primary()?;
         for group in &self.world.plan.groups {
             let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
-            let (mode, min_in_sync) = (self.world.plan.mode, self.world.plan.options.min_in_sync);
+            let mode = self.world.plan.mode;
+            let min_in_sync = self.world.plan.options.min_in_sync;
             let line = format!("{}: {mode}, replicas {}, min_in_sync {min_in_sync}", group.group, nodes.join(" "));
             self.lines.push(line);
         }
@@ -132,7 +133,8 @@ impl Stage {
 
     /// Blocks the link between two nodes in both directions.
     pub(super) fn cut(&mut self, a: NodeId, b: NodeId) {
-        let (a, b) = (Endpoint::Node(a), Endpoint::Node(b));
+        let a = Endpoint::Node(a);
+        let b = Endpoint::Node(b);
         self.world.network.partition(a, b);
         self.world.network.partition(b, a);
     }
@@ -142,7 +144,8 @@ impl Stage {
         for other in self.others(node) {
             self.cut(node, other);
         }
-        let (end, store) = (Endpoint::Node(node), Endpoint::Metadata);
+        let end = Endpoint::Node(node);
+        let store = Endpoint::Metadata;
         self.world.network.partition(end, store);
         self.world.network.partition(store, end);
         self.log(format!("{node} reaches only its clients"));
@@ -224,7 +227,8 @@ impl Stage {
 
     /// Writes to the key of a group until the write succeeds.
     pub(super) fn write_to(&mut self, group: usize, node: NodeId, value: &str) -> Result<Receipt, String> {
-        let (since, key) = (self.world.now, self.key(group));
+        let since = self.world.now;
+        let key = self.key(group);
         let response = self.retry_until_done(group, node, &put(key.clone(), value));
         self.report(since, &describe_write(&key, value, node), &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
@@ -238,7 +242,8 @@ impl Stage {
 
     /// Sends one write to a group, and returns the response.
     pub(super) fn try_write_to(&mut self, group: usize, node: NodeId, value: &str, timeout: Time) -> Response {
-        let (since, key) = (self.world.now, self.key(group));
+        let since = self.world.now;
+        let key = self.key(group);
         let response = self.send(group, node, put(key.clone(), value), timeout);
         self.report(since, &describe_write(&key, value, node), &describe_response(&response));
         response
@@ -246,7 +251,8 @@ impl Stage {
 
     /// Returns the time that a write to the first group takes. Prints nothing.
     pub(super) fn time_write(&mut self, node: NodeId, value: &str) -> Result<Time, String> {
-        let (since, operation) = (self.world.now, put(self.key(0), value));
+        let since = self.world.now;
+        let operation = put(self.key(0), value);
         let response = self.retry_until_done(0, node, &operation);
         response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(self.world.now - since)
@@ -254,7 +260,8 @@ impl Stage {
 
     /// Reads the key of the first group. `seen` is the position in the client's session token.
     pub(super) fn try_read(&mut self, node: NodeId, level: Level, seen: Option<LogPosition>) -> Response {
-        let (since, key) = (self.world.now, self.key(0));
+        let since = self.world.now;
+        let key = self.key(0);
         let session = if seen.is_some() { ", with its session token" } else { "" };
         let request = format!("client reads {} at {node}, level {level}{session}", key.escape_ascii());
         let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![key])) };
@@ -279,7 +286,8 @@ impl Stage {
     /// Reads the keys with a prefix in the first group. Returns the check for the commit.
     pub(super) fn read_range(&mut self, client: &str, prefix: &str) -> Result<Bytes, String> {
         let id = self.next_transaction();
-        let (since, at) = (self.world.now, Participant::new(KEYSPACE, self.world.plan.groups[0].group));
+        let since = self.world.now;
+        let at = Participant::new(KEYSPACE, self.world.plan.groups[0].group);
         let found = self.world.read_prefix_from_script(0, id, at, prefix.to_owned().into())?;
         self.report(since, &format!("{client} reads the range {prefix}"), &format!("{} keys", found.rows.len()));
         Ok(found.check)

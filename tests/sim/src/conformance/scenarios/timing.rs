@@ -18,7 +18,8 @@ pub(super) const SLOW_PPM: i64 = -900_000;
 
 /// A backup is paused, as by SIGSTOP, while a client writes.
 pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {
-    let (primary, slow) = (stage.primary()?, stage.last_backup()?);
+    let primary = stage.primary()?;
+    let slow = stage.last_backup()?;
     stage.world.pause(slow, 3_600 * SEC);
     stage.log(format!("{slow} is paused; a client writes for {} s", WRITES_FOR / SEC));
     let until = stage.world.now + WRITES_FOR;

@@ -48,7 +48,9 @@ pub(super) fn describe_response(response: &Response) -> String {
         Some(bound) => format!("at most {} ms old ({})", bound.as_millis(), receipt.basis.name()),
         None => "of unknown age".to_owned(),
     };
-    let (value, achieved, role) = (describe_value(answer), receipt.achieved, receipt.role);
+    let value = describe_value(answer);
+    let achieved = receipt.achieved;
+    let role = receipt.role;
     let by = if receipt.mode.is_ordered() { format!("{role} {}", receipt.replica) } else { nodes };
     format!("{value}; receipt: {achieved}, {staleness}, by {by}")
 }

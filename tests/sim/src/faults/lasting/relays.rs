@@ -1,7 +1,7 @@
 //! The relays of a node whose links stay cut. A relay is a third node that both ends reach in both directions.
 //!
-//! The simulation replaces the probes that select a relay by their usual delay. Only runs with slot moves relay calls to
-//! the metadata store, because the protocol cores must not depend on that.
+//! The simulation replaces the probes that select a relay by their usual delay. Only runs with slot moves relay calls
+//! to the metadata store, because the protocol cores must not depend on that.
 
 use super::LastingFault;
 use crate::environment::network::Endpoint;

@@ -117,7 +117,8 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn new(seed: u64, mut rng: Rng) -> Self {
-        let (items, think_max) = (rng.one_of(&[2, 3]) * WIDTH, rng.one_of(&[30, 100]) * MS);
+        let items = rng.one_of(&[2, 3]) * WIDTH;
+        let think_max = rng.one_of(&[30, 100]) * MS;
         Self { seed, items, think_max, renewals: rng.one_of(&[10, 70]), rng, last_value: 0, last_written: 0 }
     }
 
@@ -169,7 +170,8 @@ impl Workload {
     fn writes(&mut self, count: u64) -> Vec<(Key, Write)> {
         let mut writes: Vec<(Key, Write)> = Vec::new();
         for _ in 0..count {
-            let (key, ttl) = (self.rng.index(self.items), self.rng.range(40, 120) * MS);
+            let key = self.rng.index(self.items);
+            let ttl = self.rng.range(40, 120) * MS;
             let write = match self.rng.below(4) {
                 0 => Write::Delete,
                 1 => self.put(None),
@@ -193,7 +195,8 @@ impl Workload {
             1 => Job { spans: self.spans(3), ..Job::statement(0..0) },
             2..6 => Job { situation: Some(Situation::CommitWithoutReads), writes: self.writes(2), ..Job::default() },
             _ => {
-                let (reads, writes) = (self.rng.range(1, 2), self.rng.range(1, 2));
+                let reads = self.rng.range(1, 2);
+                let writes = self.rng.range(1, 2);
                 Job {
                     situation: Some(Situation::CommitWithRanges),
                     spans: self.spans(reads),
@@ -206,7 +209,8 @@ impl Workload {
 
     fn reader_job(&mut self) -> Job {
         let mut spans = vec![self.span_around(self.last_written)];
-        let (more, writes) = (self.rng.one_of(&[0, 0, 1]), self.rng.one_of(&[0, 0, 0, 1]));
+        let more = self.rng.one_of(&[0, 0, 1]);
+        let writes = self.rng.one_of(&[0, 0, 0, 1]);
         spans.extend(self.spans(more));
         let situation = if writes == 0 { Situation::ReadOnlyCommitWithRanges } else { Situation::CommitWithRanges };
         let job =
@@ -230,7 +234,8 @@ impl Workload {
 
     fn holder_job(&mut self, lease: &mut Option<Lease>) -> Job {
         let Some(held) = lease else {
-            let (key, ttl) = (self.rng.one_of(&LOCKS), self.rng.range(100, 400) * MS);
+            let key = self.rng.one_of(&LOCKS);
+            let ttl = self.rng.range(100, 400) * MS;
             let job = Job::single(Situation::LockAcquired, key, self.put(Some(ttl)));
             return Job { guard: Some(Fact::is(key, None)), condition: Condition::Absent, ..job };
         };

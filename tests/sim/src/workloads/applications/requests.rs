@@ -96,7 +96,8 @@ impl ActiveJob {
         let count = if consistent { self.job.spans.len() } else { 1 };
         let mut groups: BTreeMap<Participant, (PlannedRead, Vec<usize>)> = BTreeMap::new();
         for (number, span) in self.job.spans.iter().enumerate().skip(self.reads.len()).take(count) {
-            let (participant, start) = (owner_of(map, workload, span.keys.start), workload.name_of(span.keys.start));
+            let participant = owner_of(map, workload, span.keys.start);
+            let start = workload.name_of(span.keys.start);
             let empty = PlannedRead { participant, seen: None, keys: Vec::new(), ranges: Vec::new() };
             let (part, numbers) = groups.entry(participant).or_insert((empty, Vec::new()));
             numbers.push(number);
@@ -123,7 +124,8 @@ impl ActiveJob {
     ) -> Result<Vec<Fact>, String> {
         let mut facts = Vec::new();
         for (numbers, part) in self.parts.iter().zip(parts) {
-            let (mut keys, mut ranges) = (part.observed.into_iter(), part.ranges.into_iter());
+            let mut keys = part.observed.into_iter();
+            let mut ranges = part.ranges.into_iter();
             for span in numbers.iter().map(|number| &self.job.spans[*number]) {
                 let key = span.keys.start;
                 if span.is_range {
@@ -145,7 +147,8 @@ impl ActiveJob {
         let id = self.commit.id;
         let op = WriteOp::new(workload.name_of(key), mutation_of(write));
         let op = WriteOp { condition: self.job.condition.clone(), ..op };
-        let (sequence, low_water) = (Sequence(1), Sequence(1));
+        let sequence = Sequence(1);
+        let low_water = Sequence(1);
         let idempotency = IdempotencyKey { client: id.client, sequence, issued_at_ms: id.begun_at_ms, low_water };
         Operation::Write(vec![WriteRequest::new(Some(idempotency), vec![op])])
     }
@@ -153,7 +156,8 @@ impl ActiveJob {
 
 impl World {
     pub(super) fn start_job(&mut self, number: usize, job: Job) {
-        let (map, workload) = (&self.plan.map, &self.applications.workload);
+        let map = &self.plan.map;
+        let workload = &self.applications.workload;
         let client = &mut self.applications.clients[number];
         // Each job has its own client id, so that its idempotency key never expires.
         let id = TransactionId::new(WALL_ORIGIN_MS + self.now / MS, (number as u64 + 1) << 32 | client.attempt, 1);
@@ -165,7 +169,9 @@ impl World {
             let condition = KeyCondition { key: workload.name_of(guard.key), condition: job.condition.clone() };
             commit.conditions.push(in_keyspace(map, guard.key, condition));
         }
-        let (reads, parts, until) = (Vec::new(), Vec::new(), self.now + READS_WITHIN);
+        let reads = Vec::new();
+        let parts = Vec::new();
+        let until = self.now + READS_WITHIN;
         client.active = Some(ActiveJob { job, commit, reads, parts, read_sent: 0, sent: None, until });
         self.send_attempt(number);
     }
@@ -188,7 +194,8 @@ impl World {
 
     fn send_attempt(&mut self, number: usize) {
         let map = self.map_at(Endpoint::Client(number as u64));
-        let (client, workload) = (&mut self.applications.clients[number], &mut self.applications.workload);
+        let client = &mut self.applications.clients[number];
+        let workload = &mut self.applications.workload;
         client.attempt += 1;
         let attempt = client.attempt;
         let Some(active) = &mut client.active else { return };
@@ -201,10 +208,12 @@ impl World {
                 (active.until, workload.last_written) = (self.now + OUTCOME_WITHIN, *key);
             }
             if active.job.shape == Shape::Single {
-                let (to, write) = (owner_of(&map, workload, active.job.writes[0].0), active.single_write(workload));
+                let to = owner_of(&map, workload, active.job.writes[0].0);
+                let write = active.single_write(workload);
                 return self.call_group(Owner::Client(number, attempt), to, write, ATTEMPT_WITHIN);
             }
-            let (commit, writes) = (Box::new(active.commit.clone()), !active.job.writes.is_empty());
+            let commit = Box::new(active.commit.clone());
+            let writes = !active.job.writes.is_empty();
             if is_first && writes {
                 self.wake_reader();
             }
@@ -302,7 +311,8 @@ impl World {
         let Some(ActiveJob { job, reads, read_sent, sent, .. }) = client.active.take() else { return };
         client.attempt += 1;
         self.record.event(self.now, &[number as u64], || format!("client {number} ends {job:?}: {end:?}"));
-        let (invoked, returned) = (sent.unwrap_or(read_sent), Some(self.now));
+        let invoked = sent.unwrap_or(read_sent);
+        let returned = Some(self.now);
         let facts = Vec::from_iter(job.guard);
         let mut operation = serial_order::Operation { invoked, returned, reads, facts, writes: job.writes };
         match end {

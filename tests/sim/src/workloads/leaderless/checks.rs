@@ -114,7 +114,8 @@ impl World {
     }
 
     fn overwrite_all(&mut self, due: Time) {
-        let (conflicts, factor) = (self.keyspace().conflicts, self.keyspace().replication_factor);
+        let conflicts = self.keyspace().conflicts;
+        let factor = self.keyspace().replication_factor;
         let kind = match conflicts {
             Conflicts::Counter => Kind::Increment,
             Conflicts::Siblings | Conflicts::LastWriterWins => Kind::Put(None),

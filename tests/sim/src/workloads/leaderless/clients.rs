@@ -195,7 +195,8 @@ impl World {
     /// Draws a write with the client's newest context, an older one, or none.
     fn random_write(&mut self, client: usize, key: usize) -> KeyWrite {
         let settings = self.plan.leaderless.as_ref().expect("clients need a plan");
-        let (rng, contexts) = (&mut self.leaderless.rng, &self.leaderless.clients[client].contexts[key]);
+        let rng = &mut self.leaderless.rng;
+        let contexts = &self.leaderless.clients[client].contexts[key];
         let kind = match settings.keyspace.conflicts {
             _ if rng.percent(settings.deletes) => Kind::Delete,
             Conflicts::Counter => Kind::Increment,
@@ -211,7 +212,8 @@ impl World {
 
     /// Sends an attempt to a replica in the map of the client's router.
     fn send_leaderless(&mut self, mut call: Call, is_awaited: bool) {
-        let (client, from) = (call.client, Endpoint::Client(call.client as u64));
+        let client = call.client;
+        let from = Endpoint::Client(call.client as u64);
         let map = self.map_at(from);
         let random = self.leaderless.rng.one_of(map.replicas(call.group));
         let to = call.route.as_ref().map_or(random, |(_, node)| *node);
@@ -252,7 +254,8 @@ impl World {
         if call.attempts == 0 {
             call.first = state.last_call;
         }
-        let (client, ledger) = (&state.clients[call.client], &mut state.ledger);
+        let client = &state.clients[call.client];
+        let ledger = &mut state.ledger;
         (call.attempts, call.began, call.views) = (call.attempts + 1, self.now, client.views.clone());
         let (level, query) = match &mut call.request {
             ClientRequest::Get(keys, level) => {
@@ -422,7 +425,8 @@ impl World {
     /// Returns the quorum that decides whether reads and writes overlap. When replicas change, only the quorums of the
     /// keyspace do. A removed replica that answers a read alone may not know that it was removed.
     fn overlapping_quorum(&self, call: &Call, quorum: u32, replica: NodeId) -> u32 {
-        let (keyspace, is_member) = (self.keyspace(), self.metadata.read(call.group).is_in_sync(replica));
+        let keyspace = self.keyspace();
+        let is_member = self.metadata.read(call.group).is_in_sync(replica);
         match call.request {
             _ if !self.leaderless.has_added_replica => quorum,
             ClientRequest::Write(_) => keyspace.write_quorum,
@@ -467,12 +471,14 @@ impl World {
         (receipt, quorum): (&Receipt, u32),
     ) -> Result<(), Violation> {
         let (key, number) = (write.key, write.number.expect("the write was sent"));
-        let (ledger, client) = (&mut self.leaderless.ledger, &mut self.leaderless.clients[call.client]);
+        let ledger = &mut self.leaderless.ledger;
+        let client = &mut self.leaderless.clients[call.client];
         if *outcome == WriteOutcome::TooManySiblings {
             self.record.count(Situation::TooManySiblings);
             return ledger.reject(key, number);
         }
-        let (at, by) = (self.now, receipt.acknowledged_by.clone());
+        let at = self.now;
+        let by = receipt.acknowledged_by.clone();
         let covers = ledger.acknowledge(key, number, receipt.replica, Acknowledgement { at, by, quorum });
         client.views[key].seen |= 1 << number;
         match (write.kind, outcome) {
@@ -515,7 +521,8 @@ impl World {
             session: session.unwrap_or_default(),
             is_final: call.is_final,
         };
-        let (ledger, client) = (&mut self.leaderless.ledger, &mut self.leaderless.clients[call.client]);
+        let ledger = &mut self.leaderless.ledger;
+        let client = &mut self.leaderless.clients[call.client];
         let values = ledger.writes_in(key, &object.values)?;
         ledger.check_read(key, values, &guarantees, self.now)?;
         client.views[key].gone |= guarantees.session.seen & !values;

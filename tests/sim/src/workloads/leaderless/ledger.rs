@@ -186,12 +186,14 @@ impl Key {
     }
 
     fn describe(&self, number: usize) -> String {
-        let (name, write) = (self.name.escape_ascii(), &self.writes[number]);
+        let name = self.name.escape_ascii();
+        let write = &self.writes[number];
         let ended = match &write.acknowledged {
             Some(done) => format!("acknowledged at {} ms by {:?}", done.at / MS, done.by),
             None => "not acknowledged".into(),
         };
-        let (kind, began) = (write.kind, write.began / MS);
+        let kind = write.kind;
+        let began = write.began / MS;
         format!("write {number} of '{name}' ({kind:?}, sent at {began} ms, {ended})")
     }
 }
@@ -270,7 +272,8 @@ impl Ledger {
 
     /// Records the acknowledgement of a write that `replica` accepted. Returns what the context of the response covers.
     pub fn acknowledge(&mut self, key: usize, number: usize, replica: NodeId, done: Acknowledgement) -> Replaced {
-        let (of, write) = (&self.keys[key], &self.keys[key].writes[number]);
+        let of = &self.keys[key];
+        let write = &self.keys[key].writes[number];
         let is_only_attempt = write.attempts == 1 << number;
         // These writes replace everything that their replica has stored.
         let replaces_stored = match self.conflicts {
@@ -379,7 +382,8 @@ impl Ledger {
             let excluded = repeats | write.replaces.surely | of.with_attempts(write.replaces.seen);
             let is_excluded = |other: &usize| repeats & 1 << *other != 0 || !self.is_forgotten(of, write, *other);
             if let Some(other) = numbers(values & !(1 << number) & excluded).find(is_excluded) {
-                let (one, other) = (of.describe(number), of.describe(other));
+                let one = of.describe(number);
+                let other = of.describe(other);
                 let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
                 return Err(("convergence (replaced value returned)", reason));
             }
@@ -431,12 +435,14 @@ impl Ledger {
             let write = &key.writes[number];
             let replaced = write.replaces.surely | (key.with_attempts(write.replaces.seen) & !unchecked);
             if let Some(old) = numbers(values & replaced).find(|old| !self.is_forgotten(key, write, *old)) {
-                let (old, new) = (key.describe(old), key.describe(number));
+                let old = key.describe(old);
+                let new = key.describe(number);
                 return Err(format!("a read returned {old}, although {new} replaced it"));
             }
             let may_replace = |other: usize| self.may_replace_without_context(key, &key.writes[other], write);
             if explained & 1 << number == 0 && !numbers(replacers).any(may_replace) {
-                let (write, values) = (key.describe(number), shown());
+                let write = key.describe(number);
+                let values = shown();
                 return Err(format!("a read with the writes {values} lacks {write}"));
             }
         }

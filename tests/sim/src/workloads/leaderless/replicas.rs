@@ -153,7 +153,8 @@ impl World {
         self.leaderless.ledger.losses.push(Loss { at: self.now, group, node, exceeds_quorum });
     }
 
-    /// Forces the start of each replica that waits for an operator. Only the loss of too many disks justifies that wait.
+    /// Forces the start of each replica that waits for an operator. Only the loss of too many disks justifies that
+    /// wait.
     pub(super) fn force_stopped_groups(&mut self) {
         for (group, node) in self.all_replicas() {
             let Some(status) = self.leaderless_status(group, node).filter(|status| status.needs_forced_start) else {
@@ -247,7 +248,8 @@ impl World {
         let Some(new) = rng.pick(&spare).filter(|_| self.injects_faults && rng.percent(percent)) else {
             return;
         };
-        let (group, old) = (plan.group, rng.one_of(&plan.replicas));
+        let group = plan.group;
+        let old = rng.one_of(&plan.replicas);
         let down_for: Option<Time> = rng.percent(25).then(|| rng.range(SEC, 10 * SEC));
         self.leaderless.replacement = Some(Replacement { group, old, new });
         self.leaderless.has_added_replica = true;

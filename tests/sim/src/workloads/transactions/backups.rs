@@ -127,12 +127,14 @@ impl Backups {
 }
 
 impl World {
-    /// Whether a group outside a cut owns slots, or has taken part in a move since the cut began. The simulation removes
-    /// retired groups at once, so a group that was both created and removed since then counts too.
+    /// Whether a group outside a cut owns slots, or has taken part in a move since the cut began. The simulation
+    /// removes retired groups at once, so a group that was both created and removed since then counts too.
     fn misses_an_owner(&self, cut: &Cut) -> bool {
-        let (before, after) = (&self.transactions.backups.map, &self.plan.map);
+        let before = &self.transactions.backups.map;
+        let after = &self.plan.map;
         let may_have_adopted = |at: Participant| {
-            let (old, new) = (&before.keyspaces()[&at.keyspace], &after.keyspaces()[&at.keyspace]);
+            let old = &before.keyspaces()[&at.keyspace];
+            let new = &after.keyspaces()[&at.keyspace];
             let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
             !cut.points.contains_key(&at) && (has_moved || !new.slots.set_of(at.group).is_empty())
         };
@@ -167,7 +169,8 @@ impl World {
         self.restart_competing_cut(id, pause, &groups);
         let (attempt, requests) = CutAttempt::new(id, pause, groups);
         self.record.event(self.now, &[id.0], || format!("{id} starts with a pause of {pause:?}"));
-        let (began, phase) = (self.now, Phase::Cutting(attempt));
+        let began = self.now;
+        let phase = Phase::Cutting(attempt);
         self.transactions.backups.in_flight = Some(InProgressBackup { began, phase });
         self.transactions.backups.attempt += 1;
         self.send_cut_requests(requests);

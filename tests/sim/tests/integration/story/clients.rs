@@ -47,7 +47,8 @@ impl Story {
     }
 
     pub(super) fn scan(&mut self, name: &str, prefix: &str) -> CommandOutput {
-        let (item, id) = (self.item(prefix)?, self.transaction(name)?.id);
+        let item = self.item(prefix)?;
+        let id = self.transaction(name)?.id;
         let RangeRows { rows, check } =
             self.world.read_prefix_from_script(self.coordinator, id, item.at, item.key.key)?;
         self.transaction(name)?.ranges.push(InKeyspace { keyspace: item.keyspace, what: check });

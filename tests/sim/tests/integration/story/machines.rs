@@ -48,7 +48,8 @@ impl Story {
             }
             _ => return Err(format!("unknown fault '{fault}'")),
         };
-        let (group, operation) = (self.group(group)?, operation_name(operation)?);
+        let group = self.group(group)?;
+        let operation = operation_name(operation)?;
         self.world.scripted_faults.pending.push(PlannedFault { group, operation, fault });
         Ok(())
     }

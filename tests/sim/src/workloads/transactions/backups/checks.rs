@@ -1,8 +1,8 @@
 //! Checks the cuts that backups have read.
 //!
 //! A cut contains each transaction completely or not at all. It contains all transactions that were acknowledged before
-//! the cut began, and none that began after the cut was complete. Its bank balances are consistent. If all writes belong
-//! to transactions, the cut also counts as a read of all lists, which must fit into the serial order.
+//! the cut began, and none that began after the cut was complete. Its bank balances are consistent. If all writes
+//! belong to transactions, the cut also counts as a read of all lists, which must fit into the serial order.
 
 use super::ReadCut;
 use crate::workloads::transactions::workload::{Item, Workload, balance, decode};
@@ -38,7 +38,8 @@ impl ReadCut {
 pub(crate) fn as_reads(world: &World) -> Result<(TransactionLog, BankLog), String> {
     let workload = &world.transactions.workload;
     let has_plain_writes = world.plan.transactions.as_ref().is_some_and(|plan| plan.plain > 0);
-    let (mut log, mut bank) = (TransactionLog::new(BACKUP), BankLog::new(BACKUP));
+    let mut log = TransactionLog::new(BACKUP);
+    let mut bank = BankLog::new(BACKUP);
     for cut in &world.transactions.backups.read {
         let balances: Vec<_> = workload.accounts.iter().map(|item| balance(&cut.observed(item))).collect();
         // Skip cuts that omit an account's group or have no balances yet. A transaction creates the accounts, so an
@@ -65,7 +66,8 @@ pub(crate) fn check_cuts(world: &World, transactions: &[Transaction]) -> Result<
         let lists = cut.lists(&world.transactions.workload)?;
         for transaction in transactions {
             check_transaction(cut, &lists, transaction).map_err(|why| {
-                let (began, made) = (cut.began, cut.made);
+                let began = cut.began;
+                let made = cut.made;
                 format!("the cut [{began}..{made}] {why}: {transaction}")
             })?;
         }
