@@ -25,10 +25,12 @@ const WORKSPACE: [&str; 3] = ["test", "--locked", "--workspace"];
 
 /// The crates whose integration tests search many states. The copy with the planted bugs optimises them.
 const SEARCHES: [&str; 3] = ["fulcrum-replication", "fulcrum-two-phase", "fulcrum-sim"];
+/// The crates whose unit tests activate planted bugs.
+const UNIT_TESTS: [&str; 3] = ["fulcrum-storage", "fulcrum-node", "fulcrum-metadata"];
 const PROGRAMS: [&str; 4] = ["fulcrum", "fulcrum-shard-node", "fulcrum-router", "fulcrum-coordinator"];
 
-/// Seeds of each kind of simulation without `--all`.
-const FEW_SEEDS: &str = "2";
+/// Seeds of each kind of simulation without `--all`. Kinds with short runs get more.
+const FEW_SEEDS: &str = "1";
 
 #[derive(Args)]
 pub(crate) struct TestArgs {
@@ -152,8 +154,9 @@ fn build_copy() -> Result<Vec<TestProgram>> {
     tests.args(packages.flat_map(|package| ["--package", package]));
     let mut built = programs::build(&mut tests, &copy)?;
 
-    let mut storage = mutants::cargo(&copy, &["test", "--locked", "--package", "fulcrum-storage", "--lib"]);
-    built.extend(programs::build(&mut storage, &copy)?);
+    let mut unit_tests = mutants::cargo(&copy, &["test", "--locked", "--lib"]);
+    unit_tests.args(UNIT_TESTS.iter().flat_map(|package| ["--package", package]));
+    built.extend(programs::build(&mut unit_tests, &copy)?);
 
     let mut services = mutants::cargo(&copy, &["build", "--locked"]);
     services.args(TEST_FEATURES).args(PROGRAMS.iter().flat_map(|program| ["--bin", program]));

@@ -83,7 +83,7 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
 
     // The simulation runs beside the other tests, so the order of the calls varies.
     let calls = xtask.calls();
-    for flag in ["--test-threads", "--doc", "--all-kinds --seeds 2"] {
+    for flag in ["--test-threads", "--doc", "--all-kinds --seeds 1"] {
         assert_eq!(calls.iter().filter(|call| call.contains(flag)).count(), 1, "{flag}: {calls:?}");
     }
 

@@ -1,0 +1,119 @@
+//! Reads a machine's disk as a node would after a power loss. Unsynced data is ignored.
+
+use bytes::Bytes;
+use fulcrum_checker::SurvivingLog;
+use fulcrum_checker::convergence::ReplicaState;
+use fulcrum_node::state_machine::{Limits, StateMachine};
+use fulcrum_replication::HardState;
+use fulcrum_storage::{GroupStore, LogBase, MemoryDisk, Store, certificates, disk_version};
+use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, NodeId, Payload};
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::Arc;
+
+/// The state of one replica on disk.
+#[derive(Debug)]
+pub struct Inspection {
+    /// The hard state, if there is one.
+    pub hard_state: Option<HardState>,
+    /// The end of the compacted part of the log.
+    pub base: LogBase,
+    /// The log.
+    pub log: Vec<Entry>,
+    /// Entries that loss certificates on this disk list as lost. Each entry is paired with the epoch that replaced it.
+    pub diverged: Vec<(Epoch, LogPosition)>,
+    checksum: u64,
+}
+
+impl Inspection {
+    /// Reads one group, and applies the entries that are not applied yet.
+    ///
+    /// # Errors
+    /// The data could not be read.
+    pub fn of(disk: &MemoryDisk, group: GroupId, limits: Limits) -> Result<Self, Box<dyn Error>> {
+        let mut store = open(disk);
+        let opened = GroupStore::open(&store, group)?;
+        let generation = opened.storage.generation();
+        let mut machine = StateMachine::open(&store, group, generation, limits, 0)?;
+        let applied = machine.applied().position.index;
+        for entry in opened.log.iter().filter(|e| e.position.index > applied) {
+            machine.apply(&mut store, entry)?;
+        }
+        let certificates = certificates(&store, group)?;
+        let divergences = certificates.iter().flat_map(|c| &c.diverged);
+        let diverged = divergences.flat_map(|d| d.entries.iter().map(|e| (d.new_epoch, e.position)));
+        Ok(Self {
+            diverged: diverged.collect(),
+            checksum: machine.checksum(&store)?,
+            hard_state: opened.hard_state,
+            base: opened.base,
+            log: opened.log,
+        })
+    }
+
+    /// Returns the position of the last entry.
+    #[must_use]
+    pub fn last(&self) -> LogPosition {
+        self.log.last().map_or(self.base.position, |e| e.position)
+    }
+
+    /// Returns the start of each epoch and the end of the log.
+    #[must_use]
+    pub fn surviving_log(&self) -> SurvivingLog {
+        let kept = self.hard_state.iter().flat_map(|h| &h.epoch_starts);
+        let mut starts: BTreeMap<Epoch, Index> = kept.map(|(epoch, start)| (*epoch, *start)).collect();
+        for entry in &self.log {
+            starts.entry(entry.position.epoch).or_insert(entry.position.index);
+        }
+        SurvivingLog { starts, last: self.last().index }
+    }
+
+    /// Returns the state at the end of the log.
+    #[must_use]
+    pub fn state(&self, group: GroupId, node: NodeId) -> ReplicaState {
+        ReplicaState { group, node, applied: self.last().index, checksum: self.checksum }
+    }
+
+    /// Returns the committed entries with their fingerprints.
+    pub fn committed(&self) -> impl Iterator<Item = (LogPosition, u64)> {
+        let commit = self.hard_state.as_ref().map_or(Index::ZERO, |h| h.commit);
+        let known = self.log.iter().filter(move |e| e.position.index <= commit);
+        known.map(|entry| (entry.position, fingerprint(entry)))
+    }
+}
+
+/// Returns the hard state of a replica, if the disk has one.
+///
+/// # Errors
+/// The data could not be read.
+pub fn hard_state(disk: &MemoryDisk, group: GroupId) -> Result<Option<HardState>, Box<dyn Error>> {
+    Ok(GroupStore::hard_state(&open(disk), group)?)
+}
+
+/// Returns whether the version on a disk is lower than the `recorded` one.
+pub(crate) fn is_older(disk: &MemoryDisk, recorded: u64) -> bool {
+    disk_version(&open(disk)).is_ok_and(|version| version < recorded)
+}
+
+/// Returns whether a disk has an entry, or has already compacted it.
+///
+/// # Errors
+/// The data could not be read.
+pub fn holds(disk: &MemoryDisk, group: GroupId, at: LogPosition) -> Result<bool, Box<dyn Error>> {
+    let opened = GroupStore::open(&open(disk), group)?;
+    let compacted = opened.base.position.index >= at.index;
+    Ok(compacted || opened.log.iter().any(|entry| entry.position == at))
+}
+
+fn open(disk: &MemoryDisk) -> Store {
+    let (backend, _) = disk.survivor().open(Arc::new(|_| {}));
+    Store::new(Box::new(backend))
+}
+
+fn fingerprint(entry: &Entry) -> u64 {
+    let payload: &Bytes = match &entry.payload {
+        Payload::Noop => return 0,
+        Payload::Command(command) => command,
+    };
+    payload.iter().fold(entry.time.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+}

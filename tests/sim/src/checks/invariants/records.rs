@@ -1,0 +1,260 @@
+//! Invariant: all groups record the same outcome for a transaction. See `docs/design/transactions.md`.
+//!
+//! If one group has committed a transaction, no other group has aborted it. A record never changes its verdict, and
+//! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that
+//! each replica has applied.
+
+use crate::environment::time::{MS, SEC, Time};
+use fulcrum_types::{Fingerprint, GroupId, Index, NodeId, TransactionId, Verdict};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How long after its start a transaction is still checked.
+const CHECKED_FOR: Time = 8 * SEC;
+/// Interval at which the check reads the finished records of a replica again. A wrong record stays for 30 s, and
+/// reading all records after every entry would dominate the run time.
+const REREAD_EVERY: Time = 250 * MS;
+
+/// The observations of one transaction.
+#[derive(Clone, Debug)]
+struct TransactionObservations {
+    fingerprint: Fingerprint,
+    home: GroupId,
+    groups: BTreeSet<GroupId>,
+    /// Whether coordinators split the transaction in different ways. `groups` then has the groups of all plans.
+    has_several_plans: bool,
+    began: Time,
+    verdicts: BTreeMap<GroupId, Verdict>,
+    prepared: BTreeSet<GroupId>,
+    /// The outcome that a client received: whether the transaction was committed.
+    reported: Option<bool>,
+}
+
+/// The multi-group transactions that clients have sent.
+#[derive(Debug, Default)]
+pub struct Records {
+    known: BTreeMap<TransactionId, TransactionObservations>,
+    /// Ids that clients used twice. Records of these ids can belong to either transaction.
+    reused: BTreeSet<TransactionId>,
+    applied: BTreeMap<(GroupId, NodeId), Index>,
+    /// The prepared transactions of each group, as seen at the replica with the highest applied index.
+    newest: BTreeMap<GroupId, (Index, BTreeSet<TransactionId>)>,
+    /// For each replica, the finished records that passed the check, and the time until which they are not read again.
+    finished: BTreeMap<(GroupId, NodeId), (BTreeSet<TransactionId>, Time)>,
+}
+
+fn commits(verdict: &Verdict) -> bool {
+    matches!(verdict, Verdict::Commit(_))
+}
+
+impl Records {
+    /// Registers a transaction that a client has sent.
+    pub fn begin(
+        &mut self,
+        id: TransactionId,
+        fingerprint: Fingerprint,
+        home: GroupId,
+        groups: BTreeSet<GroupId>,
+        now: Time,
+    ) {
+        if self.reused.contains(&id) {
+            return;
+        }
+        if let Some(known) = self.known.get_mut(&id) {
+            // After a slot move, a repeated commit has other groups.
+            known.has_several_plans |= known.home != home || known.groups != groups;
+            return known.groups.extend(groups);
+        }
+        let observations = TransactionObservations {
+            fingerprint,
+            home,
+            groups,
+            has_several_plans: false,
+            began: now,
+            verdicts: BTreeMap::new(),
+            prepared: BTreeSet::new(),
+            reported: None,
+        };
+        self.known.insert(id, observations);
+    }
+
+    /// Registers that a client used an id for two transactions.
+    pub fn note_reused(&mut self, id: TransactionId) {
+        self.known.remove(&id);
+        self.reused.insert(id);
+    }
+
+    /// Checks a transaction that the group no longer lists as unresolved. If the group is the home group and has
+    /// committed the transaction, all other participants must have resolved it.
+    ///
+    /// # Errors
+    /// A group has not resolved the commit.
+    pub fn check_resolved(&self, group: GroupId, id: TransactionId) -> Result<(), String> {
+        let Some(known) = self.known.get(&id).filter(|known| known.home == group) else {
+            return Ok(());
+        };
+        if known.has_several_plans || !known.verdicts.get(&group).is_some_and(commits) {
+            return Ok(());
+        }
+        // A participant deletes its transaction record after 30 s, so the checker may never see the participant's
+        // verdict. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
+        // lists it.
+        let holds = |other: &GroupId| self.newest.get(other).is_some_and(|(_, prepared)| prepared.contains(&id));
+        let missing =
+            |other: &&GroupId| !known.verdicts.contains_key(other) && (holds(other) || !known.prepared.contains(other));
+        match known.groups.iter().find(missing) {
+            None => Ok(()),
+            Some(other) => Err(format!("{group} has forgotten the commit of {id}, but {other} has not resolved it")),
+        }
+    }
+
+    /// Returns whether a replica has applied entries since the last call.
+    pub fn has_advanced(&mut self, group: GroupId, node: NodeId, applied: Index) -> bool {
+        self.applied.insert((group, node), applied) != Some(applied)
+    }
+
+    /// Returns the transactions whose records a replica must show.
+    pub fn transactions_to_check(&mut self, group: GroupId, node: NodeId, now: Time) -> Vec<TransactionId> {
+        let (finished, reread_at) = self.finished.entry((group, node)).or_default();
+        if now >= *reread_at {
+            finished.clear();
+            *reread_at = now + REREAD_EVERY;
+        }
+
+        let recent = self.known.iter().filter(|(_, known)| known.began + CHECKED_FOR > now);
+        let of_group = recent.filter(|(_, known)| known.groups.contains(&group));
+        of_group.map(|(id, _)| *id).filter(|id| !finished.contains(id)).collect()
+    }
+
+    /// Records that a replica has a verdict which needs no further step.
+    pub fn note_finished(&mut self, group: GroupId, node: NodeId, id: TransactionId) {
+        self.finished.entry((group, node)).or_default().0.insert(id);
+    }
+
+    /// Returns the verdict that any replica of the group has recorded.
+    #[must_use]
+    pub fn verdict(&self, group: GroupId, id: TransactionId) -> Option<Verdict> {
+        self.known.get(&id)?.verdicts.get(&group).copied()
+    }
+
+    /// Returns whether any replica of the group had the transaction prepared.
+    #[must_use]
+    pub fn is_prepared(&self, group: GroupId, id: TransactionId) -> bool {
+        self.known.get(&id).is_some_and(|known| known.prepared.contains(&group))
+    }
+
+    /// Records the transactions that a replica reports as prepared at applied index `applied`.
+    pub fn note_prepared(&mut self, group: GroupId, applied: Index, prepared: &BTreeSet<TransactionId>) {
+        for id in prepared {
+            if let Some(known) = self.known.get_mut(id) {
+                known.prepared.insert(group);
+            }
+        }
+        let newest = self.newest.entry(group).or_default();
+        if applied >= newest.0 {
+            *newest = (applied, prepared.clone());
+        }
+    }
+
+    /// Checks a verdict that a replica has recorded.
+    ///
+    /// # Errors
+    /// The verdict contradicts an earlier one, another group, or the response to the client.
+    pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: Verdict) -> Result<(), String> {
+        let Some(known) = self.known.get_mut(&id) else {
+            return Ok(());
+        };
+        if let Verdict::Commit(fingerprint) = verdict
+            && fingerprint != known.fingerprint
+        {
+            return Err(format!("{group} has committed another transaction with the id {id}"));
+        }
+        let first = known.verdicts.entry(group).or_insert(verdict);
+        if commits(first) != commits(&verdict) {
+            return Err(format!("{group} has changed its record of {id} from {first:?} to {verdict:?}"));
+        }
+        let other = known.verdicts.iter().find(|(_, other)| commits(other) != commits(&verdict));
+        if let Some((other, instead)) = other {
+            return Err(format!("{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"));
+        }
+        match known.reported {
+            Some(reported) if reported != commits(&verdict) => {
+                Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks a definite outcome that a client received.
+    ///
+    /// # Errors
+    /// The outcome contradicts another response or a recorded verdict.
+    pub fn check_reported(&mut self, id: TransactionId, committed: bool) -> Result<(), String> {
+        let Some(known) = self.known.get_mut(&id) else {
+            return Ok(());
+        };
+        if known.reported.is_some_and(|before| before != committed) {
+            return Err(format!("{id}: clients received both a commit and an abort"));
+        }
+        known.reported = Some(committed);
+        match known.verdicts.iter().find(|(_, verdict)| commits(verdict) != committed) {
+            None => Ok(()),
+            Some((group, verdict)) => Err(format!(
+                "{id}: a client received '{}', but {group} has recorded {verdict:?}",
+                if committed { "committed" } else { "aborted" }
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::AbortCause;
+
+    const ID: TransactionId =
+        TransactionId { begun_at_ms: 1, client: fulcrum_types::ClientId(1), sequence: fulcrum_types::Sequence(1) };
+    const COMMIT: Verdict = Verdict::Commit(Fingerprint(7));
+    const ABORT: Verdict = Verdict::Abort { of: None, cause: AbortCause::Client };
+
+    fn records() -> Records {
+        let mut records = Records::default();
+        records.begin(ID, Fingerprint(7), GroupId(1), BTreeSet::from([GroupId(1), GroupId(2)]), 0);
+        records
+    }
+
+    #[test]
+    fn groups_must_agree_on_a_verdict_and_keep_it() {
+        let mut seen = records();
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
+        let mut seen = records();
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
+        let mut seen = records();
+        let other = Verdict::Commit(Fingerprint(8));
+        assert!(seen.check_verdict(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
+    }
+
+    #[test]
+    fn the_home_group_forgets_only_fully_resolved_transactions() {
+        let mut seen = records();
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        seen.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
+        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
+        seen.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
+        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "a lagging replica is no proof");
+        seen.note_prepared(GroupId(2), Index(8), &BTreeSet::new());
+        assert!(seen.check_resolved(GroupId(1), ID).is_ok(), "the other group has resolved it");
+    }
+
+    #[test]
+    fn clients_must_receive_the_recorded_outcome() {
+        let mut seen = records();
+        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(seen.check_reported(ID, false).is_err());
+        let mut seen = records();
+        assert!(seen.check_reported(ID, true).is_ok());
+        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err());
+    }
+}

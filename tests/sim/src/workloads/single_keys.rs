@@ -1,0 +1,561 @@
+//! Simulated clients of single keys.
+//!
+//! A client process has an id for idempotency keys and a few sessions. A session runs one operation at a time. It
+//! retries the operation with the same idempotency key and logs the responses. A session is a pure state machine. The
+//! simulated world delivers its requests, responses and timeouts.
+
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::plan::{GroupPlan, Load};
+use crate::run::summary::Tally;
+use bytes::Bytes;
+use fulcrum_checker::history::Ticket;
+use fulcrum_checker::{Call, ClientLog, Condition as ExpectedCondition, Facts, ObservedValue, Outcome, ValueId};
+use fulcrum_cluster::{Partitioning, slot_of};
+use fulcrum_types::{
+    Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
+    Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,
+    RequestError, Sequence, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The state that the sessions of one process share.
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// The client id in idempotency keys.
+    pub id: ClientId,
+    /// The time at which a server issued the client id, in wall-clock milliseconds.
+    pub issued_at_ms: u64,
+    /// How far the issue time of new client ids is ahead of true time, in milliseconds.
+    pub ids_ahead_ms: u64,
+    /// Whether the process sends idempotency keys.
+    pub sends_keys: bool,
+    next: Sequence,
+    open: BTreeSet<Sequence>,
+}
+
+impl Process {
+    /// Creates a process that has sent no requests yet.
+    #[must_use]
+    pub fn new(id: ClientId, issued_at_ms: u64, sends_keys: bool) -> Self {
+        Self { id, issued_at_ms, ids_ahead_ms: 0, sends_keys, next: Sequence(1), open: BTreeSet::new() }
+    }
+
+    /// Returns the idempotency key of a new operation.
+    pub(crate) fn open(&mut self) -> Option<IdempotencyKey> {
+        let sequence = self.next;
+        self.next = sequence.next();
+        if !self.sends_keys {
+            return None;
+        }
+        self.open.insert(sequence);
+        // Half of the processes send no low-water mark, like programs without a client library.
+        let low_water = self.open.first().filter(|_| self.id.0.is_multiple_of(2));
+        let low_water = low_water.copied().unwrap_or(Sequence::ZERO);
+        Some(IdempotencyKey { client: self.id, sequence, issued_at_ms: self.issued_at_ms, low_water })
+    }
+
+    /// Ends an operation, so that the low-water mark can pass it.
+    pub(crate) fn close(&mut self, key: IdempotencyKey) {
+        if key.client == self.id {
+            self.open.remove(&key.sequence);
+        }
+    }
+
+    /// Replaces an expired client id with a new one.
+    pub(crate) fn renew(&mut self, now: Time) {
+        self.id = ClientId(self.id.0 + 1_000);
+        self.issued_at_ms = WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms;
+        self.open.clear();
+    }
+}
+
+/// An operation in flight.
+struct InFlightOperation {
+    ticket: Ticket,
+    group: GroupId,
+    operation: Operation,
+    key: Option<IdempotencyKey>,
+    until: Time,
+    /// Whether an earlier attempt may have taken effect.
+    may_be_applied: bool,
+    /// Whether the next attempt looks up the outcome instead of repeating the operation.
+    looks_up: bool,
+}
+
+/// One attempt of an operation.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    /// Number of the attempt. Responses to earlier attempts are ignored.
+    pub number: u64,
+    /// The node that receives the request.
+    pub to: NodeId,
+    /// The request.
+    pub request: GroupRequest,
+    /// When the session stops waiting for the response.
+    pub times_out_at: Time,
+}
+
+/// What a response reveals about the operation's log position.
+enum ResponsePosition {
+    Nothing,
+    /// The response contains the receipt of the operation itself.
+    Receipt(Facts),
+    /// The response to an outcome lookup gives the group and log position of the write.
+    LookedUp(GroupId, LogPosition),
+}
+
+/// The next action of a session.
+#[derive(Debug)]
+pub enum SessionAction {
+    /// Sends another attempt at this time.
+    Retry(Time),
+    /// The operation has ended.
+    Done,
+}
+
+/// A simulated client session that runs one operation at a time.
+pub struct Session {
+    /// Index of the client process that owns this session.
+    pub process: usize,
+    /// The outcomes of its operations.
+    pub tally: Tally,
+    /// The newest map version in the receipts of this session.
+    pub map_version: MapVersion,
+    /// The version of the map by which the next attempt is routed.
+    routed_by: MapVersion,
+    rng: Rng,
+    log: ClientLog,
+    finished: Vec<ClientLog>,
+    /// The session token: the newest position that the session has seen in each group.
+    seen: BTreeMap<GroupId, LogPosition>,
+    /// The last version and value that the session has read of each key.
+    last_values: BTreeMap<Bytes, (Version, Bytes)>,
+    /// The presumed primary of each group.
+    primaries: BTreeMap<GroupId, NodeId>,
+    attempts: u64,
+    awaited: Option<u64>,
+    open: Option<InFlightOperation>,
+    last: Option<Outcome>,
+    names: NameGenerator,
+}
+
+/// Generates unique names for the logs and values of a session.
+#[derive(Clone, Copy, Debug)]
+struct NameGenerator {
+    session: u64,
+    logs: u64,
+    values: u64,
+}
+
+impl NameGenerator {
+    fn log(&mut self) -> ClientId {
+        self.logs += 1;
+        ClientId(self.session * 1_000 + self.logs)
+    }
+
+    fn value(&mut self, padding: u64) -> Bytes {
+        self.values += 1;
+        let mut value = format!("{}.{}", self.session, self.values).into_bytes();
+        value.resize(value.len() + padding as usize, b'.');
+        Bytes::from(value)
+    }
+}
+
+impl Session {
+    /// Creates the session with the given number.
+    #[must_use]
+    pub fn new(number: u64, process: usize, rng: Rng) -> Self {
+        let mut names = NameGenerator { session: number, logs: 0, values: 0 };
+        Self {
+            process,
+            tally: Tally::default(),
+            map_version: MapVersion(1),
+            routed_by: MapVersion(1),
+            rng,
+            log: ClientLog::new(names.log()),
+            finished: Vec::new(),
+            seen: BTreeMap::new(),
+            last_values: BTreeMap::new(),
+            primaries: BTreeMap::new(),
+            attempts: 0,
+            awaited: None,
+            open: None,
+            last: None,
+            names,
+        }
+    }
+
+    /// Returns the logs, one for each restart of the session. An operation in flight counts as unknown.
+    pub fn take_logs(&mut self) -> Vec<ClientLog> {
+        self.restart();
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Returns the outcome of the last operation.
+    #[must_use]
+    pub fn last_outcome(&self) -> Option<Outcome> {
+        self.last
+    }
+
+    /// Returns whether an operation is in flight.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Returns the group of the operation in flight.
+    #[must_use]
+    pub fn group(&self) -> Option<GroupId> {
+        self.open.as_ref().map(|open| open.group)
+    }
+
+    /// Returns the key of the operation in flight.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        match &self.open.as_ref()?.operation {
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) => keys.first(),
+            Operation::Write(requests) => Some(&requests.first()?.ops.first()?.key),
+            _ => None,
+        }
+    }
+
+    /// Sets the version of the map with which the router sends the next attempt.
+    pub fn set_map_version(&mut self, map_version: MapVersion) {
+        self.routed_by = map_version;
+    }
+
+    /// Directs the next attempt to a group of the map with this version.
+    pub fn route(&mut self, group: GroupId, map_version: MapVersion) {
+        let Some(open) = &mut self.open else { return };
+        (open.group, self.routed_by) = (group, map_version);
+        let seen = self.seen.get(&group).copied();
+        match &mut open.operation {
+            Operation::Read(read) => read.seen = seen,
+            Operation::Write(requests) => requests[0].seen = seen,
+            _ => {}
+        }
+    }
+
+    /// Returns the pause before the next operation.
+    pub fn think_time(&mut self, load: &Load) -> Time {
+        self.rng.skewed(0, load.think_max)
+    }
+
+    /// Starts a random operation of the planned mix.
+    pub fn begin(&mut self, now: Time, load: &Load, mode: Mode, groups: &[GroupPlan], process: &mut Process) {
+        let group = &groups[self.rng.index(groups.len())];
+        // Half of the operations use the first key.
+        let index = if self.rng.percent(50) { 0 } else { self.rng.index(group.keys.len()) };
+        let key = group.keys[index].clone();
+        if self.rng.percent(load.reads) {
+            let level = self.level(mode, load);
+            return self.begin_read(now, now + load.timeout, group.group, key, level);
+        }
+        let value = self.names.value(self.rng.skewed(0, load.value_max));
+        let sends_keys = process.sends_keys;
+        let (mutation, new) = if sends_keys && self.rng.percent(15) {
+            (Mutation::Delete, None)
+        } else {
+            let new = ValueId::of(&value);
+            (Mutation::Put { value, ttl: None }, Some(new))
+        };
+        // Clients without idempotency keys make only unconditional writes. Such a client cannot retry after a timeout,
+        // so the outcome of a write may stay unknown. The checker cannot decide histories that have many conditional
+        // writes with unknown outcomes.
+        let (condition, call) = match new {
+            Some(new) if !sends_keys => (Condition::None, Call::Put(new)),
+            new => self.conditional(&key, new),
+        };
+        let op = WriteOp { key, condition, mutation, context: Default::default() };
+        self.begin_write(now, now + load.timeout, group.group, op, call, process);
+    }
+
+    fn level(&mut self, mode: Mode, load: &Load) -> Level {
+        let bound = Duration::from_nanos(self.rng.range(load.timeout / 16, load.timeout));
+        match (mode.may_lose_writes(), self.rng.below(100)) {
+            (false, 0..50) | (true, 0..2) => Level::Linearizable,
+            (_, 0..70) => Level::Bounded(bound),
+            (_, 70..85) => Level::Session,
+            _ => Level::Eventual,
+        }
+    }
+
+    fn conditional(&mut self, key: &Bytes, new: Option<ValueId>) -> (Condition, Call) {
+        let cas = |condition| Call::CompareAndSet { condition, value: new };
+        let last_value = self.last_values.get(key).cloned();
+        match (self.rng.below(10), last_value) {
+            (0..2, Some((version, _))) => {
+                (Condition::VersionIs(version), cas(ExpectedCondition::VersionIs(Index(version.0))))
+            }
+            (2, Some((_, value))) => {
+                let required = ExpectedCondition::ValueIs(ValueId::of(&value));
+                (Condition::ValueIs(value), cas(required))
+            }
+            (3, _) => (Condition::Absent, cas(ExpectedCondition::Absent)),
+            (4, _) => (Condition::Exists, cas(ExpectedCondition::Exists)),
+            _ => (Condition::None, new.map_or(Call::Delete, Call::Put)),
+        }
+    }
+
+    /// Starts a read.
+    pub fn begin_read(&mut self, now: Time, until: Time, group: GroupId, key: Bytes, level: Level) {
+        let ticket = self.log.begin(now, key.clone(), Call::Get(level));
+        let seen = self.seen.get(&group).copied();
+        let query = Query::get(vec![key]);
+        let operation = Operation::Read(ReadRequest { seen, ..ReadRequest::new(level, query) });
+        self.open = Some(InFlightOperation {
+            ticket,
+            group,
+            operation,
+            key: None,
+            until,
+            may_be_applied: false,
+            looks_up: false,
+        });
+    }
+
+    /// Starts a write of a new value, with an optional time to live.
+    pub fn begin_put(
+        &mut self,
+        now: Time,
+        until: Time,
+        (group, key): (GroupId, Bytes),
+        ttl: Option<Duration>,
+        process: &mut Process,
+    ) {
+        let value = self.names.value(0);
+        let call = Call::Put(ValueId::of(&value));
+        let op = WriteOp::new(key, Mutation::Put { value, ttl });
+        self.begin_write(now, until, group, op, call, process);
+    }
+
+    fn begin_write(&mut self, now: Time, until: Time, group: GroupId, op: WriteOp, call: Call, process: &mut Process) {
+        let ticket = self.log.begin(now, op.key.clone(), call);
+        let idempotency = process.open();
+        let seen = self.seen.get(&group).copied();
+        let operation = Operation::Write(vec![WriteRequest { idempotency, seen, ops: vec![op], quorum: 0 }]);
+        self.open = Some(InFlightOperation {
+            ticket,
+            group,
+            operation,
+            key: idempotency,
+            until,
+            may_be_applied: false,
+            looks_up: false,
+        });
+    }
+
+    /// Returns the next attempt of the operation in flight.
+    pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Option<Attempt> {
+        let open = self.open.as_ref()?;
+        let slot = slot_of(self.key()?, Partitioning::default());
+        self.attempts += 1;
+        self.awaited = Some(self.attempts);
+        let operation = match open.key.filter(|_| open.looks_up) {
+            Some(key) => Operation::Outcome { key, slot },
+            None => open.operation.clone(),
+        };
+        let any = self.rng.one_of(replicas);
+        let wants_primary = !matches!(&operation, Operation::Read(r) if r.level != Level::Linearizable);
+        let primary = self.primaries.get(&open.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
+        let wait = self.rng.range(timeout / 8, timeout / 2);
+        Some(Attempt {
+            number: self.attempts,
+            to: primary.unwrap_or(any),
+            request: GroupRequest {
+                keyspace: KeyspaceId(1),
+                group: open.group,
+                map_version: self.routed_by,
+                deadline: Duration::from_nanos(wait),
+                operation,
+            },
+            times_out_at: now + wait,
+        })
+    }
+
+    /// Returns whether the session waits for the response to this attempt.
+    #[must_use]
+    pub fn awaits(&self, attempt: u64) -> bool {
+        self.awaited == Some(attempt)
+    }
+
+    /// Handles the timeout of an attempt.
+    pub fn on_timeout(&mut self, now: Time, process: &mut Process) -> SessionAction {
+        self.awaited = None;
+        let Some(open) = &mut self.open else {
+            return SessionAction::Done;
+        };
+        self.primaries.remove(&open.group);
+        open.may_be_applied = true;
+        self.retry_or_end(now, now, process)
+    }
+
+    /// Handles the response to an attempt.
+    pub fn on_response(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        answer: &Result<Answered, RequestError>,
+        process: &mut Process,
+    ) -> SessionAction {
+        self.awaited = None;
+        match answer {
+            Ok(answered) => self.on_success(now, from, answered, process),
+            Err(error) => self.on_error(now, error, process),
+        }
+    }
+
+    fn on_success(&mut self, now: Time, from: NodeId, answered: &Answered, process: &mut Process) -> SessionAction {
+        let Answered { answer, receipt } = answered;
+        let outcome = match answer {
+            Answer::Values(values) => self.note_read(values.first().and_then(Option::as_ref)),
+            Answer::Written(_) => written(answer.written().unwrap_or_default()),
+            Answer::Outcome(RecordedOutcome::Known(outcomes)) => written(outcomes),
+            Answer::Outcome(RecordedOutcome::NotSeen) => {
+                self.open.iter_mut().for_each(|open| open.looks_up = false);
+                return self.retry_or_end(now, now, process);
+            }
+            _ => return self.end(now, Outcome::Unknown, ResponsePosition::Nothing, process),
+        };
+
+        let position = receipt.position();
+        let seen = self.seen.entry(receipt.group).or_default();
+        if (position.epoch, position.index) > (seen.epoch, seen.index) {
+            *seen = position;
+        }
+        self.map_version = self.map_version.max(receipt.map_version);
+        if !matches!(outcome, Outcome::Read(_)) {
+            self.primaries.insert(receipt.group, from);
+        }
+
+        let response_position = match answer {
+            Answer::Outcome(_) => ResponsePosition::LookedUp(receipt.group, position),
+            _ => ResponsePosition::Receipt(Facts::from(receipt)),
+        };
+        self.end(now, outcome, response_position, process)
+    }
+
+    /// Remembers a value for later conditions, and returns the outcome of its read.
+    fn note_read(&mut self, found: Option<&VersionedValue>) -> Outcome {
+        let Some(found) = found else { return Outcome::Read(ObservedValue::Absent) };
+        if let Some(key) = self.key().cloned() {
+            self.last_values.insert(key, (found.version, found.value.clone()));
+        }
+        Outcome::Read(ObservedValue::Present {
+            value: ValueId::of(&found.value),
+            version: Some(Index(found.version.0)),
+        })
+    }
+
+    fn on_error(&mut self, now: Time, error: &RequestError, process: &mut Process) -> SessionAction {
+        let Some(open) = &mut self.open else {
+            return SessionAction::Done;
+        };
+        match error.action() {
+            ErrorAction::Redirect => {
+                let hint = match error {
+                    RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => *hint,
+                    _ => None,
+                };
+                match hint {
+                    Some(node) => self.primaries.insert(open.group, node),
+                    None => self.primaries.remove(&open.group),
+                };
+            }
+            ErrorAction::Retry | ErrorAction::RestartTransaction | ErrorAction::Operator => {
+                if self.rng.percent(30) {
+                    self.primaries.remove(&open.group);
+                }
+            }
+            ErrorAction::CheckOutcome => {
+                open.may_be_applied = true;
+                open.looks_up = self.rng.percent(30);
+            }
+            ErrorAction::FixRequest => {
+                let lost = matches!(error, RequestError::HistoryLost { .. });
+                if matches!(error, RequestError::OutcomeExpired) {
+                    process.renew(now);
+                }
+                let outcome = self.outcome_without_response();
+                let next = self.end(now, outcome, ResponsePosition::Nothing, process);
+                if lost {
+                    self.restart();
+                }
+                return next;
+            }
+        }
+        let backoff = self.rng.skewed(MS / 10, 20 * MS);
+        self.retry_or_end(now, now + backoff, process)
+    }
+
+    /// Schedules another attempt. Ends the operation instead if its deadline is reached, or if a retry could apply a
+    /// write twice.
+    fn retry_or_end(&mut self, now: Time, at: Time, process: &mut Process) -> SessionAction {
+        let Some(open) = &self.open else {
+            return SessionAction::Done;
+        };
+        let write = matches!(open.operation, Operation::Write(_));
+        let unsafe_to_repeat = write && open.may_be_applied && open.key.is_none();
+        // Retry a write with an unknown outcome for up to 30 s past its deadline. Fewer unknown outcomes let the
+        // checker reach a verdict on more histories.
+        let until = if write && open.may_be_applied { open.until + 30 * SEC } else { open.until };
+        if at < until && !unsafe_to_repeat {
+            return SessionAction::Retry(at);
+        }
+        let outcome = self.outcome_without_response();
+        self.end(now, outcome, ResponsePosition::Nothing, process)
+    }
+
+    /// Returns the outcome of an operation that ends without a response.
+    fn outcome_without_response(&self) -> Outcome {
+        match &self.open {
+            Some(InFlightOperation { may_be_applied: true, operation: Operation::Write(_), .. }) => Outcome::Unknown,
+            _ => Outcome::Failed,
+        }
+    }
+
+    fn end(
+        &mut self,
+        now: Time,
+        outcome: Outcome,
+        response_position: ResponsePosition,
+        process: &mut Process,
+    ) -> SessionAction {
+        let Some(open) = self.open.take() else {
+            return SessionAction::Done;
+        };
+        if let Some(key) = open.key {
+            process.close(key);
+        }
+        match outcome {
+            Outcome::Failed => self.tally.failed += 1,
+            Outcome::Unknown => self.tally.unknown += 1,
+            _ => self.tally.ok += 1,
+        }
+        match response_position {
+            ResponsePosition::Nothing => self.log.end(open.ticket, now, outcome, None),
+            ResponsePosition::Receipt(receipt) => self.log.end(open.ticket, now, outcome, Some(receipt)),
+            ResponsePosition::LookedUp(group, at) => self.log.find(open.ticket, now, outcome, (group, at)),
+        }
+        self.last = Some(outcome);
+        SessionAction::Done
+    }
+
+    /// Starts over with an empty session token, after a failover has lost history that the session had seen.
+    fn restart(&mut self) {
+        let log = ClientLog::new(self.names.log());
+        self.finished.push(std::mem::replace(&mut self.log, log));
+        self.seen.clear();
+        self.last_values.clear();
+    }
+}
+
+fn written(outcomes: &[WriteOutcome]) -> Outcome {
+    match outcomes.first() {
+        Some(WriteOutcome::Applied { version, .. }) => Outcome::Written { version: Some(Index(version.0)) },
+        Some(WriteOutcome::ConditionFailed { .. }) => Outcome::Mismatch { seen: None },
+        _ => Outcome::Unknown,
+    }
+}

@@ -1,0 +1,297 @@
+//! Simulated coordinator processes around the production core. A coordinator can crash before any effect and then loses
+//! its whole state.
+
+use super::TransactionEvent;
+use super::crash_points::{CommitProgress, name_of_effect};
+use super::internal_attempts::RepeatedCommit;
+use super::plan::TransactionPlan;
+use super::workload::{Call, CoordinatorRequest};
+use crate::environment::network::Endpoint;
+use crate::environment::rng::Rng;
+use crate::environment::time::{MS, NodeClock, Time};
+use crate::run::situations::Situation;
+use crate::world::group_calls::Owner;
+use crate::world::{SimulationEvent, World};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_coordinator::{CommitRequest, plan};
+use fulcrum_two_phase::{
+    Coordinate, Effect, Input, InternalAttempts, Observation, Options, Reply, RequestId, Status, TwoPhase,
+};
+use fulcrum_types::{Mono, Operation, RequestError, TransactionId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pause before a coordinator plans a commit again, after a group has answered `WrongGroup`.
+const REPLAN_AFTER: Time = 20 * MS;
+
+/// A coordinator's response to a client.
+#[derive(Clone, Debug)]
+pub struct CoordinatorResponse {
+    pub(super) client: usize,
+    /// The attempt that is answered.
+    pub(super) attempt: u64,
+    pub(super) result: Result<Reply, RequestError>,
+    /// The map by which the coordinator planned a commit, in runs with moves.
+    pub(super) planned_by: Option<Arc<ClusterMap>>,
+}
+
+/// A client's call that a coordinator has not answered yet.
+pub(super) struct OpenCall {
+    call: Call,
+    /// When the call times out.
+    pub(super) until: Time,
+    planned_by: Option<Arc<ClusterMap>>,
+    pub(super) repeated: Option<RepeatedCommit>,
+}
+
+/// A coordinator.
+pub struct Coordinator {
+    clock: NodeClock,
+    pub(super) incarnation: u64,
+    core: Option<TwoPhase>,
+    options: Options,
+    crash_ppm: u32,
+    downtime_max: Time,
+    pub(super) rng: Rng,
+    pub(super) requests: BTreeMap<RequestId, OpenCall>,
+    last_request: u64,
+    /// A crash that a script has scheduled. The coordinator executes this many effects with this name, and crashes
+    /// before the next one.
+    pub crashes_before: Option<(&'static str, usize)>,
+    /// What this incarnation has done for each of its transactions.
+    pub(super) commits: BTreeMap<TransactionId, CommitProgress>,
+}
+
+impl Coordinator {
+    pub(super) fn new(settings: &TransactionPlan, rate_ppm: u64, mut rng: Rng) -> Self {
+        Self {
+            clock: NodeClock::random(&mut rng, rate_ppm),
+            incarnation: 0,
+            core: None,
+            options: settings.options,
+            crash_ppm: settings.crash_ppm,
+            downtime_max: settings.downtime_max,
+            rng,
+            requests: BTreeMap::new(),
+            last_request: 0,
+            crashes_before: None,
+            commits: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether this incarnation is running.
+    pub(crate) fn is_running(&self, incarnation: u64) -> bool {
+        self.core.is_some() && self.incarnation == incarnation
+    }
+
+    /// Returns the work in flight, if the coordinator is running.
+    pub(super) fn status(&self) -> Option<Status> {
+        self.core.as_ref().map(Coordinate::status)
+    }
+
+    /// Returns whether the coordinator is running and has no work in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        let work = |status: Status| status.preparing + status.deciding + status.resolving + status.reading;
+        self.requests.is_empty() && self.status().map(work) == Some(0)
+    }
+
+    /// Stores a call under a new request id. No id is used twice, even after a crash.
+    pub(super) fn register(&mut self, open: OpenCall) -> RequestId {
+        self.last_request += 1;
+        self.requests.insert(RequestId(self.last_request), open);
+        RequestId(self.last_request)
+    }
+
+    /// Converts the true time `until` to a deadline on the coordinator's clock.
+    pub(super) fn deadline(&self, now: Time, until: Time) -> Mono {
+        self.clock.read(now).mono + Duration::from_nanos(until.saturating_sub(now))
+    }
+
+    /// Counts an effect towards the scripted crash. Returns whether the crash is due.
+    fn is_scripted_crash_due(&mut self, effect: &Effect) -> bool {
+        let Some((name, remaining)) = &mut self.crashes_before else { return false };
+        if *name != name_of_effect(effect) {
+            return false;
+        }
+
+        let is_due = *remaining == 0;
+        *remaining = remaining.saturating_sub(1);
+        is_due
+    }
+}
+
+impl World {
+    /// Starts all coordinators that are off.
+    pub(crate) fn start_coordinators(&mut self) {
+        for number in 0..self.transactions.coordinators.len() {
+            self.schedule_transaction_event(self.now + MS, TransactionEvent::Start(number));
+        }
+    }
+
+    pub(super) fn start_coordinator(&mut self, number: usize) {
+        let coordinator = &mut self.transactions.coordinators[number];
+        if coordinator.core.is_some() {
+            return;
+        }
+
+        coordinator.incarnation += 1;
+        coordinator.core = Some(TwoPhase::new(coordinator.options));
+        let incarnation = coordinator.incarnation;
+        self.record.event(self.now, &[number as u64, incarnation], || {
+            format!("coordinator {number} starts as incarnation {incarnation}")
+        });
+        self.tick_coordinator(number, incarnation);
+    }
+
+    pub(super) fn tick_coordinator(&mut self, number: usize, incarnation: u64) {
+        let coordinator = &self.transactions.coordinators[number];
+        if !coordinator.is_running(incarnation) {
+            return;
+        }
+
+        let interval = coordinator.clock.true_span(coordinator.options.heartbeat.as_nanos() as Time / 4);
+        self.schedule_transaction_event(self.now + interval, TransactionEvent::Tick(number, incarnation));
+        self.step_coordinator(number, Input::Tick);
+    }
+
+    /// Handles a client's call. A process that is off refuses the connection.
+    pub(super) fn on_client_call(&mut self, number: usize, call: Call) {
+        // After the load has stopped, a background commit would arrive too late for the final checks.
+        if !self.has_load && self.transactions.is_background_commit(call.attempt) {
+            return;
+        }
+        let coordinator = &mut self.transactions.coordinators[number];
+        if coordinator.core.is_none() {
+            let result = Err(RequestError::Unreachable { reason: "connection refused".into() });
+            let response = CoordinatorResponse { client: call.client, attempt: call.attempt, result, planned_by: None };
+            return self.schedule_transaction_event(self.now + MS, TransactionEvent::Response(Box::new(response)));
+        }
+
+        let until = self.now + call.timeout;
+        let deadline = coordinator.deadline(self.now, until);
+        let content = call.request.clone();
+        let request = coordinator.register(OpenCall { call, until, planned_by: None, repeated: None });
+        match content {
+            CoordinatorRequest::Read { id, parts, consistent } => {
+                self.lock_some_reads(id, &parts);
+                self.step_coordinator(number, Input::Read { request, id, parts, consistent, deadline });
+            }
+            CoordinatorRequest::Commit(commit) => self.begin_commit(number, request, *commit, deadline),
+            CoordinatorRequest::LookUp { id, places, home_slot, settle } => {
+                self.step_coordinator(number, Input::LookUp { request, id, places, home_slot, settle, deadline });
+            }
+            CoordinatorRequest::Disconnect => self.cancel_call(number, request),
+        }
+    }
+
+    /// Cancels the call that has the same client and attempt as the request `notice`.
+    fn cancel_call(&mut self, number: usize, notice: RequestId) {
+        let requests = &mut self.transactions.coordinators[number].requests;
+        let Some(notice) = requests.remove(&notice) else { return };
+        let is_same = |call: &Call| (call.client, call.attempt) == (notice.call.client, notice.call.attempt);
+        let Some((&request, _)) = requests.iter().find(|(_, open)| is_same(&open.call)) else { return };
+
+        requests.remove(&request);
+        self.step_coordinator(number, Input::Cancelled { request });
+    }
+
+    /// Splits a commit by the groups of the coordinator's map, and passes it to the core.
+    fn begin_commit(&mut self, number: usize, request: RequestId, commit: CommitRequest, deadline: Mono) {
+        let map = self.map_at(Endpoint::Coordinator(number as u64));
+        let mut plan = match plan(&map, commit) {
+            Ok(plan) => plan,
+            Err(error) => return self.answer_client(number, request, Err(error)),
+        };
+        self.limit_some_commits(&mut plan);
+
+        if self.plan.moves.is_some() {
+            let requests = &mut self.transactions.coordinators[number].requests;
+            requests.entry(request).and_modify(|open| open.planned_by = Some(map));
+            if self.moves.homes.insert(plan.id, plan.home).is_some_and(|earlier| earlier != plan.home) {
+                self.record.count(Situation::CommitAtNewHome);
+            }
+        }
+
+        if InternalAttempts::are_needed(&plan) {
+            return self.begin_internal_attempts(number, request, plan);
+        }
+        self.track_commit(number, request, &plan);
+        self.step_coordinator(number, Input::Commit { request, plan, deadline });
+    }
+
+    /// Passes an input to the coordinator's core and executes the resulting effects, until the coordinator crashes.
+    pub(crate) fn step_coordinator(&mut self, number: usize, input: Input) {
+        let coordinator = &mut self.transactions.coordinators[number];
+        let now = coordinator.clock.read(self.now).mono;
+        let Some(core) = &mut coordinator.core else { return };
+        let mut effects = Vec::new();
+        core.step(now, input, &mut effects);
+        let verdict = core.check_invariants();
+        self.require("coordinator", verdict);
+
+        for effect in effects {
+            let coordinator = &mut self.transactions.coordinators[number];
+            let is_scripted = coordinator.is_scripted_crash_due(&effect);
+            if is_scripted || (self.injects_faults && coordinator.rng.ppm(coordinator.crash_ppm)) {
+                coordinator.crashes_before = None;
+                return self.crash_coordinator(number, &format!("before {effect:?}"));
+            }
+            self.execute_effect(number, now, effect);
+        }
+    }
+
+    fn execute_effect(&mut self, number: usize, now: Mono, effect: Effect) {
+        let coordinator = &mut self.transactions.coordinators[number];
+        coordinator.track_effect(&effect);
+        match effect {
+            Effect::Call { call, to, operation, deadline, .. } => {
+                let timeout = coordinator.clock.true_span(deadline.since(now).as_nanos() as Time);
+                let owner = Owner::Coordinator(number, coordinator.incarnation, call);
+                self.call_group(owner, to, Operation::Transaction(operation), timeout);
+            }
+            Effect::Reply { request, result } => {
+                if let Some(result) = self.reply_after_internal_attempts(number, request, result) {
+                    self.answer_client(number, request, result);
+                }
+            }
+            Effect::Observed(Observation::ReadRestarted { .. }) => {
+                self.record.count(Situation::ConsistentReadRestarted)
+            }
+            Effect::Observed(_) => {}
+        }
+    }
+
+    /// Sends a response to its client. Plans a commit again instead if a slot has moved.
+    fn answer_client(&mut self, number: usize, request: RequestId, result: Result<Reply, RequestError>) {
+        let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else { return };
+        let OpenCall { call, until, planned_by, .. } = open;
+
+        let replan_at = self.now + REPLAN_AFTER;
+        if planned_by.is_some() && replan_at < until && matches!(result, Err(RequestError::WrongGroup { .. })) {
+            self.record.count(Situation::CommitPlannedAgain);
+            let call = Call { timeout: until - replan_at, ..call };
+            return self.schedule_transaction_event(replan_at, TransactionEvent::Call(number, Box::new(call)));
+        }
+
+        self.check_transaction_result(&result);
+        let response = CoordinatorResponse { client: call.client, attempt: call.attempt, result, planned_by };
+        let arrival = SimulationEvent::Transactions(TransactionEvent::Response(Box::new(response)));
+        self.transmit(Endpoint::Coordinator(number as u64), Endpoint::Client(call.client as u64), arrival);
+    }
+
+    /// Crashes a coordinator, which loses its state and restarts later. `moment` appears in the trace.
+    pub fn crash_coordinator(&mut self, number: usize, moment: &str) {
+        self.record.count(Situation::CoordinatorCrashed);
+        self.record.event(self.now, &[number as u64], || format!("coordinator {number} crashes {moment}"));
+        self.count_crash_points_of_coordinator(number);
+        self.group_calls.forget_coordinator(number);
+
+        let coordinator = &mut self.transactions.coordinators[number];
+        coordinator.core = None;
+        coordinator.requests.clear();
+        coordinator.commits.clear();
+        let downtime = coordinator.rng.skewed(5 * MS, coordinator.downtime_max);
+        self.schedule_transaction_event(self.now + downtime, TransactionEvent::Start(number));
+    }
+}
