@@ -197,7 +197,6 @@ fn delete_if_unchanged(row: v1::scan_page::Row) -> v1::Write {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_server::telemetry::SpanAttributes;
     use fulcrum_types::{Mode, Version, WriteOutcome};
 
     #[test]

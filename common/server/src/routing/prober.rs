@@ -177,8 +177,9 @@ impl Prober {
         loop {
             clock.refresh_requested.notified().await;
             let mut answers = FuturesUnordered::new();
-            for node in self.table.view().nodes.all().cloned() {
+            for node in self.table.view().nodes.all() {
                 let prober = self.clone();
+                let node = node.clone();
                 answers.push(tokio::spawn(async move { prober.measure_current_path(&node).await }));
             }
 

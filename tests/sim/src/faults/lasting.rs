@@ -7,7 +7,7 @@
 //!
 //! 1. Every slot move ends.
 //! 2. For 2 s, every group accepts writes and reads at its strongest level. Every repair has ended, at each replica
-//! that can work with the serving ones.
+//!    that can work with the serving ones.
 //! 3. A transaction over all groups commits. The groups resolve all transactions, also those of dead coordinators.
 //!
 //! | mode | the core has |
