@@ -1,7 +1,7 @@
 //! Checks of voting groups (`raft` and `paxos`) that need more than the status of one replica.
 
 use crate::checks::disks::hard_state;
-use crate::environment::time::MS;
+use crate::environment::time::{MS, Time};
 use crate::plan::features::Feature;
 use crate::plan::{GroupPlan, Profile};
 use crate::run::situations::Situation;
@@ -78,6 +78,10 @@ impl World {
         self.run_under_load(are_settled);
         self.has_load &= are_settled(self);
         self.wait("progress without the metadata store (voters)", due, are_settled);
+        // A replica that has restarted after a torn write votes only once its primary has confirmed its log.
+        let heartbeat = self.plan.options.heartbeat.as_nanos() as Time;
+        self.run_until(self.now + 4 * heartbeat + 2 * self.plan.travel());
+
         let group = self.fault_rng.one_of(&groups);
         if let Some(old) = self.newest_configuration(group).primary {
             self.power_off(old, self.plan.recovery_limit);

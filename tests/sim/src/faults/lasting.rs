@@ -19,7 +19,7 @@
 //! A faulty node joins the core in three cases, which the design pages state as limits:
 //!
 //! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
-//! - It has removed the core's members just when it stopped hearing the metadata store.
+//! - It has removed the core's members just when it stopped hearing the metadata store, or when its disk began to hang.
 //! - Moves or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
 //! **Source.** TigerBeetle's simulator has such a liveness mode.
@@ -203,10 +203,12 @@ impl World {
         self.lasting_faults.keys().copied().filter(loses_responses).collect()
     }
 
-    /// Waits while nodes can still rely on the last response that they have heard from the store. They join the core if
-    /// it no longer meets the requirements afterwards.
+    /// Waits while faulty nodes can still rely on the last response of the store, or cannot know yet that their disks
+    /// hang. They join the core if it no longer meets the requirements afterwards.
     fn await_last_swaps(&mut self) {
-        let nodes = self.nodes_without_responses();
+        let mut nodes = self.nodes_without_responses();
+        let hanging = self.lasting_faults.iter().filter(|(_, fault)| **fault == LastingFault::HangingDisk);
+        nodes.extend(hanging.map(|(node, _)| *node));
         if nodes.is_empty() || !self.plan.mode.is_ordered() {
             return;
         }

@@ -13,7 +13,9 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Runs the seeds, of which more than a quarter must reach `situation`.
 fn reach_with_lasting_faults(options: PlanOptions, situation: Situation) {
-    let summary = search(seeds("LIVENESS_SEEDS", 0..10), options.with(Feature::LastingFaults));
+    // The quorums of a `leaderless` keyspace often need every node.
+    let count = if options.mode == Some(Mode::Leaderless) { 20 } else { 10 };
+    let summary = search(seeds("LIVENESS_SEEDS", 0..count), options.with(Feature::LastingFaults));
     assert!(4 * summary.coverage.times(situation) > summary.seeds, "too few seeds had a lasting fault");
 }
 

@@ -19,6 +19,11 @@ fn plan(mode: Mode) -> Plan {
     let fits = |plan: &Plan| plan.nodes.len() == 3 && plan.groups.len() == 1 && plan.groups[0].replicas.len() == 3;
     let mut plan = (1..).map(|seed| Plan::of(seed, options)).find(fits).unwrap();
     plan.iteration_stall_ppm = 0;
+    if mode == Mode::Async {
+        // An isolated primary loses only the writes that it receives before its lease ends.
+        plan.load.think_max = plan.load.think_max.min(10 * MS);
+        plan.load.reads = plan.load.reads.min(30);
+    }
     // The move runs in the recovery phase, so that the end of the fault phase does not shorten a scheduled fault.
     plan.safety_phase = 301 * MS;
     let moves = plan.moves.as_mut().unwrap();
