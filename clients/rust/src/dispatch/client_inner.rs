@@ -172,7 +172,10 @@ impl ActiveCall {
     /// Sends attempts until one is answered, an error is final, or the time is up.
     async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
         // A call without a span of its own, such as an operator's, still belongs to the caller's trace.
-        let trace = self.span.context().or_else(|| client.config.trace_parent.and_then(|current_span| current_span()));
+        let trace = match Q::SPAN {
+            Some(_) => self.span.context(),
+            None => client.config.trace_parent.and_then(|current_span| current_span()?.if_sampled()),
+        };
         let mut other_routers = client.routers.count() - 1;
         while Instant::now() < self.until {
             let router = client.routers.choose();

@@ -1,7 +1,7 @@
 //! Tests which ordinary calls use the shared stream, and which are sent as unary calls.
 
 use crate::support::{FakeServer, Reaction, connected};
-use fulcrum_client::{Client, Config, Keyspace, RequestError};
+use fulcrum_client::{Client, Config, Keyspace, RequestError, TraceContext};
 use futures::future::join_all;
 use std::time::Duration;
 
@@ -31,6 +31,17 @@ async fn concurrent_calls_of_two_clients_share_one_stream_and_few_messages() {
         assert_eq!((state.requests, state.applied.len()), (2 * CALLERS, CALLERS));
         assert!(state.messages <= state.requests / 10, "{} messages", state.messages);
     });
+}
+
+#[tokio::test]
+async fn a_call_in_an_unsampled_trace_stays_on_the_stream() {
+    let fake = FakeServer::new(1);
+    let config = Config::new(fake.start().await.to_string());
+    let unsampled = || Some(TraceContext { trace: 5, span: 6, sampled: false });
+    let client = Client::connect(config.trace_parent(unsampled)).await.unwrap();
+
+    client.keyspace("k").put("key", "v").await.unwrap();
+    assert_eq!(fake.with(|state| (state.unary_calls, state.messages)), (0, 1));
 }
 
 #[tokio::test]
