@@ -15,6 +15,7 @@ use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -76,12 +77,30 @@ async fn run_save_loop(shared: &Arc<GuardState>) {
     }
 }
 
+/// An increment of the witness that is due. Dropping it requests it again, because the loop ends with each watch.
+struct PendingIncrement<'a>(Option<&'a Notify>);
+
+impl PendingIncrement<'_> {
+    fn finish(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for PendingIncrement<'_> {
+    fn drop(&mut self) {
+        if let Some(due) = self.0 {
+            due.notify_one();
+        }
+    }
+}
+
 /// Increments the witness after each change, unless enough other nodes have incremented theirs.
 async fn run_witness_loop(shared: &GuardState) {
     let mut pause = WITNESS_PAUSE;
     let mut incremented_at: Option<Instant> = None;
     loop {
         shared.witness_due.notified().await;
+        let increment = PendingIncrement(Some(&shared.witness_due));
         let seen = shared.memory.lock().copy.revision;
         sleep(pause + random_delay(shared)).await;
 
@@ -91,16 +110,17 @@ async fn run_witness_loop(shared: &GuardState) {
             // The copy on disk must contain these witnesses. A store that lacks the change has older ones.
             shared.memory.lock().is_unsaved = true;
             shared.save_due.notify_one();
+            increment.finish();
             continue;
         }
 
         let started = Instant::now();
         match write_witness(shared).await {
-            Ok(()) => incremented_at = Some(started),
-            Err(error) => {
-                tracing::debug!(%error, "cannot write this node's witness; retrying");
-                shared.witness_due.notify_one();
+            Ok(()) => {
+                incremented_at = Some(started);
+                increment.finish();
             }
+            Err(error) => tracing::debug!(%error, "cannot write this node's witness; retrying"),
         }
         pause = WITNESS_PAUSE.max(started.elapsed() * WITNESS_PAUSE_FACTOR);
     }

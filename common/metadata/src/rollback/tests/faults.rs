@@ -2,7 +2,7 @@
 //! restored store.
 
 use super::*;
-use crate::rollback::keeper::write_witness;
+use crate::rollback::keeper::{Keeper, write_witness};
 use crate::{LeaseId, TxnOutcome, WatchStream};
 use async_trait::async_trait;
 use std::sync::Mutex;
@@ -106,6 +106,23 @@ async fn a_late_write_of_a_witness_is_not_taken_for_a_rollback() {
     node.list(&root).await.unwrap();
     assert_eq!(node.rollback(), None);
     assert_eq!(node.shared.memory.lock().witness, 2);
+}
+
+#[tokio::test]
+async fn a_change_is_witnessed_although_a_watch_ends_before_the_increment() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let node = GuardedMetadata::of_node(Arc::new(open(directory.path())), &cluster(), NODE, data_dir.path());
+    ClusterStore::open(Arc::new(node.clone()), cluster()).await.unwrap();
+    node.list(&Keys::of(&cluster()).root).await.unwrap();
+    node.shared.witness_due.notify_one();
+
+    let of_first_watch = Keeper::start(&node.shared);
+    tokio::task::yield_now().await;
+    drop(of_first_watch);
+
+    let _of_second_watch = Keeper::start(&node.shared);
+    fulcrum_test_support::eventually!("the node increments its witness", node.shared.memory.lock().witness > 0);
 }
 
 #[tokio::test]
