@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 /// Maximum length of a printed line.
 pub const WIDTH: usize = 80;
 /// Width of the column of a mode. Two spaces precede it.
-const CELLS: usize = 14;
+const CELL_WIDTH: usize = 14;
 
 /// Splits a text into lines of at most `width` characters. A longer word has its own line.
 #[must_use]
@@ -29,18 +29,20 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
 #[must_use]
 pub fn text(columns: &[(Mode, Vec<Cell>)]) -> String {
     let modes = columns.iter().map(|(mode, _)| vec![mode.to_string()]);
-    let mut lines = row(modes.collect());
+    let mut lines = format_row(modes.collect());
     let mut reasons = Vec::new();
+
     for (number, property) in PROPERTIES.iter().enumerate() {
         lines.extend([String::new(), property.name.to_owned()]);
         let cells = columns.iter().map(|(_, cells)| describe_cell(&cells[number]));
-        lines.extend(row(cells.collect()));
+        lines.extend(format_row(cells.collect()));
         for (mode, cells) in columns {
             if let Cell::Failed { reason } = &cells[number] {
                 reasons.push(format!("FAILED: {mode}: {}\n  {reason}", property.name));
             }
         }
     }
+
     lines.push(String::new());
     lines.extend(reasons);
     lines.join("\n")
@@ -62,11 +64,11 @@ fn describe_cell(cell: &Cell) -> Vec<String> {
 }
 
 /// Returns the lines of a row.
-fn row(cells: Vec<Vec<String>>) -> Vec<String> {
+fn format_row(cells: Vec<Vec<String>>) -> Vec<String> {
     let height = cells.iter().map(Vec::len).max().unwrap_or(0);
-    let part = |lines: &[String], at: usize| lines.get(at).cloned().unwrap_or_default();
+    let line_of_cell = |lines: &[String], at: usize| lines.get(at).cloned().unwrap_or_default();
     let line = |at| {
-        let line: String = cells.iter().map(|cell| format!("  {:CELLS$}", part(cell, at))).collect();
+        let line: String = cells.iter().map(|cell| format!("  {:CELL_WIDTH$}", line_of_cell(cell, at))).collect();
         line.trim_end().to_owned()
     };
     (0..height).map(line).collect()
@@ -76,22 +78,23 @@ fn row(cells: Vec<Vec<String>>) -> Vec<String> {
 #[must_use]
 pub fn json(columns: &[(Mode, Vec<Cell>)]) -> Value {
     let properties = PROPERTIES.iter().enumerate().map(|(number, property)| {
-        let cells = columns.iter().map(|(mode, cells)| {
-            let value = match &cells[number] {
-                Cell::Holds { seeds } => json!({ "result": "holds", "seeds": seeds }),
-                Cell::HoldsExcept { seeds, quorums, scenario } => {
-                    json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario })
-                }
-                Cell::NotNeeded => json!({ "result": "not_needed" }),
-                Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
-                Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),
-            };
-            (mode.to_string(), value)
-        });
-        let cells: Map<String, Value> = cells.collect();
-        json!({ "property": property.name, "modes": cells })
+        let modes: Map<String, Value> =
+            columns.iter().map(|(mode, cells)| (mode.to_string(), cell_json(&cells[number]))).collect();
+        json!({ "property": property.name, "modes": modes })
     });
     Value::Array(properties.collect())
+}
+
+fn cell_json(cell: &Cell) -> Value {
+    match cell {
+        Cell::Holds { seeds } => json!({ "result": "holds", "seeds": seeds }),
+        Cell::HoldsExcept { seeds, quorums, scenario } => {
+            json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario })
+        }
+        Cell::NotNeeded => json!({ "result": "not_needed" }),
+        Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
+        Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),
+    }
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const SYNC: &[Mode] = &[Mode::Sync];
 const RAFT: &[Mode] = &[Mode::Raft];
 const STRICT: &[Mode] = &[Mode::Sync, Mode::Raft, Mode::Paxos];
 /// The modes in which the metadata store decides elections.
-const BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
+const ELECTED_BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
 const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
 /// How a promised property is checked.
@@ -61,7 +61,7 @@ pub struct Property {
     pub name: &'static str,
     proof: Proof,
     /// The modes that do not promise the property, and the scenario that shows the anomaly.
-    missing: &'static [(&'static [Mode], &'static str)],
+    not_promised: &'static [(&'static [Mode], &'static str)],
     leaderless: Leaderless,
 }
 
@@ -70,103 +70,103 @@ pub static PROPERTIES: [Property; 17] = [
     Property {
         name: "acknowledged writes survive a crash",
         proof: Proof::Checkers(&["durability", "durable", "disk after a crash"]),
-        missing: &[(ASYNC, "lost-tail")],
+        not_promised: &[(ASYNC, "lost-tail")],
         leaderless: Leaderless::Except { quorums: "W = 1", scenario: "lost-disk" },
     },
     Property {
         name: "each key is linearizable",
         proof: Proof::Checkers(&["linearizability"]),
-        missing: &[(ASYNC, "old-value"), (LEADERLESS, "missed-write")],
+        not_promised: &[(ASYNC, "old-value"), (LEADERLESS, "missed-write")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "transactions are strictly serializable",
         proof: Proof::TransactionCheckers(&["serializability", "bank", "transactions"]),
-        missing: &[(NO_TRANSACTIONS, "txn-rejected")],
+        not_promised: &[(NO_TRANSACTIONS, "txn-rejected")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "a session never goes back, or receives HISTORY_LOST",
         proof: Proof::Checkers(&["sessions"]),
-        missing: &[],
+        not_promised: &[],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "no read is staler than its receipt says",
         proof: Proof::Checkers(&["staleness", "receipts"]),
-        missing: &[],
+        not_promised: &[],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "each key has one value on all replicas",
         proof: Proof::Checkers(&["convergence"]),
-        missing: &[(LEADERLESS, "siblings")],
+        not_promised: &[(LEADERLESS, "siblings")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "the later write wins",
         proof: Proof::Checkers(&["durability of values", "epochs"]),
-        missing: &[(LEADERLESS, "fast-clock")],
+        not_promised: &[(LEADERLESS, "fast-clock")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "eventual reads are fresh",
         proof: Proof::None,
-        missing: &[(ALL, "stale-read")],
+        not_promised: &[(ALL, "stale-read")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "both sides of a partition accept writes",
         proof: Proof::Scenario("both-sides"),
-        missing: &[(ORDERED, "minority-side")],
+        not_promised: &[(ORDERED, "minority-side")],
         leaderless: Leaderless::Except { quorums: "W > 1", scenario: "minority-side" },
     },
     Property {
         name: "failover works without the metadata store",
         proof: Proof::Checkers(&["failover without the metadata store", "progress without the metadata store"]),
-        missing: &[(BY_STORE, "store-outage")],
+        not_promised: &[(ELECTED_BY_STORE, "store-outage")],
         leaderless: Leaderless::Proof("store-outage"),
     },
     Property {
         name: "one replica that reaches the others is enough",
         proof: Proof::Scenario("partial-links"),
-        missing: &[(RAFT, "partial-links")],
+        not_promised: &[(RAFT, "partial-links")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "a silent backup delays no write",
         proof: Proof::Scenario("slow-replica"),
-        missing: &[(SYNC, "slow-replica")],
+        not_promised: &[(SYNC, "slow-replica")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "four replicas survive two crashes",
         proof: Proof::Scenario("two-of-four"),
-        missing: &[(VOTING, "two-of-four")],
+        not_promised: &[(VOTING, "two-of-four")],
         leaderless: Leaderless::Except { quorums: "W > 2", scenario: "no-quorum" },
     },
     Property {
         name: "reads are correct with any clock",
         proof: Proof::None,
-        missing: &[(ALL, "slow-clock")],
+        not_promised: &[(ALL, "slow-clock")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "an election succeeds under every schedule",
         proof: Proof::None,
-        missing: &[(BY_STORE, "store-outage"), (VOTING, "late-votes")],
+        not_promised: &[(ELECTED_BY_STORE, "store-outage"), (VOTING, "late-votes")],
         leaderless: Leaderless::NotNeeded,
     },
     Property {
         name: "transactions never block",
         proof: Proof::None,
-        missing: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "blocked-2pc")],
+        not_promised: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "blocked-2pc")],
         leaderless: Leaderless::Same,
     },
     Property {
         name: "transactions see no phantoms",
         proof: Proof::Scenario("phantom"),
-        missing: &[(NO_TRANSACTIONS, "txn-rejected")],
+        not_promised: &[(NO_TRANSACTIONS, "txn-rejected")],
         leaderless: Leaderless::Same,
     },
 ];
@@ -206,8 +206,8 @@ impl Property {
     /// Returns the scenario that shows the anomaly, if the mode does not promise the property.
     #[must_use]
     pub fn scenario_in(&self, mode: Mode) -> Option<&'static str> {
-        let missing = self.missing.iter().find(|(modes, _)| modes.contains(&mode));
-        missing.map(|(_, scenario)| *scenario)
+        let not_promised = self.not_promised.iter().find(|(modes, _)| modes.contains(&mode));
+        not_promised.map(|(_, scenario)| *scenario)
     }
 
     /// Returns the quorums with which a mode breaks a property that it otherwise promises, and their scenario.
@@ -233,18 +233,22 @@ impl Property {
 #[must_use]
 pub fn check(mode: Mode, seeds: u64, threads: usize) -> Vec<Cell> {
     let seeds: Vec<u64> = (1..=seeds).collect();
-    let operations = Simulation::run(mode, false, &seeds, threads);
-    let transactions =
-        if mode.is_strict() { Simulation::run(mode, true, &seeds, threads) } else { Simulation::default() };
+    let operations = SimulationResults::run(mode, false, &seeds, threads);
+    let transactions = if mode.is_strict() {
+        SimulationResults::run(mode, true, &seeds, threads)
+    } else {
+        SimulationResults::default()
+    };
+
     let prove = |property: &Property| match property.proof_in(mode) {
         Some(Proof::Checkers(checks)) => operations.cell(checks, mode),
         Some(Proof::TransactionCheckers(checks)) => transactions.cell(checks, mode),
-        Some(Proof::Scenario(id)) => shows_no_anomaly(id, mode, &seeds, threads),
+        Some(Proof::Scenario(id)) => expect_no_anomaly(id, mode, &seeds, threads),
         Some(Proof::None) => failed(format!("no scenario shows what {mode} does not promise")),
         None => Cell::NotNeeded,
     };
     let cells = PROPERTIES.iter().map(|property| match property.scenario_in(mode) {
-        Some(id) => shows_anomaly(id, mode),
+        Some(id) => expect_anomaly(id, mode),
         None => with_exception(prove(property), property, mode),
     });
     cells.collect()
@@ -255,7 +259,7 @@ fn with_exception(cell: Cell, property: &Property, mode: Mode) -> Cell {
     let (&Cell::Holds { seeds }, Some((quorums, scenario))) = (&cell, property.exception_in(mode)) else {
         return cell;
     };
-    match shows_anomaly(scenario, mode) {
+    match expect_anomaly(scenario, mode) {
         Cell::NotPromised { .. } => Cell::HoldsExcept { seeds, quorums, scenario },
         failed => failed,
     }
@@ -272,12 +276,13 @@ fn first_line(reason: &str) -> &str {
 
 /// The results of the simulation in one mode.
 #[derive(Default)]
-struct Simulation {
+struct SimulationResults {
     passed: u64,
+    /// Each failure, with the command that repeats its run.
     failures: Vec<(RunFailure, String)>,
 }
 
-impl Simulation {
+impl SimulationResults {
     fn run(mode: Mode, transactions: bool, seeds: &[u64], threads: usize) -> Self {
         let kind = if transactions {
             Kind::Transactions
@@ -310,18 +315,19 @@ impl Simulation {
     /// Returns the matrix cell for the property that `checks` verify. If a run fails a check that belongs to no
     /// property of the mode, every property counts as failed, because the run ended before the remaining checks ran.
     fn cell(&self, checks: &[&str], mode: Mode) -> Cell {
-        fn is_of(checks: &[&str], failure: &RunFailure) -> bool {
+        fn belongs_to(checks: &[&str], failure: &RunFailure) -> bool {
             checks.iter().any(|check| failure.property.starts_with(*check))
         }
-        let is_of_any = |failure: &RunFailure| {
+        let belongs_to_any_property = |failure: &RunFailure| {
             let mut promised = PROPERTIES.iter().filter(|property| property.scenario_in(mode).is_none());
             promised.any(|property| match property.proof {
-                Proof::Checkers(checks) | Proof::TransactionCheckers(checks) => is_of(checks, failure),
+                Proof::Checkers(checks) | Proof::TransactionCheckers(checks) => belongs_to(checks, failure),
                 Proof::Scenario(_) | Proof::None => false,
             })
         };
+
         let mut failures = self.failures.iter();
-        match failures.find(|(failure, _)| is_of(checks, failure) || !is_of_any(failure)) {
+        match failures.find(|(failure, _)| belongs_to(checks, failure) || !belongs_to_any_property(failure)) {
             None => Cell::Holds { seeds: self.passed },
             Some((failure, replay)) => {
                 let reason = first_line(&failure.reason);
@@ -335,35 +341,35 @@ fn scenario(id: &str, mode: Mode) -> &'static Scenario {
     scenarios::find(id, mode).expect("a test checks the ids in the table of properties")
 }
 
-fn replay(id: &str, mode: Mode, seed: u64) -> String {
+fn replay_hint(id: &str, mode: Mode, seed: u64) -> String {
     format!("repeat: cargo xtask conformance --scenario {id} --mode {mode} --seed {seed}")
 }
 
 /// Runs a scenario in a mode that does not promise the property. The scenario must produce its anomaly.
-fn shows_anomaly(id: &'static str, mode: Mode) -> Cell {
+fn expect_anomaly(id: &'static str, mode: Mode) -> Cell {
     let seed = 1;
     match scenario(id, mode).play(mode, seed).outcome {
         Ok(Some(_)) => Cell::NotPromised { scenario: id },
-        Ok(None) => failed(format!("{id} did not show its anomaly; {}", replay(id, mode, seed))),
-        Err(reason) => failed(format!("{id}: {}; {}", first_line(&reason), replay(id, mode, seed))),
+        Ok(None) => failed(format!("{id} did not show its anomaly; {}", replay_hint(id, mode, seed))),
+        Err(reason) => failed(format!("{id}: {}; {}", first_line(&reason), replay_hint(id, mode, seed))),
     }
 }
 
 /// Runs a scenario with every seed in a mode that promises the property. No run may produce the anomaly.
-fn shows_no_anomaly(id: &'static str, mode: Mode, seeds: &[u64], threads: usize) -> Cell {
-    let mut first = None;
-    let one = |seed| (seed, scenario(id, mode).play(mode, seed).outcome);
-    each(seeds, threads, one, |(seed, outcome)| {
+fn expect_no_anomaly(id: &'static str, mode: Mode, seeds: &[u64], threads: usize) -> Cell {
+    let mut first_failure = None;
+    let play = |seed| (seed, scenario(id, mode).play(mode, seed).outcome);
+    each(seeds, threads, play, |(seed, outcome)| {
         let reason = match outcome {
             Ok(None) => return true,
             Ok(Some(anomaly)) => anomaly.what,
             Err(reason) => reason,
         };
         let reason = first_line(&reason);
-        first = Some(failed(format!("{id}: {reason}; {}", replay(id, mode, seed))));
+        first_failure = Some(failed(format!("{id}: {reason}; {}", replay_hint(id, mode, seed))));
         false
     });
-    first.unwrap_or(Cell::Holds { seeds: seeds.len() as u64 })
+    first_failure.unwrap_or(Cell::Holds { seeds: seeds.len() as u64 })
 }
 
 #[cfg(test)]

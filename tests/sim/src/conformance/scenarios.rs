@@ -1,20 +1,20 @@
 //! Scenarios that show what a mode does not promise.
 //!
-//! A scenario is a script that runs in a small simulated cluster (`stage`). The script returns the anomaly, or `None`
+//! A scenario is a script that runs in a small simulated cluster (`harness`). The script returns the anomaly, or `None`
 //! if the group kept the property. A mode that does not promise the property must show the anomaly. A mode that
 //! promises the property must never show the anomaly, whatever the seed.
 
 mod cluster;
+mod describe;
 mod failovers;
+mod harness;
 mod leaderless;
 mod partitions;
-mod stage;
 mod timing;
 mod transactions;
-mod words;
 
 use fulcrum_types::{Conflicts, Mode};
-use stage::Stage;
+use harness::Harness;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// An anomaly that a scenario has shown.
@@ -39,7 +39,7 @@ pub struct Scenario {
     groups: &'static [&'static [u64]],
     /// The conflict option, W and R, if the scenario is for the mode `leaderless`.
     leaderless: Option<(Conflicts, u32, u32)>,
-    script: fn(&mut Stage) -> Outcome,
+    script: fn(&mut Harness) -> Outcome,
 }
 
 /// One run of a scenario.
@@ -50,28 +50,28 @@ pub struct ScenarioRun {
     pub outcome: Outcome,
 }
 
-const THREE: &[&[u64]] = &[&[1, 2, 3]];
+const THREE_REPLICAS: &[&[u64]] = &[&[1, 2, 3]];
 
 /// The scenarios of the ordered modes.
 static ORDERED: [Scenario; 13] = [
     Scenario {
         id: "lost-tail",
         title: "a failover loses an acknowledged write",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::lost_tail,
     },
     Scenario {
         id: "old-value",
         title: "after a failover, a client reads an older value than another client before",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::old_value,
     },
     Scenario {
         id: "store-outage",
         title: "the primary crashes while the metadata store is down",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::store_outage,
     },
@@ -85,21 +85,21 @@ static ORDERED: [Scenario; 13] = [
     Scenario {
         id: "late-votes",
         title: "an adversary delays every vote until its election is over",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: failovers::late_votes,
     },
     Scenario {
         id: "stale-read",
         title: "an eventual read returns an old value",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: partitions::stale_read,
     },
     Scenario {
         id: "minority-side",
         title: "clients write on both sides of a partition",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: partitions::minority_side,
     },
@@ -113,21 +113,21 @@ static ORDERED: [Scenario; 13] = [
     Scenario {
         id: "slow-replica",
         title: "a backup stops responding",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: timing::slow_replica,
     },
     Scenario {
         id: "slow-clock",
         title: "the clock of a partitioned primary is slower than the drift bound allows",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: timing::slow_clock,
     },
     Scenario {
         id: "txn-rejected",
         title: "a client commits a transaction",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: None,
         script: transactions::txn_rejected,
     },
@@ -163,16 +163,16 @@ impl Scenario {
     /// Plays the scenario in a new cluster.
     #[must_use]
     pub fn play(&self, mode: Mode, seed: u64) -> ScenarioRun {
-        let mut stage = Stage::new(mode, seed, self);
+        let mut harness = Harness::new(mode, seed, self);
         let ended = catch_unwind(AssertUnwindSafe(|| {
-            stage.start()?;
-            (self.script)(&mut stage)
+            harness.start()?;
+            (self.script)(&mut harness)
         }));
-        let outcome = match (ended, &stage.world.failure) {
+        let outcome = match (ended, &harness.world.failure) {
             (Err(_), _) => Err("the code under test has panicked".to_owned()),
             (Ok(_), Some(failure)) => Err(format!("{}: {}", failure.property, failure.reason)),
             (Ok(outcome), None) => outcome,
         };
-        ScenarioRun { lines: stage.into_lines(), outcome }
+        ScenarioRun { lines: harness.into_lines(), outcome }
     }
 }

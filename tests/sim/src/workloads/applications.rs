@@ -67,31 +67,32 @@ pub struct Applications {
     history: Vec<Operation>,
     rng: Rng,
     /// Percentage of the coordinators' calls that start late.
-    late_calls: u32,
+    late_call_percent: u32,
 }
 
 impl Applications {
     /// Creates the state for a plan. Its features select the roles of the clients.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        use Role::{Holder, Reader, Teller, Writer};
+        use Role::{LockHolder, Reader, Teller, Writer};
         let mut rng = Rng::new(plan.seed ^ 0xa991_1ca7);
         let roles: &[Role] = if !plan.applications {
             &[]
         } else if plan.has(Feature::Counters) {
-            &[Writer, Teller, Teller, Teller, Holder, Reader]
+            &[Writer, Teller, Teller, Teller, LockHolder, Reader]
         } else if plan.has(Feature::Leases) {
-            &[Holder, Holder, Holder, Holder, Holder]
+            &[LockHolder, LockHolder, LockHolder, LockHolder, LockHolder]
         } else {
             &[Writer, Writer, Writer, Reader, Reader, Reader]
         };
+
         let client = |role: &Role| Client { role: *role, attempt: 0, active: None, lease: None };
         Self {
             tally: Tally::default(),
             clients: roles.iter().map(client).collect(),
             workload: Workload::new(plan.seed, rng.fork()),
             history: Vec::new(),
-            late_calls: rng.one_of(&[5, 20, 40]),
+            late_call_percent: rng.one_of(&[5, 20, 40]),
             rng,
         }
     }
@@ -110,9 +111,9 @@ impl World {
 
     /// Returns how long a coordinator's next call waits before it starts, if it does.
     pub(crate) fn delay_of_call(&mut self) -> Option<Time> {
-        let Applications { rng, late_calls, .. } = &mut self.applications;
-        (self.plan.applications && self.injects_faults && rng.percent(*late_calls))
-            .then(|| rng.skewed(5 * MS, 250 * MS))
+        let Applications { rng, late_call_percent, .. } = &mut self.applications;
+        let is_late = self.plan.applications && self.injects_faults && rng.percent(*late_call_percent);
+        is_late.then(|| rng.skewed(5 * MS, 250 * MS))
     }
 
     fn resume_application_after(&mut self, number: usize, pause: Time) {
@@ -122,12 +123,12 @@ impl World {
 
     /// Reads all keys at one moment, so that the history shows the effects of all writes.
     pub(crate) fn read_application_keys(&mut self, due: Time) {
-        let before = self.applications.tally.ok;
-        while self.failure.is_none() && self.applications.tally.ok == before {
+        let successes_before = self.applications.tally.ok;
+        while self.failure.is_none() && self.applications.tally.ok == successes_before {
             if self.now >= due {
                 return self.fail("progress (a read of everything)", "no success before the deadline");
             }
-            self.start_job(0, Job::statement(0..KEYS));
+            self.start_job(0, Job::snapshot_of(0..KEYS));
             self.wait("progress (a read of everything)", due, |world| world.applications.is_idle());
         }
     }

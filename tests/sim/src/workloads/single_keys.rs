@@ -31,27 +31,29 @@ pub struct Process {
     pub ids_ahead_ms: u64,
     /// Whether the process sends idempotency keys.
     pub sends_keys: bool,
-    next: Sequence,
-    open: BTreeSet<Sequence>,
+    next_sequence: Sequence,
+    /// The sequence numbers of the operations in flight.
+    pending: BTreeSet<Sequence>,
 }
 
 impl Process {
     /// Creates a process that has sent no requests yet.
     #[must_use]
     pub fn new(id: ClientId, issued_at_ms: u64, sends_keys: bool) -> Self {
-        Self { id, issued_at_ms, ids_ahead_ms: 0, sends_keys, next: Sequence(1), open: BTreeSet::new() }
+        Self { id, issued_at_ms, ids_ahead_ms: 0, sends_keys, next_sequence: Sequence(1), pending: BTreeSet::new() }
     }
 
     /// Returns the idempotency key of a new operation.
     pub(crate) fn open(&mut self) -> Option<IdempotencyKey> {
-        let sequence = self.next;
-        self.next = sequence.next();
+        let sequence = self.next_sequence;
+        self.next_sequence = sequence.next();
         if !self.sends_keys {
             return None;
         }
-        self.open.insert(sequence);
+
+        self.pending.insert(sequence);
         // Half of the processes send no low-water mark, like programs without a client library.
-        let low_water = self.open.first().filter(|_| self.id.0.is_multiple_of(2));
+        let low_water = self.pending.first().filter(|_| self.id.0.is_multiple_of(2));
         let low_water = low_water.copied().unwrap_or(Sequence::ZERO);
         Some(IdempotencyKey { client: self.id, sequence, issued_at_ms: self.issued_at_ms, low_water })
     }
@@ -59,7 +61,7 @@ impl Process {
     /// Ends an operation, so that the low-water mark can pass it.
     pub(crate) fn close(&mut self, key: IdempotencyKey) {
         if key.client == self.id {
-            self.open.remove(&key.sequence);
+            self.pending.remove(&key.sequence);
         }
     }
 
@@ -67,7 +69,7 @@ impl Process {
     pub(crate) fn renew(&mut self, now: Time) {
         self.id = ClientId(self.id.0 + 1_000);
         self.issued_at_ms = WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms;
-        self.open.clear();
+        self.pending.clear();
     }
 }
 
@@ -76,12 +78,25 @@ struct InFlightOperation {
     ticket: Ticket,
     group: GroupId,
     operation: Operation,
-    key: Option<IdempotencyKey>,
+    idempotency_key: Option<IdempotencyKey>,
+    /// The deadline of the operation, including its retries.
     until: Time,
     /// Whether an earlier attempt may have taken effect.
     may_be_applied: bool,
     /// Whether the next attempt looks up the outcome instead of repeating the operation.
-    looks_up: bool,
+    looks_up_outcome: bool,
+}
+
+impl InFlightOperation {
+    fn new(
+        ticket: Ticket,
+        group: GroupId,
+        operation: Operation,
+        idempotency_key: Option<IdempotencyKey>,
+        until: Time,
+    ) -> Self {
+        Self { ticket, group, operation, idempotency_key, until, may_be_applied: false, looks_up_outcome: false }
+    }
 }
 
 /// One attempt of an operation.
@@ -99,7 +114,8 @@ pub struct Attempt {
 
 /// What a response reveals about the operation's log position.
 enum ResponsePosition {
-    Nothing,
+    /// The operation has ended without a receipt.
+    Unknown,
     /// The response contains the receipt of the operation itself.
     Receipt(Facts),
     /// The response to an outcome lookup gives the group and log position of the write.
@@ -127,7 +143,7 @@ pub struct Session {
     routed_by: MapVersion,
     rng: Rng,
     log: ClientLog,
-    finished: Vec<ClientLog>,
+    finished_logs: Vec<ClientLog>,
     /// The session token: the newest position that the session has seen in each group.
     seen: BTreeMap<GroupId, LogPosition>,
     /// The last version and value that the session has read of each key.
@@ -136,8 +152,8 @@ pub struct Session {
     primaries: BTreeMap<GroupId, NodeId>,
     attempts: u64,
     awaited: Option<u64>,
-    open: Option<InFlightOperation>,
-    last: Option<Outcome>,
+    in_flight: Option<InFlightOperation>,
+    last_outcome: Option<Outcome>,
     names: NameGenerator,
 }
 
@@ -150,12 +166,12 @@ struct NameGenerator {
 }
 
 impl NameGenerator {
-    fn log(&mut self) -> ClientId {
+    fn next_log_id(&mut self) -> ClientId {
         self.logs += 1;
         ClientId(self.session * 1_000 + self.logs)
     }
 
-    fn value(&mut self, padding: u64) -> Bytes {
+    fn next_value(&mut self, padding: u64) -> Bytes {
         self.values += 1;
         let mut value = format!("{}.{}", self.session, self.values).into_bytes();
         value.resize(value.len() + padding as usize, b'.');
@@ -174,15 +190,15 @@ impl Session {
             map_version: MapVersion(1),
             routed_by: MapVersion(1),
             rng,
-            log: ClientLog::new(names.log()),
-            finished: Vec::new(),
+            log: ClientLog::new(names.next_log_id()),
+            finished_logs: Vec::new(),
             seen: BTreeMap::new(),
             last_values: BTreeMap::new(),
             primaries: BTreeMap::new(),
             attempts: 0,
             awaited: None,
-            open: None,
-            last: None,
+            in_flight: None,
+            last_outcome: None,
             names,
         }
     }
@@ -190,31 +206,31 @@ impl Session {
     /// Returns the logs, one for each restart of the session. An operation in flight counts as unknown.
     pub fn take_logs(&mut self) -> Vec<ClientLog> {
         self.restart();
-        std::mem::take(&mut self.finished)
+        std::mem::take(&mut self.finished_logs)
     }
 
     /// Returns the outcome of the last operation.
     #[must_use]
     pub fn last_outcome(&self) -> Option<Outcome> {
-        self.last
+        self.last_outcome
     }
 
     /// Returns whether an operation is in flight.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.open.is_some()
+        self.in_flight.is_some()
     }
 
     /// Returns the group of the operation in flight.
     #[must_use]
     pub fn group(&self) -> Option<GroupId> {
-        self.open.as_ref().map(|open| open.group)
+        self.in_flight.as_ref().map(|in_flight| in_flight.group)
     }
 
     /// Returns the key of the operation in flight.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
-        match &self.open.as_ref()?.operation {
+        match &self.in_flight.as_ref()?.operation {
             Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) => keys.first(),
             Operation::Write(requests) => Some(&requests.first()?.ops.first()?.key),
             _ => None,
@@ -228,10 +244,12 @@ impl Session {
 
     /// Directs the next attempt to a group of the map with this version.
     pub fn route(&mut self, group: GroupId, map_version: MapVersion) {
-        let Some(open) = &mut self.open else { return };
-        (open.group, self.routed_by) = (group, map_version);
+        let Some(in_flight) = &mut self.in_flight else { return };
+        in_flight.group = group;
+        self.routed_by = map_version;
+
         let seen = self.seen.get(&group).copied();
-        match &mut open.operation {
+        match &mut in_flight.operation {
             Operation::Read(read) => read.seen = seen,
             Operation::Write(requests) => requests[0].seen = seen,
             _ => {}
@@ -250,29 +268,36 @@ impl Session {
         let index = if self.rng.percent(50) { 0 } else { self.rng.index(group.keys.len()) };
         let key = group.keys[index].clone();
         if self.rng.percent(load.reads) {
-            let level = self.level(mode, load);
+            let level = self.draw_level(mode, load);
             return self.begin_read(now, now + load.timeout, group.group, key, level);
         }
-        let value = self.names.value(self.rng.skewed(0, load.value_max));
-        let sends_keys = process.sends_keys;
-        let (mutation, new) = if sends_keys && self.rng.percent(15) {
-            (Mutation::Delete, None)
-        } else {
-            let new = ValueId::of(&value);
-            (Mutation::Put { value, ttl: None }, Some(new))
-        };
-        // Clients without idempotency keys make only unconditional writes. Such a client cannot retry after a timeout,
-        // so the outcome of a write may stay unknown. The checker cannot decide histories that have many conditional
-        // writes with unknown outcomes.
-        let (condition, call) = match new {
-            Some(new) if !sends_keys => (Condition::None, Call::Put(new)),
-            new => self.conditional(&key, new),
-        };
-        let op = WriteOp { key, condition, mutation, context: Default::default() };
+
+        let (op, call) = self.draw_write(key, load, process.sends_keys);
         self.begin_write(now, now + load.timeout, group.group, op, call, process);
     }
 
-    fn level(&mut self, mode: Mode, load: &Load) -> Level {
+    /// Draws a write of a key. Returns the operation for the server and the call for the checker.
+    fn draw_write(&mut self, key: Bytes, load: &Load, sends_keys: bool) -> (WriteOp, Call) {
+        let value = self.names.next_value(self.rng.skewed(0, load.value_max));
+        let value_id = ValueId::of(&value);
+
+        // Clients without idempotency keys make only unconditional puts. Such a client cannot retry after a timeout,
+        // so the outcome of a write may stay unknown. The checker cannot decide histories that have many conditional
+        // writes with unknown outcomes.
+        if !sends_keys {
+            let mutation = Mutation::Put { value, ttl: None };
+            let op = WriteOp { key, condition: Condition::None, mutation, context: Bytes::new() };
+            return (op, Call::Put(value_id));
+        }
+
+        let is_delete = self.rng.percent(15);
+        let mutation = if is_delete { Mutation::Delete } else { Mutation::Put { value, ttl: None } };
+        let (condition, call) = self.draw_condition(&key, (!is_delete).then_some(value_id));
+        (WriteOp { key, condition, mutation, context: Bytes::new() }, call)
+    }
+
+    /// Draws a read level. Modes that may lose writes reject linearizable reads, so only 2 % of their reads ask for it.
+    fn draw_level(&mut self, mode: Mode, load: &Load) -> Level {
         let bound = Duration::from_nanos(self.rng.range(load.timeout / 16, load.timeout));
         match (mode.may_lose_writes(), self.rng.below(100)) {
             (false, 0..50) | (true, 0..2) => Level::Linearizable,
@@ -282,7 +307,8 @@ impl Session {
         }
     }
 
-    fn conditional(&mut self, key: &Bytes, new: Option<ValueId>) -> (Condition, Call) {
+    /// Draws the condition of a write, and the matching call for the checker. `new` is `None` for a delete.
+    fn draw_condition(&mut self, key: &Bytes, new: Option<ValueId>) -> (Condition, Call) {
         let cas = |condition| Call::CompareAndSet { condition, value: new };
         let last_value = self.last_values.get(key).cloned();
         match (self.rng.below(10), last_value) {
@@ -305,15 +331,7 @@ impl Session {
         let seen = self.seen.get(&group).copied();
         let query = Query::get(vec![key]);
         let operation = Operation::Read(ReadRequest { seen, ..ReadRequest::new(level, query) });
-        self.open = Some(InFlightOperation {
-            ticket,
-            group,
-            operation,
-            key: None,
-            until,
-            may_be_applied: false,
-            looks_up: false,
-        });
+        self.in_flight = Some(InFlightOperation::new(ticket, group, operation, None, until));
     }
 
     /// Starts a write of a new value, with an optional time to live.
@@ -325,7 +343,7 @@ impl Session {
         ttl: Option<Duration>,
         process: &mut Process,
     ) {
-        let value = self.names.value(0);
+        let value = self.names.next_value(0);
         let call = Call::Put(ValueId::of(&value));
         let op = WriteOp::new(key, Mutation::Put { value, ttl });
         self.begin_write(now, until, group, op, call, process);
@@ -336,37 +354,32 @@ impl Session {
         let idempotency = process.open();
         let seen = self.seen.get(&group).copied();
         let operation = Operation::Write(vec![WriteRequest { idempotency, seen, ops: vec![op], quorum: 0 }]);
-        self.open = Some(InFlightOperation {
-            ticket,
-            group,
-            operation,
-            key: idempotency,
-            until,
-            may_be_applied: false,
-            looks_up: false,
-        });
+        self.in_flight = Some(InFlightOperation::new(ticket, group, operation, idempotency, until));
     }
 
     /// Returns the next attempt of the operation in flight.
     pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Option<Attempt> {
-        let open = self.open.as_ref()?;
+        let in_flight = self.in_flight.as_ref()?;
         let slot = slot_of(self.key()?, Partitioning::default());
         self.attempts += 1;
         self.awaited = Some(self.attempts);
-        let operation = match open.key.filter(|_| open.looks_up) {
+
+        let operation = match in_flight.idempotency_key.filter(|_| in_flight.looks_up_outcome) {
             Some(key) => Operation::Outcome { key, slot },
-            None => open.operation.clone(),
+            None => in_flight.operation.clone(),
         };
-        let any = self.rng.one_of(replicas);
-        let wants_primary = !matches!(&operation, Operation::Read(r) if r.level != Level::Linearizable);
-        let primary = self.primaries.get(&open.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
+
+        let random_replica = self.rng.one_of(replicas);
+        let wants_primary = !matches!(&operation, Operation::Read(read) if read.level != Level::Linearizable);
+        let primary = self.primaries.get(&in_flight.group).copied().filter(|_| wants_primary && !self.rng.percent(5));
+
         let wait = self.rng.range(timeout / 8, timeout / 2);
         Some(Attempt {
             number: self.attempts,
-            to: primary.unwrap_or(any),
+            to: primary.unwrap_or(random_replica),
             request: GroupRequest {
                 keyspace: KeyspaceId(1),
-                group: open.group,
+                group: in_flight.group,
                 map_version: self.routed_by,
                 deadline: Duration::from_nanos(wait),
                 operation,
@@ -384,11 +397,11 @@ impl Session {
     /// Handles the timeout of an attempt.
     pub fn on_timeout(&mut self, now: Time, process: &mut Process) -> SessionAction {
         self.awaited = None;
-        let Some(open) = &mut self.open else {
+        let Some(in_flight) = &mut self.in_flight else {
             return SessionAction::Done;
         };
-        self.primaries.remove(&open.group);
-        open.may_be_applied = true;
+        self.primaries.remove(&in_flight.group);
+        in_flight.may_be_applied = true;
         self.retry_or_end(now, now, process)
     }
 
@@ -411,13 +424,15 @@ impl Session {
         let Answered { answer, receipt } = answered;
         let outcome = match answer {
             Answer::Values(values) => self.note_read(values.first().and_then(Option::as_ref)),
-            Answer::Written(_) => written(answer.written().unwrap_or_default()),
-            Answer::Outcome(RecordedOutcome::Known(outcomes)) => written(outcomes),
+            Answer::Written(_) => write_outcome(answer.written().unwrap_or_default()),
+            Answer::Outcome(RecordedOutcome::Known(outcomes)) => write_outcome(outcomes),
             Answer::Outcome(RecordedOutcome::NotSeen) => {
-                self.open.iter_mut().for_each(|open| open.looks_up = false);
+                if let Some(in_flight) = &mut self.in_flight {
+                    in_flight.looks_up_outcome = false;
+                }
                 return self.retry_or_end(now, now, process);
             }
-            _ => return self.end(now, Outcome::Unknown, ResponsePosition::Nothing, process),
+            _ => return self.end(now, Outcome::Unknown, ResponsePosition::Unknown, process),
         };
 
         let position = receipt.position();
@@ -450,7 +465,7 @@ impl Session {
     }
 
     fn on_error(&mut self, now: Time, error: &RequestError, process: &mut Process) -> SessionAction {
-        let Some(open) = &mut self.open else {
+        let Some(in_flight) = &mut self.in_flight else {
             return SessionAction::Done;
         };
         match error.action() {
@@ -460,62 +475,68 @@ impl Session {
                     _ => None,
                 };
                 match hint {
-                    Some(node) => self.primaries.insert(open.group, node),
-                    None => self.primaries.remove(&open.group),
+                    Some(node) => self.primaries.insert(in_flight.group, node),
+                    None => self.primaries.remove(&in_flight.group),
                 };
             }
             ErrorAction::Retry | ErrorAction::RestartTransaction | ErrorAction::Operator => {
                 if self.rng.percent(30) {
-                    self.primaries.remove(&open.group);
+                    self.primaries.remove(&in_flight.group);
                 }
             }
             ErrorAction::CheckOutcome => {
-                open.may_be_applied = true;
-                open.looks_up = self.rng.percent(30);
+                in_flight.may_be_applied = true;
+                in_flight.looks_up_outcome = self.rng.percent(30);
             }
-            ErrorAction::FixRequest => {
-                let lost = matches!(error, RequestError::HistoryLost { .. });
-                if matches!(error, RequestError::OutcomeExpired) {
-                    process.renew(now);
-                }
-                let outcome = self.outcome_without_response();
-                let next = self.end(now, outcome, ResponsePosition::Nothing, process);
-                if lost {
-                    self.restart();
-                }
-                return next;
-            }
+            ErrorAction::FixRequest => return self.on_permanent_error(now, error, process),
         }
+
         let backoff = self.rng.skewed(MS / 10, 20 * MS);
         self.retry_or_end(now, now + backoff, process)
+    }
+
+    /// Ends an operation that no retry can complete, and repairs the client state that caused the error.
+    fn on_permanent_error(&mut self, now: Time, error: &RequestError, process: &mut Process) -> SessionAction {
+        if matches!(error, RequestError::OutcomeExpired) {
+            process.renew(now);
+        }
+
+        let outcome = self.outcome_without_response();
+        let action = self.end(now, outcome, ResponsePosition::Unknown, process);
+        if matches!(error, RequestError::HistoryLost { .. }) {
+            self.restart();
+        }
+        action
     }
 
     /// Schedules another attempt. Ends the operation instead if its deadline is reached, or if a retry could apply a
     /// write twice.
     fn retry_or_end(&mut self, now: Time, at: Time, process: &mut Process) -> SessionAction {
-        let Some(open) = &self.open else {
+        let Some(in_flight) = &self.in_flight else {
             return SessionAction::Done;
         };
-        let write = matches!(open.operation, Operation::Write(_));
-        let unsafe_to_repeat = write && open.may_be_applied && open.key.is_none();
+        let is_write = matches!(in_flight.operation, Operation::Write(_));
+        let may_apply_twice = is_write && in_flight.may_be_applied && in_flight.idempotency_key.is_none();
+
         // Retry a write with an unknown outcome for up to 30 s past its deadline. Fewer unknown outcomes let the
         // checker reach a verdict on more histories.
-        let until = if write && open.may_be_applied { open.until + 30 * SEC } else { open.until };
-        if at < until && !unsafe_to_repeat {
+        let until = if is_write && in_flight.may_be_applied { in_flight.until + 30 * SEC } else { in_flight.until };
+        if at < until && !may_apply_twice {
             return SessionAction::Retry(at);
         }
         let outcome = self.outcome_without_response();
-        self.end(now, outcome, ResponsePosition::Nothing, process)
+        self.end(now, outcome, ResponsePosition::Unknown, process)
     }
 
     /// Returns the outcome of an operation that ends without a response.
     fn outcome_without_response(&self) -> Outcome {
-        match &self.open {
+        match &self.in_flight {
             Some(InFlightOperation { may_be_applied: true, operation: Operation::Write(_), .. }) => Outcome::Unknown,
             _ => Outcome::Failed,
         }
     }
 
+    /// Ends the operation in flight, and logs its outcome.
     fn end(
         &mut self,
         now: Time,
@@ -523,36 +544,37 @@ impl Session {
         response_position: ResponsePosition,
         process: &mut Process,
     ) -> SessionAction {
-        let Some(open) = self.open.take() else {
+        let Some(in_flight) = self.in_flight.take() else {
             return SessionAction::Done;
         };
-        if let Some(key) = open.key {
+        if let Some(key) = in_flight.idempotency_key {
             process.close(key);
         }
+
         match outcome {
             Outcome::Failed => self.tally.failed += 1,
             Outcome::Unknown => self.tally.unknown += 1,
             _ => self.tally.ok += 1,
         }
         match response_position {
-            ResponsePosition::Nothing => self.log.end(open.ticket, now, outcome, None),
-            ResponsePosition::Receipt(receipt) => self.log.end(open.ticket, now, outcome, Some(receipt)),
-            ResponsePosition::LookedUp(group, at) => self.log.find(open.ticket, now, outcome, (group, at)),
+            ResponsePosition::Unknown => self.log.end(in_flight.ticket, now, outcome, None),
+            ResponsePosition::Receipt(receipt) => self.log.end(in_flight.ticket, now, outcome, Some(receipt)),
+            ResponsePosition::LookedUp(group, at) => self.log.find(in_flight.ticket, now, outcome, (group, at)),
         }
-        self.last = Some(outcome);
+        self.last_outcome = Some(outcome);
         SessionAction::Done
     }
 
     /// Starts over with an empty session token, after a failover has lost history that the session had seen.
     fn restart(&mut self) {
-        let log = ClientLog::new(self.names.log());
-        self.finished.push(std::mem::replace(&mut self.log, log));
+        let log = ClientLog::new(self.names.next_log_id());
+        self.finished_logs.push(std::mem::replace(&mut self.log, log));
         self.seen.clear();
         self.last_values.clear();
     }
 }
 
-fn written(outcomes: &[WriteOutcome]) -> Outcome {
+fn write_outcome(outcomes: &[WriteOutcome]) -> Outcome {
     match outcomes.first() {
         Some(WriteOutcome::Applied { version, .. }) => Outcome::Written { version: Some(Index(version.0)) },
         Some(WriteOutcome::ConditionFailed { .. }) => Outcome::Mismatch { seen: None },

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Number of consecutive `Compacted` errors after which a watch continues at the current end of the log.
-const COMPACTED_MAX: u32 = 40;
+const COMPACTED_ERRORS_MAX: u32 = 40;
 
 /// One watch of one group.
 pub struct Watcher {
@@ -30,7 +30,7 @@ pub struct Watcher {
     pub group: GroupId,
     rng: Rng,
     cursor: Cursor,
-    reported: Vec<Change>,
+    received: Vec<Change>,
     /// The index after which the watch started. The watch has received no changes at or before this index.
     began_after: Index,
     compacted_errors: u32,
@@ -38,6 +38,7 @@ pub struct Watcher {
     /// entries.
     asks_for_end: bool,
     attempts: u64,
+    /// The number of the attempt whose response the watch waits for.
     awaited: Option<u64>,
 }
 
@@ -55,7 +56,7 @@ impl Watcher {
             group,
             rng,
             cursor: Cursor::default(),
-            reported: Vec::new(),
+            received: Vec::new(),
             began_after: Index::ZERO,
             compacted_errors: 0,
             asks_for_end: false,
@@ -74,19 +75,22 @@ impl Watcher {
     pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Attempt {
         self.attempts += 1;
         self.awaited = Some(self.attempts);
+
         let deadline = self.rng.range(timeout / 8, timeout / 2);
-        self.asks_for_end = self.compacted_errors >= COMPACTED_MAX;
+        self.asks_for_end = self.compacted_errors >= COMPACTED_ERRORS_MAX;
         let query = ChangesQuery {
             after: (!self.asks_for_end).then_some(self.cursor),
             selection: Selection::All,
             max_bytes: u32::try_from(self.rng.range(1, 4_000)).unwrap_or(u32::MAX),
             wait: Duration::from_nanos(self.rng.range(0, deadline)),
         };
+
         let level = match self.rng.below(3) {
             0 => Level::Eventual,
             _ => Level::Bounded(Duration::from_nanos(timeout)),
         };
         let read = ReadRequest::new(level, Query::Changes(query));
+
         Attempt {
             number: self.attempts,
             to: self.rng.one_of(replicas),
@@ -115,7 +119,7 @@ impl Watcher {
                 coverage.count(Situation::WatchStep);
                 if self.asks_for_end {
                     coverage.count(Situation::WatchSkippedEntries);
-                    self.begin(*reached);
+                    self.restart_at(*reached);
                 }
                 self.compacted_errors = 0;
                 self.store(changes, *reached);
@@ -123,7 +127,7 @@ impl Watcher {
             }
             Err(RequestError::HistoryLost { .. }) => {
                 coverage.count(Situation::WatchRestarted);
-                self.begin(Cursor::default());
+                self.restart_at(Cursor::default());
             }
             Err(RequestError::Compacted { .. }) => self.compacted_errors += 1,
             _ => {}
@@ -131,17 +135,18 @@ impl Watcher {
         now + self.rng.skewed(MS / 10, 20 * MS)
     }
 
-    fn begin(&mut self, at: Cursor) {
+    /// Discards the received changes and continues at a cursor.
+    fn restart_at(&mut self, at: Cursor) {
         self.cursor = at;
         self.began_after = at.position.index;
-        self.reported.clear();
+        self.received.clear();
     }
 
     /// Stores received changes. In 20 % of the calls, keeps only a random prefix, to simulate a response that ends in
     /// the middle of an entry.
     fn store(&mut self, changes: &[Change], reached: Cursor) {
         let keep = if self.rng.percent(20) { self.rng.below(changes.len() as u64 + 1) as usize } else { changes.len() };
-        self.reported.extend_from_slice(&changes[..keep]);
+        self.received.extend_from_slice(&changes[..keep]);
         if keep == changes.len() {
             self.cursor = reached;
         } else if let Some(last) = changes[..keep].last() {
@@ -155,17 +160,17 @@ impl Watcher {
     /// A change is missing, duplicated or wrong.
     pub fn check(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
         self.check_order()?;
-        if let Some(change) = self.reported.iter().find(|change| !log.contains(change.position)) {
+        if let Some(change) = self.received.iter().find(|change| !log.contains(change.position)) {
             return Err(format!("{}: the watch reported a change that did not survive: {change:?}", self.group));
         }
         self.check_none_missing(evidence, log)?;
-        self.check_none_invented(evidence)?;
+        self.check_none_without_effect(evidence)?;
         self.check_replay(evidence)
     }
 
     fn check_order(&self) -> Result<(), String> {
-        let place = |change: &Change| (change.position.index, change.ordinal);
-        match self.reported.windows(2).find(|pair| place(&pair[0]) >= place(&pair[1])) {
+        let order_of = |change: &Change| (change.position.index, change.ordinal);
+        match self.received.windows(2).find(|pair| order_of(&pair[0]) >= order_of(&pair[1])) {
             Some(pair) => Err(format!("{}: the watch reported changes twice or out of order: {pair:?}", self.group)),
             None => Ok(()),
         }
@@ -174,19 +179,22 @@ impl Watcher {
     /// Checks that the watch received every acknowledged write that survived. The check looks up each write by its
     /// version, because the acknowledgement of a retry can name a later log position.
     fn check_none_missing(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
-        let reported: BTreeSet<(Index, &Bytes)> =
-            self.reported.iter().map(|change| (change.position.index, &change.key)).collect();
+        let received: BTreeSet<(Index, &Bytes)> =
+            self.received.iter().map(|change| (change.position.index, &change.key)).collect();
         for operation in evidence.history.operations() {
-            let (Outcome::Written { version: Some(version) }, Some(Some(_))) =
-                (operation.outcome, operation.call.writes())
-            else {
+            let Outcome::Written { version: Some(version) } = operation.outcome else {
                 continue;
             };
+            let is_put = operation.call.writes().flatten().is_some();
+            if !is_put {
+                continue;
+            }
             let Some((group, at)) = operation.position() else {
                 continue;
             };
+
             let must_be_reported = version > self.began_after && log.contains(at);
-            if group == self.group && must_be_reported && !reported.contains(&(version, &operation.key)) {
+            if group == self.group && must_be_reported && !received.contains(&(version, &operation.key)) {
                 return Err(format!("{group}: the watch did not report {operation}"));
             }
         }
@@ -194,15 +202,16 @@ impl Watcher {
     }
 
     /// Checks that the watch received no change for a write that had no effect.
-    fn check_none_invented(&self, evidence: &Evidence) -> Result<(), String> {
-        let without_effect = evidence
+    fn check_none_without_effect(&self, evidence: &Evidence) -> Result<(), String> {
+        let failed = evidence
             .history
             .operations()
             .iter()
             .filter(|operation| matches!(operation.outcome, Outcome::Failed | Outcome::Mismatch { .. }));
         let without_effect: BTreeSet<ValueId> =
-            without_effect.filter_map(|operation| operation.call.writes().flatten()).collect();
-        let wrong = self.reported.iter().find(|change| match &change.kind {
+            failed.filter_map(|operation| operation.call.writes().flatten()).collect();
+
+        let wrong = self.received.iter().find(|change| match &change.kind {
             ChangeKind::Put(value) => without_effect.contains(&ValueId::of(&value.value)),
             _ => false,
         });
@@ -217,26 +226,8 @@ impl Watcher {
         if self.began_after > Index::ZERO {
             return Ok(());
         }
-        let mut state: BTreeMap<&Bytes, ObservedValue> = BTreeMap::new();
-        for change in &self.reported {
-            match &change.kind {
-                ChangeKind::Put(value) => {
-                    let seen = ObservedValue::Present {
-                        value: ValueId::of(&value.value),
-                        version: Some(Index(value.version.0)),
-                    };
-                    state.insert(&change.key, seen);
-                }
-                ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => {
-                    if state.remove(&change.key).is_none() {
-                        return Err(format!(
-                            "{}: the watch reported the removal of a missing key: {change:?}",
-                            self.group
-                        ));
-                    }
-                }
-            }
-        }
+
+        let state = self.replay()?;
         let groups = evidence.plan.groups.iter().filter(|plan| plan.group == self.group);
         for key in groups.flat_map(|plan| &plan.keys) {
             let replayed = state.get(key).copied().unwrap_or(ObservedValue::Absent);
@@ -249,5 +240,26 @@ impl Watcher {
             }
         }
         Ok(())
+    }
+
+    /// Applies all received changes to an empty state.
+    fn replay(&self) -> Result<BTreeMap<&Bytes, ObservedValue>, String> {
+        let group = self.group;
+        let mut state = BTreeMap::new();
+        for change in &self.received {
+            match &change.kind {
+                ChangeKind::Put(put) => {
+                    let value = ValueId::of(&put.value);
+                    let version = Some(Index(put.version.0));
+                    state.insert(&change.key, ObservedValue::Present { value, version });
+                }
+                ChangeKind::Delete { .. } | ChangeKind::Expire { .. } => {
+                    if state.remove(&change.key).is_none() {
+                        return Err(format!("{group}: the watch reported the removal of a missing key: {change:?}"));
+                    }
+                }
+            }
+        }
+        Ok(state)
     }
 }

@@ -35,9 +35,9 @@ mod tests {
 
     #[test]
     fn an_acknowledgement_in_an_older_epoch_is_a_violation() {
-        let mut seen = Acknowledgements::default();
-        let mut says = |epoch, node| seen.check(GroupId(1), Epoch(epoch), NodeId(node));
-        assert!(says(1, 1).is_ok() && says(2, 2).is_ok() && says(2, 2).is_ok());
-        assert!(says(1, 1).is_err());
+        let mut invariant = Acknowledgements::default();
+        let mut acknowledge = |epoch, node| invariant.check(GroupId(1), Epoch(epoch), NodeId(node));
+        assert!(acknowledge(1, 1).is_ok() && acknowledge(2, 2).is_ok() && acknowledge(2, 2).is_ok());
+        assert!(acknowledge(1, 1).is_err());
     }
 }

@@ -10,7 +10,16 @@ use std::collections::BTreeMap;
 /// The committed entries that were seen so far.
 #[derive(Debug, Default)]
 pub struct Agreement {
-    committed: BTreeMap<(GroupId, Index), (Epoch, u64, NodeId)>,
+    committed: BTreeMap<(GroupId, Index), CommittedEntry>,
+}
+
+/// The first committed entry that the check has seen at an index.
+#[derive(Clone, Copy, Debug)]
+struct CommittedEntry {
+    epoch: Epoch,
+    fingerprint: u64,
+    /// The node whose disk had the entry.
+    node: NodeId,
 }
 
 impl Agreement {
@@ -20,12 +29,12 @@ impl Agreement {
     /// Another replica has committed a different entry at the same index.
     pub fn check(&mut self, group: GroupId, node: NodeId, disk: &Inspection) -> Result<(), String> {
         for (at, fingerprint) in disk.committed() {
-            let known = self.committed.entry((group, at.index)).or_insert((at.epoch, fingerprint, node));
-            if (known.0, known.1) != (at.epoch, fingerprint) {
-                let (epoch, _, other) = *known;
+            let entry = CommittedEntry { epoch: at.epoch, fingerprint, node };
+            let first = self.committed.entry((group, at.index)).or_insert(entry);
+            if first.epoch != entry.epoch || first.fingerprint != entry.fingerprint {
                 return Err(format!(
-                    "{group} index {}: {other} committed an entry of {epoch}, but {node} committed another entry of {}",
-                    at.index, at.epoch
+                    "{group} index {}: {} committed an entry of {}, but {node} committed another entry of {}",
+                    at.index, first.node, first.epoch, at.epoch
                 ));
             }
         }

@@ -15,48 +15,55 @@ use fulcrum_types::{GroupConfiguration, ModeChange};
 /// The rule that the change breaks.
 pub fn check(change: &Change) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
-    well_formed(after)?;
+    check_well_formed(after)?;
     if after.replicas != before.replicas {
         return Err(format!("{by} changed the replicas"));
     }
     if after.version < before.version {
         return Err(format!("{by} replaced {} by {}", before.version, after.version));
     }
+
     if after.is_voting() {
-        // A group that has changed to `sync` votes again only after a newer change of its mode.
-        return if before.has_left_votes() && number(after) <= number(before) {
-            Err(format!("{by} recorded an election by votes after the change to sync"))
-        } else {
-            Ok(())
-        };
+        return check_voting(change);
     }
     if after.epoch < before.epoch {
         return Err(format!("{by} decreased the epoch from {} to {}", before.epoch, after.epoch));
     }
     if after.epoch == before.epoch {
-        return within_epoch(change);
+        return check_within_epoch(change);
     }
-    let first_start = before.in_sync.is_empty();
-    if first_start {
+    check_promotion(change)
+}
+
+/// Checks that a group that has changed to `sync` votes again only after a newer change of its mode.
+fn check_voting(change: &Change) -> Result<(), String> {
+    let Change { by, before, after, .. } = change;
+    let has_newer_mode = ModeChange::number_of(after.mode_change) > ModeChange::number_of(before.mode_change);
+    if before.has_left_votes() && !has_newer_mode {
+        return Err(format!("{by} recorded an election by votes after the change to sync"));
+    }
+    Ok(())
+}
+
+/// Checks a change that begins a new epoch.
+fn check_promotion(change: &Change) -> Result<(), String> {
+    let Change { by, before, after, .. } = change;
+    let is_first_start = before.in_sync.is_empty();
+    if is_first_start {
         return Ok(());
     }
-    match after.primary {
-        Some(new) if before.is_in_sync(new) => {}
-        new => {
-            return Err(format!("{by} promoted {new:?}, which is not in the in-sync set {:?}", before.in_sync));
-        }
+
+    let new = after.primary;
+    if !new.is_some_and(|node| before.is_in_sync(node)) {
+        return Err(format!("{by} promoted {new:?}, which is not in the in-sync set {:?}", before.in_sync));
     }
-    match after.in_sync.iter().find(|m| !before.has_member(**m)) {
-        None => Ok(()),
-        Some(member) => Err(format!("{by} added {member:?} to the in-sync set during a promotion")),
+    if let Some(member) = after.in_sync.iter().find(|member| !before.has_member(**member)) {
+        return Err(format!("{by} added {member:?} to the in-sync set during a promotion"));
     }
+    Ok(())
 }
 
-fn number(configuration: &GroupConfiguration) -> u64 {
-    ModeChange::number_of(configuration.mode_change)
-}
-
-fn within_epoch(change: &Change) -> Result<(), String> {
+fn check_within_epoch(change: &Change) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
     if after.primary != before.primary {
         return Err(format!("{by} changed the primary within {}", before.epoch));
@@ -67,12 +74,12 @@ fn within_epoch(change: &Change) -> Result<(), String> {
     Ok(())
 }
 
-fn well_formed(configuration: &GroupConfiguration) -> Result<(), String> {
+fn check_well_formed(configuration: &GroupConfiguration) -> Result<(), String> {
     let GroupConfiguration { primary, in_sync, replicas, .. } = configuration;
     if !in_sync.windows(2).all(|pair| pair[0].node < pair[1].node) {
         return Err(format!("the in-sync set is not sorted by node or has duplicates: {in_sync:?}"));
     }
-    if let Some(outsider) = in_sync.iter().find(|m| !replicas.contains(&m.node)) {
+    if let Some(outsider) = in_sync.iter().find(|member| !replicas.contains(&member.node)) {
         return Err(format!("{outsider:?} is in the in-sync set, but is not a replica"));
     }
     match primary {

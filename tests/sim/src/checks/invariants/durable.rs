@@ -13,11 +13,12 @@ pub fn check<'a>(receipt: &Receipt, disk_of: impl Fn(NodeId) -> Option<&'a Memor
     if receipt.acknowledged_by.is_empty() {
         return Err(format!("the receipt for {at} of {} names no node", receipt.group));
     }
+
     for node in &receipt.acknowledged_by {
         let Some(disk) = disk_of(*node) else {
             continue;
         };
-        if !holds(disk, receipt.group, at).map_err(|e| e.to_string())? {
+        if !holds(disk, receipt.group, at).map_err(|error| error.to_string())? {
             return Err(format!(
                 "the receipt for {at} of {} names {node}, but the entry is not on its disk",
                 receipt.group

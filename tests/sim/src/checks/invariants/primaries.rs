@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 /// values observed so far.
 #[derive(Debug, Default)]
 pub struct Primaries {
-    led: BTreeMap<(GroupId, Epoch), (NodeId, BootId)>,
+    /// The process that has led each epoch.
+    leaders: BTreeMap<(GroupId, Epoch), (NodeId, BootId)>,
+    /// The newest durable epoch and configuration version of each replica.
     newest: BTreeMap<(GroupId, NodeId), (Epoch, ConfigVersion)>,
 }
 
@@ -20,12 +22,14 @@ impl Primaries {
     /// # Errors
     /// Another process has already led this epoch.
     pub fn check(&mut self, group: GroupId, node: NodeId, boot: BootId, status: &Status) -> Result<(), String> {
-        if status.role == Role::Primary {
-            let first = *self.led.entry((group, status.epoch)).or_insert((node, boot));
-            if first != (node, boot) {
-                let ((a, a_boot), epoch) = (first, status.epoch);
-                return Err(format!("{group} has two primaries in {epoch}: {a} ({a_boot}) and {node} ({boot})"));
-            }
+        if status.role != Role::Primary {
+            return Ok(());
+        }
+
+        let epoch = status.epoch;
+        let (first, first_boot) = *self.leaders.entry((group, epoch)).or_insert((node, boot));
+        if first != node || first_boot != boot {
+            return Err(format!("{group} has two primaries in {epoch}: {first} ({first_boot}) and {node} ({boot})"));
         }
         Ok(())
     }
@@ -42,10 +46,10 @@ impl Primaries {
         version: ConfigVersion,
     ) -> Result<(), String> {
         let newest = self.newest.entry((group, node)).or_default();
-        if epoch < newest.0 || version < newest.1 {
+        let (old_epoch, old_version) = *newest;
+        if epoch < old_epoch || version < old_version {
             return Err(format!(
-                "the replica of {group} on {node} went back from {} {} to {epoch} {version}",
-                newest.0, newest.1
+                "the replica of {group} on {node} went back from {old_epoch} {old_version} to {epoch} {version}"
             ));
         }
         *newest = (epoch, version);
@@ -55,6 +59,6 @@ impl Primaries {
     /// Clears the recorded epochs and configuration versions of a node that lost its disk, because the node may now
     /// report lower ones.
     pub fn forget(&mut self, node: NodeId) {
-        self.newest.retain(|(_, n), _| *n != node);
+        self.newest.retain(|(_, replica), _| *replica != node);
     }
 }

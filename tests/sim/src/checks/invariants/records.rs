@@ -32,17 +32,25 @@ struct TransactionObservations {
 /// The multi-group transactions that clients have sent.
 #[derive(Debug, Default)]
 pub struct Records {
-    known: BTreeMap<TransactionId, TransactionObservations>,
+    transactions: BTreeMap<TransactionId, TransactionObservations>,
     /// Ids that clients used twice. Records of these ids can belong to either transaction.
     reused: BTreeSet<TransactionId>,
+    /// The applied index of each replica at its last check.
     applied: BTreeMap<(GroupId, NodeId), Index>,
     /// The prepared transactions of each group, as seen at the replica with the highest applied index.
-    newest: BTreeMap<GroupId, (Index, BTreeSet<TransactionId>)>,
-    /// For each replica, the finished records that passed the check, and the time until which they are not read again.
-    finished: BTreeMap<(GroupId, NodeId), (BTreeSet<TransactionId>, Time)>,
+    newest_prepared: BTreeMap<GroupId, (Index, BTreeSet<TransactionId>)>,
+    finished: BTreeMap<(GroupId, NodeId), FinishedRecords>,
 }
 
-fn commits(verdict: &Verdict) -> bool {
+/// The finished records of one replica that passed the check.
+#[derive(Debug, Default)]
+struct FinishedRecords {
+    ids: BTreeSet<TransactionId>,
+    /// The check skips these records until this time.
+    reread_at: Time,
+}
+
+fn is_commit(verdict: &Verdict) -> bool {
     matches!(verdict, Verdict::Commit(_))
 }
 
@@ -59,11 +67,13 @@ impl Records {
         if self.reused.contains(&id) {
             return;
         }
-        if let Some(known) = self.known.get_mut(&id) {
+        if let Some(observed) = self.transactions.get_mut(&id) {
             // After a slot move, a repeated commit has other groups.
-            known.has_several_plans |= known.home != home || known.groups != groups;
-            return known.groups.extend(groups);
+            observed.has_several_plans |= observed.home != home || observed.groups != groups;
+            observed.groups.extend(groups);
+            return;
         }
+
         let observations = TransactionObservations {
             fingerprint,
             home,
@@ -74,12 +84,12 @@ impl Records {
             prepared: BTreeSet::new(),
             reported: None,
         };
-        self.known.insert(id, observations);
+        self.transactions.insert(id, observations);
     }
 
     /// Registers that a client used an id for two transactions.
     pub fn note_reused(&mut self, id: TransactionId) {
-        self.known.remove(&id);
+        self.transactions.remove(&id);
         self.reused.insert(id);
     }
 
@@ -89,19 +99,22 @@ impl Records {
     /// # Errors
     /// A group has not resolved the commit.
     pub fn check_resolved(&self, group: GroupId, id: TransactionId) -> Result<(), String> {
-        let Some(known) = self.known.get(&id).filter(|known| known.home == group) else {
+        let Some(observed) = self.transactions.get(&id).filter(|observed| observed.home == group) else {
             return Ok(());
         };
-        if known.has_several_plans || !known.verdicts.get(&group).is_some_and(commits) {
+        if observed.has_several_plans || !observed.verdicts.get(&group).is_some_and(is_commit) {
             return Ok(());
         }
+
         // A participant deletes its transaction record after 30 s, so the checker may never see the participant's
         // verdict. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
         // lists it.
-        let holds = |other: &GroupId| self.newest.get(other).is_some_and(|(_, prepared)| prepared.contains(&id));
-        let missing =
-            |other: &&GroupId| !known.verdicts.contains_key(other) && (holds(other) || !known.prepared.contains(other));
-        match known.groups.iter().find(missing) {
+        let is_still_prepared =
+            |other: &GroupId| self.newest_prepared.get(other).is_some_and(|(_, prepared)| prepared.contains(&id));
+        let is_unresolved = |other: &&GroupId| {
+            !observed.verdicts.contains_key(other) && (is_still_prepared(other) || !observed.prepared.contains(other))
+        };
+        match observed.groups.iter().find(is_unresolved) {
             None => Ok(()),
             Some(other) => Err(format!("{group} has forgotten the commit of {id}, but {other} has not resolved it")),
         }
@@ -114,44 +127,46 @@ impl Records {
 
     /// Returns the transactions whose records a replica must show.
     pub fn transactions_to_check(&mut self, group: GroupId, node: NodeId, now: Time) -> Vec<TransactionId> {
-        let (finished, reread_at) = self.finished.entry((group, node)).or_default();
-        if now >= *reread_at {
-            finished.clear();
-            *reread_at = now + REREAD_EVERY;
+        let finished = self.finished.entry((group, node)).or_default();
+        if now >= finished.reread_at {
+            finished.ids.clear();
+            finished.reread_at = now + REREAD_EVERY;
         }
 
-        let recent = self.known.iter().filter(|(_, known)| known.began + CHECKED_FOR > now);
-        let of_group = recent.filter(|(_, known)| known.groups.contains(&group));
-        of_group.map(|(id, _)| *id).filter(|id| !finished.contains(id)).collect()
+        let recent = self.transactions.iter().filter(|(_, observed)| observed.began + CHECKED_FOR > now);
+        let of_group = recent.filter(|(_, observed)| observed.groups.contains(&group));
+        of_group.map(|(id, _)| *id).filter(|id| !finished.ids.contains(id)).collect()
     }
 
     /// Records that a replica has a verdict which needs no further step.
     pub fn note_finished(&mut self, group: GroupId, node: NodeId, id: TransactionId) {
-        self.finished.entry((group, node)).or_default().0.insert(id);
+        self.finished.entry((group, node)).or_default().ids.insert(id);
     }
 
     /// Returns the verdict that any replica of the group has recorded.
     #[must_use]
     pub fn verdict(&self, group: GroupId, id: TransactionId) -> Option<Verdict> {
-        self.known.get(&id)?.verdicts.get(&group).copied()
+        self.transactions.get(&id)?.verdicts.get(&group).copied()
     }
 
     /// Returns whether any replica of the group had the transaction prepared.
     #[must_use]
     pub fn is_prepared(&self, group: GroupId, id: TransactionId) -> bool {
-        self.known.get(&id).is_some_and(|known| known.prepared.contains(&group))
+        self.transactions.get(&id).is_some_and(|observed| observed.prepared.contains(&group))
     }
 
     /// Records the transactions that a replica reports as prepared at applied index `applied`.
     pub fn note_prepared(&mut self, group: GroupId, applied: Index, prepared: &BTreeSet<TransactionId>) {
         for id in prepared {
-            if let Some(known) = self.known.get_mut(id) {
-                known.prepared.insert(group);
+            if let Some(observed) = self.transactions.get_mut(id) {
+                observed.prepared.insert(group);
             }
         }
-        let newest = self.newest.entry(group).or_default();
-        if applied >= newest.0 {
-            *newest = (applied, prepared.clone());
+
+        let (newest_index, newest_ids) = self.newest_prepared.entry(group).or_default();
+        if applied >= *newest_index {
+            *newest_index = applied;
+            newest_ids.clone_from(prepared);
         }
     }
 
@@ -160,28 +175,27 @@ impl Records {
     /// # Errors
     /// The verdict contradicts an earlier one, another group, or the response to the client.
     pub fn check_verdict(&mut self, group: GroupId, id: TransactionId, verdict: Verdict) -> Result<(), String> {
-        let Some(known) = self.known.get_mut(&id) else {
+        let Some(observed) = self.transactions.get_mut(&id) else {
             return Ok(());
         };
         if let Verdict::Commit(fingerprint) = verdict
-            && fingerprint != known.fingerprint
+            && fingerprint != observed.fingerprint
         {
             return Err(format!("{group} has committed another transaction with the id {id}"));
         }
-        let first = known.verdicts.entry(group).or_insert(verdict);
-        if commits(first) != commits(&verdict) {
+
+        let first = observed.verdicts.entry(group).or_insert(verdict);
+        if is_commit(first) != is_commit(&verdict) {
             return Err(format!("{group} has changed its record of {id} from {first:?} to {verdict:?}"));
         }
-        let other = known.verdicts.iter().find(|(_, other)| commits(other) != commits(&verdict));
+        let other = observed.verdicts.iter().find(|(_, other)| is_commit(other) != is_commit(&verdict));
         if let Some((other, instead)) = other {
             return Err(format!("{id}: {group} has recorded {verdict:?}, but {other} has recorded {instead:?}"));
         }
-        match known.reported {
-            Some(reported) if reported != commits(&verdict) => {
-                Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"))
-            }
-            _ => Ok(()),
+        if observed.reported.is_some_and(|committed| committed != is_commit(&verdict)) {
+            return Err(format!("{id}: {group} has recorded {verdict:?}, but a client received the opposite outcome"));
         }
+        Ok(())
     }
 
     /// Checks a definite outcome that a client received.
@@ -189,20 +203,19 @@ impl Records {
     /// # Errors
     /// The outcome contradicts another response or a recorded verdict.
     pub fn check_reported(&mut self, id: TransactionId, committed: bool) -> Result<(), String> {
-        let Some(known) = self.known.get_mut(&id) else {
+        let Some(observed) = self.transactions.get_mut(&id) else {
             return Ok(());
         };
-        if known.reported.is_some_and(|before| before != committed) {
+        if observed.reported.is_some_and(|before| before != committed) {
             return Err(format!("{id}: clients received both a commit and an abort"));
         }
-        known.reported = Some(committed);
-        match known.verdicts.iter().find(|(_, verdict)| commits(verdict) != committed) {
-            None => Ok(()),
-            Some((group, verdict)) => Err(format!(
-                "{id}: a client received '{}', but {group} has recorded {verdict:?}",
-                if committed { "committed" } else { "aborted" }
-            )),
+        observed.reported = Some(committed);
+
+        if let Some((group, verdict)) = observed.verdicts.iter().find(|(_, verdict)| is_commit(verdict) != committed) {
+            let outcome = if committed { "committed" } else { "aborted" };
+            return Err(format!("{id}: a client received '{outcome}', but {group} has recorded {verdict:?}"));
         }
+        Ok(())
     }
 }
 
@@ -224,37 +237,37 @@ mod tests {
 
     #[test]
     fn groups_must_agree_on_a_verdict_and_keep_it() {
-        let mut seen = records();
-        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.check_verdict(GroupId(2), ID, COMMIT).is_ok());
-        assert!(seen.check_verdict(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
-        let mut seen = records();
-        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
-        let mut seen = records();
+        let mut invariant = records();
+        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(2), ID, COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(1), ID, ABORT).is_err(), "a group changed its verdict");
+        let mut invariant = records();
+        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(invariant.check_verdict(GroupId(2), ID, ABORT).is_err(), "two groups have different verdicts");
+        let mut invariant = records();
         let other = Verdict::Commit(Fingerprint(8));
-        assert!(seen.check_verdict(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
+        assert!(invariant.check_verdict(GroupId(1), ID, other).is_err(), "the commit is that of another transaction");
     }
 
     #[test]
     fn the_home_group_forgets_only_fully_resolved_transactions() {
-        let mut seen = records();
-        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        seen.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
-        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
-        seen.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
-        assert!(seen.check_resolved(GroupId(1), ID).is_err(), "a lagging replica is no proof");
-        seen.note_prepared(GroupId(2), Index(8), &BTreeSet::new());
-        assert!(seen.check_resolved(GroupId(1), ID).is_ok(), "the other group has resolved it");
+        let mut invariant = records();
+        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        invariant.note_prepared(GroupId(2), Index(7), &BTreeSet::from([ID]));
+        assert!(invariant.check_resolved(GroupId(1), ID).is_err(), "the other group is still prepared");
+        invariant.note_prepared(GroupId(2), Index(6), &BTreeSet::new());
+        assert!(invariant.check_resolved(GroupId(1), ID).is_err(), "a lagging replica is no proof");
+        invariant.note_prepared(GroupId(2), Index(8), &BTreeSet::new());
+        assert!(invariant.check_resolved(GroupId(1), ID).is_ok(), "the other group has resolved it");
     }
 
     #[test]
     fn clients_must_receive_the_recorded_outcome() {
-        let mut seen = records();
-        assert!(seen.check_verdict(GroupId(1), ID, COMMIT).is_ok());
-        assert!(seen.check_reported(ID, false).is_err());
-        let mut seen = records();
-        assert!(seen.check_reported(ID, true).is_ok());
-        assert!(seen.check_verdict(GroupId(2), ID, ABORT).is_err());
+        let mut invariant = records();
+        assert!(invariant.check_verdict(GroupId(1), ID, COMMIT).is_ok());
+        assert!(invariant.check_reported(ID, false).is_err());
+        let mut invariant = records();
+        assert!(invariant.check_reported(ID, true).is_ok());
+        assert!(invariant.check_verdict(GroupId(2), ID, ABORT).is_err());
     }
 }

@@ -23,9 +23,9 @@ pub struct Voting {
     configurations: BTreeMap<(GroupId, ConfigVersion), (Option<NodeId>, Vec<Member>)>,
     primaries: BTreeMap<(GroupId, NodeId), PrimaryObservation>,
     /// Epochs whose primary has stopped leading.
-    ended: BTreeSet<(GroupId, Epoch)>,
+    ended_epochs: BTreeSet<(GroupId, Epoch)>,
     /// The number of the last change to `sync`, and the epoch in which a replica first showed it.
-    left_votes: BTreeMap<GroupId, (u64, Epoch)>,
+    changes_to_sync: BTreeMap<GroupId, (u64, Epoch)>,
 }
 
 /// A primary, as last observed in its epoch.
@@ -44,6 +44,44 @@ struct PrimaryObservation {
     is_frozen: bool,
 }
 
+impl PrimaryObservation {
+    /// Returns the first observation of a primary in its epoch.
+    fn new(status: &Status) -> Self {
+        Self {
+            epoch: status.epoch,
+            version: status.version,
+            inherited: status.commit,
+            last: status.last.index,
+            before_change: Index::ZERO,
+            is_frozen: false,
+        }
+    }
+
+    /// Checks the rules "inherited entries" and "one voter change" against a later status, and records that status.
+    fn advance(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
+        if !status.ready && status.commit > self.inherited {
+            return Err(format!(
+                "{node} committed {} of {group} before an entry of its own epoch {}",
+                status.commit, status.epoch
+            ));
+        }
+
+        if status.version != self.version {
+            if status.commit <= self.before_change && !self.is_frozen {
+                return Err(format!(
+                    "{node} changed {group} from {} to {} before the last change was committed",
+                    self.version, status.version
+                ));
+            }
+            self.version = status.version;
+            self.before_change = self.last;
+        }
+        self.last = status.last.index;
+        self.is_frozen = status.configuration.leaving_votes;
+        Ok(())
+    }
+}
+
 impl Voting {
     /// Checks a vote that a node sends. `on_disk` is the last vote on the disk of the node. A candidate votes for
     /// itself when it requests votes.
@@ -58,11 +96,15 @@ impl Voting {
         on_disk: Option<(Epoch, NodeId)>,
     ) -> Result<(), String> {
         let node = voter.node;
-        if !on_disk.is_some_and(|vote| vote.0 > epoch || vote == (epoch, candidate)) {
+        let is_durable = on_disk.is_some_and(|(stored_epoch, stored_candidate)| {
+            stored_epoch > epoch || (stored_epoch == epoch && stored_candidate == candidate)
+        });
+        if !is_durable {
             return Err(format!(
                 "{node} sends its vote for {candidate} in {epoch} of {group}, but its disk has {on_disk:?}"
             ));
         }
+
         let first = *self.votes.entry((group, epoch, voter)).or_insert(candidate);
         if first != candidate {
             return Err(format!("{node} voted for {first} and for {candidate} in {epoch} of {group}"));
@@ -82,12 +124,13 @@ impl Voting {
             self.note_sync(group, node, status);
             return Ok(None);
         }
-        if let Some((left, epoch)) = self.left_votes.get(&group)
-            && number < *left
+        if let Some((sync_number, epoch)) = self.changes_to_sync.get(&group)
+            && number < *sync_number
             && configuration.epoch > *epoch
         {
             return Err(format!("votes elected a primary of {group} after it changed to sync in {epoch}"));
         }
+
         self.check_primary(group, node, status)?;
         self.check_configuration(group, &status.configuration)
     }
@@ -95,55 +138,36 @@ impl Voting {
     /// Records that a replica has changed to `sync`. It forgets its votes in later epochs (rule "failed epochs").
     fn note_sync(&mut self, group: GroupId, node: NodeId, status: &Status) {
         let configuration = &status.configuration;
-        let change = (ModeChange::number_of(configuration.mode_change), configuration.epoch);
-        let newest = self.left_votes.entry(group).or_insert(change);
-        if change.0 > newest.0 {
-            *newest = change;
+        let number = ModeChange::number_of(configuration.mode_change);
+        let is_newer = self.changes_to_sync.get(&group).is_none_or(|(newest, _)| number > *newest);
+        if is_newer {
+            self.changes_to_sync.insert(group, (number, configuration.epoch));
         }
+
         self.primaries.remove(&(group, node));
-        self.votes.retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= configuration.epoch);
+        self.votes.retain(|(vote_group, epoch, voter), _| {
+            let is_own = *vote_group == group && voter.node == node;
+            !is_own || *epoch <= configuration.epoch
+        });
     }
 
     fn check_primary(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
         let epoch = status.epoch;
-        let leads = status.role == Role::Primary;
+        let is_primary = status.role == Role::Primary;
         let known = self.primaries.remove(&(group, node));
-        if let Some(old) = known.filter(|known| !leads || known.epoch != epoch) {
-            self.ended.insert((group, old.epoch));
+        if let Some(old) = known.filter(|known| !is_primary || known.epoch != epoch) {
+            self.ended_epochs.insert((group, old.epoch));
         }
-        if !leads {
+        if !is_primary {
             return Ok(());
         }
-        if self.ended.contains(&(group, epoch)) {
+        if self.ended_epochs.contains(&(group, epoch)) {
             return Err(format!("{node} leads {group} again in {epoch}, after it had stopped"));
         }
-        let mut seen = known.filter(|known| known.epoch == epoch).unwrap_or(PrimaryObservation {
-            epoch,
-            version: status.version,
-            inherited: status.commit,
-            last: status.last.index,
-            before_change: Index::ZERO,
-            is_frozen: false,
-        });
-        if !status.ready && status.commit > seen.inherited {
-            return Err(format!(
-                "{node} committed {} of {group} before an entry of its own epoch {epoch}",
-                status.commit
-            ));
-        }
-        if status.version != seen.version {
-            if status.commit <= seen.before_change && !seen.is_frozen {
-                return Err(format!(
-                    "{node} changed {group} from {} to {} before the last change was committed",
-                    seen.version, status.version
-                ));
-            }
-            seen.version = status.version;
-            seen.before_change = seen.last;
-        }
-        seen.last = status.last.index;
-        seen.is_frozen = status.configuration.leaving_votes;
-        self.primaries.insert((group, node), seen);
+
+        let mut primary = known.filter(|known| known.epoch == epoch).unwrap_or_else(|| PrimaryObservation::new(status));
+        primary.advance(group, node, status)?;
+        self.primaries.insert((group, node), primary);
         Ok(())
     }
 
@@ -153,21 +177,26 @@ impl Voting {
         configuration: &GroupConfiguration,
     ) -> Result<Option<Situation>, String> {
         let GroupConfiguration { version, epoch, .. } = *configuration;
-        let content = (configuration.primary, configuration.in_sync.clone());
+        let primary = configuration.primary;
+        let voters = &configuration.in_sync;
         if let Some(known) = self.configurations.get_mut(&(group, version)) {
-            if known.0 != content.0 || differences(&known.1, &content.1) > 0 {
-                return Err(format!("{group} has two configurations {version}: {known:?} and {content:?}"));
+            let (known_primary, known_voters) = &mut *known;
+            if *known_primary != primary || differences(known_voters, voters) > 0 {
+                return Err(format!("{group} has two configurations {version}: {known:?} and {:?}", (primary, voters)));
             }
 
             // Remember the first data id that fills a placeholder, so that a second one is a difference.
-            for (voter, seen) in known.1.iter_mut().zip(&content.1).filter(|(voter, _)| voter.is_placeholder()) {
-                *voter = *seen;
+            for (known_voter, voter) in known_voters.iter_mut().zip(voters) {
+                if known_voter.is_placeholder() {
+                    *known_voter = *voter;
+                }
             }
             return Ok(None);
         }
-        let before = self.configurations.get(&(group, version.prev()));
-        let changes = before.map_or(0, |(_, voters)| differences(voters, &content.1));
-        self.configurations.insert((group, version), content);
+
+        let previous = self.configurations.get(&(group, version.prev()));
+        let changes = previous.map_or(0, |(_, previous_voters)| differences(previous_voters, voters));
+        self.configurations.insert((group, version), (primary, voters.clone()));
         if version == ConfigVersion::first_of(epoch) {
             // Epoch 1 does not count as an election, because the metadata store chooses its primary.
             return Ok((epoch > Epoch(1)).then_some(Situation::Election));
@@ -205,11 +234,11 @@ mod tests {
 
     #[test]
     fn a_replica_votes_once_per_epoch_and_durably() {
-        let mut seen = Voting::default();
+        let mut invariant = Voting::default();
         let mut votes = |epoch, candidate, on_disk: (u64, u64)| {
             let voter = Member::new(3, 3);
             let on_disk = (Epoch(on_disk.0), NodeId(on_disk.1));
-            seen.check_vote(GROUP, Epoch(epoch), (voter, NodeId(candidate)), Some(on_disk))
+            invariant.check_vote(GROUP, Epoch(epoch), (voter, NodeId(candidate)), Some(on_disk))
         };
         assert_eq!(votes(2, 1, (2, 1)), Ok(()));
         assert_eq!(votes(2, 1, (3, 2)), Ok(()), "a late message of an earlier epoch");
@@ -219,25 +248,25 @@ mod tests {
 
     #[test]
     fn a_placeholder_is_filled_once() {
-        let mut seen = Voting::default();
-        let mut knows = |data: u64| {
+        let mut invariant = Voting::default();
+        let mut observe = |data: u64| {
             let mut founded = configuration(1, 0, &[1, 2]);
             founded.in_sync.push(Member::new(3, data));
-            seen.check_configuration(GROUP, &founded)
+            invariant.check_configuration(GROUP, &founded)
         };
-        assert_eq!([knows(0), knows(3), knows(0)], [Ok(None), Ok(None), Ok(None)]);
-        assert!(knows(4).is_err(), "a second data id");
+        assert_eq!([observe(0), observe(3), observe(0)], [Ok(None), Ok(None), Ok(None)]);
+        assert!(observe(4).is_err(), "a second data id");
     }
 
     #[test]
     fn configurations_change_by_one_voter() {
-        let mut seen = Voting::default();
-        let mut knows = |configuration: GroupConfiguration| seen.check_configuration(GROUP, &configuration);
-        assert_eq!(knows(configuration(1, 0, &[1])), Ok(None));
-        assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(Some(Situation::VoterChange)));
-        assert_eq!(knows(configuration(1, 1, &[1, 2])), Ok(None));
-        assert!(knows(configuration(1, 1, &[1, 3])).is_err(), "two configurations with one version");
-        assert!(knows(configuration(1, 2, &[1, 3])).is_err(), "two changes in one step");
-        assert_eq!(knows(configuration(2, 0, &[1, 2])), Ok(Some(Situation::Election)));
+        let mut invariant = Voting::default();
+        let mut observe = |configuration: GroupConfiguration| invariant.check_configuration(GROUP, &configuration);
+        assert_eq!(observe(configuration(1, 0, &[1])), Ok(None));
+        assert_eq!(observe(configuration(1, 1, &[1, 2])), Ok(Some(Situation::VoterChange)));
+        assert_eq!(observe(configuration(1, 1, &[1, 2])), Ok(None));
+        assert!(observe(configuration(1, 1, &[1, 3])).is_err(), "two configurations with one version");
+        assert!(observe(configuration(1, 2, &[1, 3])).is_err(), "two changes in one step");
+        assert_eq!(observe(configuration(2, 0, &[1, 2])), Ok(Some(Situation::Election)));
     }
 }

@@ -1,7 +1,7 @@
 //! Builds the simulation plan for the cluster in which a conformance scenario runs.
 
 use super::Scenario;
-use super::stage::{KEYSPACE, KEYSPACE_NAME};
+use super::harness::{KEYSPACE, KEYSPACE_NAME};
 use crate::environment::metadata::MetadataQuality;
 use crate::environment::time::Time;
 use crate::plan::{GroupPlan, Load, Plan, PlanOptions, Workload};
@@ -17,31 +17,24 @@ use std::sync::Arc;
 /// Returns the plan of a cluster without random faults. All groups belong to one keyspace.
 pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
     let groups = scenario.groups;
-    let drawn = Plan::of(seed, PlanOptions::scripted(Workload::SingleKeys, mode));
-    let placed: Vec<Vec<NodeId>> = groups.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect();
-    let nodes: BTreeSet<NodeId> = placed.iter().flatten().copied().collect();
-    // Round the replication factor down to an odd number. A group has an even number of replicas only while one of them
-    // is being replaced.
-    let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
-    let factor = (largest - 1) / 2 * 2 + 1;
-    let mut keyspace = KeyspaceOptions { groups: groups.len() as u32, ..KeyspaceOptions::of(mode, factor as u32) };
-    if let Some(settings) = scenario.leaderless {
-        keyspace.replication_factor = largest as u32;
-        (keyspace.conflicts, keyspace.write_quorum, keyspace.read_quorum) = settings;
-    }
+    let base = Plan::of(seed, PlanOptions::scripted(Workload::SingleKeys, mode));
+    let placement: Vec<Vec<NodeId>> = groups.iter().map(|nodes| nodes.iter().copied().map(NodeId).collect()).collect();
+    let nodes: BTreeSet<NodeId> = placement.iter().flatten().copied().collect();
+
+    let keyspace = keyspace_options(mode, scenario, &placement);
     let options =
         Options { min_in_sync: keyspace.min_in_sync as usize, ..Options::new(GroupId::ZERO, NodeId::ZERO, mode) };
-    let map = Arc::new(cluster_map(&nodes, keyspace, &placed));
+    let map = Arc::new(cluster_map(&nodes, keyspace, &placement));
+
     Plan {
         fsync: Fsync::Always,
         tick: options.heartbeat.as_nanos() as Time / 4,
         store_quality: MetadataQuality::GOOD,
-
         iteration_stall_ppm: 0,
-        load: Load { processes: 0, ..drawn.load },
+        load: Load { processes: 0, ..base.load },
         groups: (1..)
             .map(GroupId)
-            .zip(placed)
+            .zip(placement)
             .map(|(group, replicas)| GroupPlan { keyspace: KEYSPACE, group, replicas, keys: keys_of(&map, group) })
             .collect(),
         nodes: nodes.into_iter().collect(),
@@ -49,17 +42,32 @@ pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
         leaderless: None,
         map,
         options,
-        ..drawn
+        ..base
     }
 }
 
-fn cluster_map(nodes: &BTreeSet<NodeId>, keyspace: KeyspaceOptions, placed: &[Vec<NodeId>]) -> ClusterMap {
+fn keyspace_options(mode: Mode, scenario: &Scenario, placement: &[Vec<NodeId>]) -> KeyspaceOptions {
+    // Round the replication factor down to an odd number. A group has an even number of replicas only while one of them
+    // is being replaced.
+    let largest = placement.iter().map(Vec::len).max().unwrap_or(1);
+    let factor = (largest - 1) / 2 * 2 + 1;
+    let mut keyspace = KeyspaceOptions { groups: placement.len() as u32, ..KeyspaceOptions::of(mode, factor as u32) };
+    if let Some((conflicts, write_quorum, read_quorum)) = scenario.leaderless {
+        keyspace.replication_factor = largest as u32;
+        keyspace.conflicts = conflicts;
+        keyspace.write_quorum = write_quorum;
+        keyspace.read_quorum = read_quorum;
+    }
+    keyspace
+}
+
+fn cluster_map(nodes: &BTreeSet<NodeId>, keyspace: KeyspaceOptions, placement: &[Vec<NodeId>]) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("conformance").expect("the name is valid"));
     for node in nodes {
         map.set_node(*node, NodeInfo::new(node.to_string()));
     }
     map.add_keyspace(KEYSPACE_NAME, keyspace).expect("the keyspace options are valid");
-    for (group, replicas) in (1..).map(GroupId).zip(placed) {
+    for (group, replicas) in (1..).map(GroupId).zip(placement) {
         map.set_replicas(group, replicas.clone());
     }
     map.with_version(MapVersion(1))
@@ -74,13 +82,12 @@ fn keys_of(map: &ClusterMap, group: GroupId) -> Vec<Bytes> {
 
 /// Returns a plan with one client and one coordinator. The coordinator crashes only when the scenario requests it.
 fn one_coordinator(seed: u64) -> TransactionPlan {
-    let drawn = Plan::of(seed, PlanOptions::scripted(Workload::Transactions, Mode::Sync)).transactions;
+    let base = Plan::of(seed, PlanOptions::scripted(Workload::Transactions, Mode::Sync)).transactions;
     TransactionPlan {
         coordinators: 1,
         clients: 1,
         crash_ppm: 0,
-
         options: fulcrum_two_phase::Options::default(),
-        ..drawn.expect("the plan has transactions")
+        ..base.expect("the plan has transactions")
     }
 }

@@ -1,9 +1,9 @@
 //! Scenarios of the mode `leaderless`. Each has its own conflict option and quorums.
 
-use super::stage::{RECOVERED_WITHIN, Stage};
-use super::timing::{DELAYED_ABOVE, SLOW_PPM};
-use super::words::{describe_response, describe_value, describe_write};
-use super::{Anomaly, Outcome, Scenario, THREE, transactions};
+use super::describe::{describe_response, describe_value, describe_write};
+use super::harness::{Harness, RECOVERY_TIMEOUT};
+use super::timing::{SLOW_CLOCK_PPM, WRITE_DELAY_MAX};
+use super::{Anomaly, Outcome, Scenario, THREE_REPLICAS, transactions};
 use crate::environment::time::{MS, SEC};
 use crate::world::World;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
 const N3: NodeId = NodeId(3);
-const FOUR: &[&[u64]] = &[&[1, 2, 3, 4]];
+const FOUR_REPLICAS: &[&[u64]] = &[&[1, 2, 3, 4]];
 const HOUR_MS: i64 = 3_600_000;
 
 /// All scenarios of the mode.
@@ -22,56 +22,56 @@ pub(super) static ALL: [Scenario; 14] = [
     Scenario {
         id: "lost-disk",
         title: "the only replica that has a write loses its disk",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 1, 3)),
         script: lost_disk,
     },
     Scenario {
         id: "missed-write",
         title: "a read misses an acknowledged write, because R + W <= N",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 1)),
         script: missed_write,
     },
     Scenario {
         id: "siblings",
         title: "clients write one key on both sides of a partition",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 1, 1)),
         script: siblings,
     },
     Scenario {
         id: "fast-clock",
         title: "the wall clocks of two replicas are an hour ahead",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((LastWriterWins, 1, 1)),
         script: fast_clock,
     },
     Scenario {
         id: "stale-read",
         title: "an eventual read returns an old value",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: stale_read,
     },
     Scenario {
         id: "both-sides",
         title: "clients write on both sides of a partition, with W = 1",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 1, 1)),
         script: both_sides,
     },
     Scenario {
         id: "minority-side",
         title: "clients write on both sides of a partition, with W = 2",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: both_sides,
     },
     Scenario {
         id: "store-outage",
         title: "a replica crashes while the metadata store is down",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: store_outage,
     },
@@ -85,41 +85,41 @@ pub(super) static ALL: [Scenario; 14] = [
     Scenario {
         id: "slow-replica",
         title: "a replica stops responding",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((LastWriterWins, 2, 2)),
         script: slow_replica,
     },
     Scenario {
         id: "two-of-four",
         title: "two of four replicas crash, with W = 2",
-        groups: FOUR,
+        groups: FOUR_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: two_of_four,
     },
     Scenario {
         id: "no-quorum",
         title: "two of four replicas crash, with W = 3",
-        groups: FOUR,
+        groups: FOUR_REPLICAS,
         leaderless: Some((Siblings, 3, 2)),
         script: two_of_four,
     },
     Scenario {
         id: "slow-clock",
         title: "the clock of a partitioned replica is slower than the drift bound allows",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: slow_clock,
     },
     Scenario {
         id: "txn-rejected",
         title: "a client commits a transaction",
-        groups: THREE,
+        groups: THREE_REPLICAS,
         leaderless: Some((Siblings, 2, 2)),
         script: transactions::txn_rejected,
     },
 ];
 
-impl Stage {
+impl Harness {
     /// Prints the group, and writes the first value.
     pub(super) fn start_leaderless(&mut self) -> Result<(), String> {
         let plan = &self.world.plan;
@@ -131,13 +131,14 @@ impl Stage {
         let r = options.read_quorum;
         let line = format!("g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}", nodes.join(" "));
         self.lines.push(line);
+
         self.write(N1, "1")?;
         self.await_repair();
         Ok(())
     }
 
     fn await_repair(&mut self) {
-        let due = self.world.now + RECOVERED_WITHIN;
+        let due = self.world.now + RECOVERY_TIMEOUT;
         self.world.wait("repair", due, World::is_settled);
         self.world.wait("repair", due, World::is_quiet);
         self.log("all replicas are equal");
@@ -149,31 +150,33 @@ impl Stage {
             Ok(Answer::Objects(objects)) if objects.len() == 1 => objects[0].context.clone(),
             other => return Err(format!("a read at {node} failed: {other:?}")),
         };
+
         let since = self.world.now;
         let key = self.key(0);
         let request = format!("{}, with that context", describe_write(&key, value, node));
         let op = WriteOp::new(key, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
         let response = self.retry_until_done(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
-        self.report(since, &request, &describe_response(&response));
+        self.log_request(since, &request, &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
     }
 
     /// Sends one write. Returns its failure as the anomaly `what`.
-    fn fails_to_write(&mut self, node: NodeId, what: &str) -> Option<Anomaly> {
+    fn write_anomaly(&mut self, node: NodeId, what: &str) -> Option<Anomaly> {
         let error = self.try_write_to(0, node, "3", 2 * SEC).err()?;
         Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) })
     }
 }
 
-fn lost_disk(stage: &mut Stage) -> Outcome {
-    stage.isolate(N1);
-    let receipt = stage.overwrite(N1, "2")?;
-    stage.world.wipe_disk(N1, 100 * MS);
-    stage.log("n1 loses its disk");
-    stage.restore();
-    stage.await_repair();
-    let (value, _) = stage.read(N2, Level::Session)?;
+/// An isolated replica acknowledges a write alone, and then loses its disk.
+fn lost_disk(harness: &mut Harness) -> Outcome {
+    harness.isolate(N1);
+    let receipt = harness.overwrite(N1, "2")?;
+    harness.world.wipe_disk(N1, 100 * MS);
+    harness.log("n1 loses its disk");
+    harness.heal_links();
+    harness.await_repair();
+    let (value, _) = harness.read(N2, Level::Session)?;
     let copies = receipt.acknowledged_by.len();
     Ok((value != "2").then(|| Anomaly {
         what: format!("the value is {value}, although a client was told that 2 is written"),
@@ -181,30 +184,32 @@ fn lost_disk(stage: &mut Stage) -> Outcome {
     }))
 }
 
-fn missed_write(stage: &mut Stage) -> Outcome {
-    stage.isolate(N3);
-    stage.overwrite(N1, "2")?;
-    let (value, receipt) = stage.read(N3, Level::Session)?;
-    let Err(illegal @ RequestError::IllegalLevel { .. }) = stage.try_read(N1, Level::Linearizable, None) else {
+/// A client reads at an isolated replica, which the write quorum did not include.
+fn missed_write(harness: &mut Harness) -> Outcome {
+    harness.isolate(N3);
+    harness.overwrite(N1, "2")?;
+    let (value, receipt) = harness.read(N3, Level::Session)?;
+    let Err(level_error @ RequestError::IllegalLevel { .. }) = harness.try_read(N1, Level::Linearizable, None) else {
         return Err("a linearizable read was not rejected, although the mode cannot promise it".into());
     };
     let answered = receipt.acknowledged_by.len();
-    let code = illegal.code();
+    let code = level_error.code();
     Ok((value != "2").then(|| Anomaly {
         what: format!("another client reads {value} after the write of 2 was acknowledged"),
         reported_by: format!("receipt: {answered} replica has answered; {code} for linearizable reads"),
     }))
 }
 
-fn siblings(stage: &mut Stage) -> Outcome {
-    stage.isolate(N3);
-    stage.overwrite(N1, "2")?;
-    stage.overwrite(N3, "3")?;
-    stage.restore();
-    stage.await_repair();
-    let (values, receipt) = stage.read(N2, Level::Session)?;
-    stage.overwrite(N2, "5")?;
-    let (merged, _) = stage.read(N2, Level::Session)?;
+/// Clients overwrite the same value on both sides of a partition. A later write merges the siblings.
+fn siblings(harness: &mut Harness) -> Outcome {
+    harness.isolate(N3);
+    harness.overwrite(N1, "2")?;
+    harness.overwrite(N3, "3")?;
+    harness.heal_links();
+    harness.await_repair();
+    let (values, receipt) = harness.read(N2, Level::Session)?;
+    harness.overwrite(N2, "5")?;
+    let (merged, _) = harness.read(N2, Level::Session)?;
     if merged != "5" {
         return Err(format!("a write with the context of both siblings has left {merged}"));
     }
@@ -215,27 +220,29 @@ fn siblings(stage: &mut Stage) -> Outcome {
     }))
 }
 
-fn fast_clock(stage: &mut Stage) -> Outcome {
+/// A replica whose wall clock is ahead accepts a write. A later write at a correct replica has an older timestamp.
+fn fast_clock(harness: &mut Harness) -> Outcome {
     // The majority would correct a single wrong clock.
-    for (node, until_next) in [(N2, 5 * SEC), (N3, 0)] {
-        if let Some(host) = stage.world.hosts.get_mut(&node) {
+    for (node, pause) in [(N2, 5 * SEC), (N3, 0)] {
+        if let Some(host) = harness.world.hosts.get_mut(&node) {
             host.clock.set_wall_offset(HOUR_MS);
         }
-        stage.log(format!("the wall clock of {node} is an hour ahead"));
-        stage.pass(until_next);
+        harness.log(format!("the wall clock of {node} is an hour ahead"));
+        harness.run_for(pause);
     }
-    stage.isolate(N3);
-    stage.write(N3, "2")?;
-    stage.pass(5 * SEC);
-    stage.write(N1, "3")?;
-    stage.restore();
-    stage.await_repair();
-    let (value, _) = stage.read(N1, Level::Session)?;
+    harness.isolate(N3);
+    harness.write(N3, "2")?;
+    harness.run_for(5 * SEC);
+    harness.write(N1, "3")?;
+    harness.heal_links();
+    harness.await_repair();
+    let (value, _) = harness.read(N1, Level::Session)?;
     if value == "3" {
         return Ok(None);
     }
-    let group = stage.world.plan.groups[0].group;
-    let statuses = [N1, N2, N3].map(|node| stage.world.leaderless_status(group, node));
+
+    let group = harness.world.plan.groups[0].group;
+    let statuses = [N1, N2, N3].map(|node| harness.world.leaderless_status(group, node));
     if statuses.iter().flatten().all(|status| status.counts.dropped_writes == 0) {
         return Err("no replica has counted the dropped write".into());
     }
@@ -245,11 +252,12 @@ fn fast_clock(stage: &mut Stage) -> Outcome {
     }))
 }
 
-fn stale_read(stage: &mut Stage) -> Outcome {
-    stage.isolate(N3);
-    stage.overwrite(N1, "2")?;
-    stage.pass(200 * MS);
-    let (value, receipt) = stage.read(N3, Level::Eventual)?;
+/// A client reads at an isolated replica, 200 ms after a write at the other replicas.
+fn stale_read(harness: &mut Harness) -> Outcome {
+    harness.isolate(N3);
+    harness.overwrite(N1, "2")?;
+    harness.run_for(200 * MS);
+    let (value, receipt) = harness.read(N3, Level::Eventual)?;
     let reported_by = match receipt.staleness.map(|bound| bound.as_millis()) {
         Some(bound @ ..200) => return Err(format!("the receipt says {bound} ms, but 200 ms have passed")),
         Some(bound) => format!("receipt: the value may be {bound} ms old"),
@@ -259,68 +267,75 @@ fn stale_read(stage: &mut Stage) -> Outcome {
     Ok((value != "2").then_some(Anomaly { what, reported_by }))
 }
 
-fn both_sides(stage: &mut Stage) -> Outcome {
-    stage.isolate(N3);
-    stage.pass(5 * SEC);
-    let majority = stage.fails_to_write(N1, "the majority accepts no writes");
+/// A client writes at the majority of a partition, and then at the isolated replica.
+fn both_sides(harness: &mut Harness) -> Outcome {
+    harness.isolate(N3);
+    harness.run_for(5 * SEC);
+    let majority = harness.write_anomaly(N1, "the majority accepts no writes");
     if let Some(anomaly) = majority {
         return Err(anomaly.what);
     }
-    Ok(stage.fails_to_write(N3, "only the side with W replicas accepts writes"))
+    Ok(harness.write_anomaly(N3, "only the side with W replicas accepts writes"))
 }
 
-fn store_outage(stage: &mut Stage) -> Outcome {
-    stage.log("the metadata store fails");
-    stage.world.metadata.is_unreachable = true;
-    stage.crash(N1);
-    let at_once = stage.fails_to_write(N2, "a write fails right after the crash");
-    stage.pass(10 * SEC);
-    Ok(at_once.or(stage.fails_to_write(N3, "a write fails without the metadata store")))
+/// A replica crashes while no node reaches the metadata store. Clients write at once and after 10 s.
+fn store_outage(harness: &mut Harness) -> Outcome {
+    harness.log("the metadata store fails");
+    harness.world.metadata.is_unreachable = true;
+    harness.crash(N1);
+    let early_anomaly = harness.write_anomaly(N2, "a write fails right after the crash");
+    harness.run_for(10 * SEC);
+    Ok(early_anomaly.or(harness.write_anomaly(N3, "a write fails without the metadata store")))
 }
 
-fn partial_links(stage: &mut Stage) -> Outcome {
+/// One of five replicas crashes. Of the other four, only n5 still reaches the rest.
+fn partial_links(harness: &mut Harness) -> Outcome {
     for (a, b) in [(2, 3), (2, 4), (3, 4)] {
-        stage.cut(NodeId(a), NodeId(b));
+        harness.cut_link(NodeId(a), NodeId(b));
     }
-    stage.log("of n2 to n5, only n5 reaches all others");
-    stage.crash(N1);
-    stage.pass(5 * SEC);
-    Ok(stage.fails_to_write(NodeId(5), "the replica that reaches the others accepts no writes"))
+    harness.log("of n2 to n5, only n5 reaches all others");
+    harness.crash(N1);
+    harness.run_for(5 * SEC);
+    Ok(harness.write_anomaly(NodeId(5), "the replica that reaches the others accepts no writes"))
 }
 
-fn slow_replica(stage: &mut Stage) -> Outcome {
-    stage.world.pause(N3, 3_600 * SEC);
-    stage.log("n3 is paused; a client writes for 3 s");
+/// A replica is paused, as by SIGSTOP, while a client writes.
+fn slow_replica(harness: &mut Harness) -> Outcome {
+    harness.world.pause(N3, 3_600 * SEC);
+    harness.log("n3 is paused; a client writes for 3 s");
     let mut longest = 0;
     for _ in 0..60 {
-        longest = longest.max(stage.time_write(N1, "2")?);
-        stage.pass(50 * MS);
+        longest = longest.max(harness.time_write(N1, "2")?);
+        harness.run_for(50 * MS);
     }
-    stage.log(format!("the slowest write took {} ms", longest / MS));
+    harness.log(format!("the slowest write took {} ms", longest / MS));
+
     // A write must not even wait for one retransmission, which is much stricter than in the ordered modes.
-    Ok((longest > DELAYED_ABOVE / 5)
-        .then(|| Anomaly { what: format!("a write waited {} ms for n3", longest / MS), reported_by: "nothing".into() }))
+    let is_delayed = longest > WRITE_DELAY_MAX / 5;
+    let what = format!("a write waited {} ms for n3", longest / MS);
+    Ok(is_delayed.then(|| Anomaly { what, reported_by: "nothing".into() }))
 }
 
-fn two_of_four(stage: &mut Stage) -> Outcome {
-    stage.crash(N1);
-    stage.crash(N2);
-    stage.pass(5 * SEC);
-    Ok(stage.fails_to_write(N3, "two replicas are fewer than W"))
+/// Two of four replicas crash, and a client writes at a third.
+fn two_of_four(harness: &mut Harness) -> Outcome {
+    harness.crash(N1);
+    harness.crash(N2);
+    harness.run_for(5 * SEC);
+    Ok(harness.write_anomaly(N3, "two replicas are fewer than W"))
 }
 
 /// A replica measures the age of its last repair on its own monotonic clock.
-fn slow_clock(stage: &mut Stage) -> Outcome {
+fn slow_clock(harness: &mut Harness) -> Outcome {
     let bounded = Level::Bounded(Duration::from_secs(1));
-    stage.read(N3, Level::Bounded(Duration::from_millis(100)))?;
-    stage.isolate(N3);
-    if let Some(host) = stage.world.hosts.get_mut(&N3) {
-        host.clock.set_rate(stage.world.now, SLOW_PPM);
+    harness.read(N3, Level::Bounded(Duration::from_millis(100)))?;
+    harness.isolate(N3);
+    if let Some(host) = harness.world.hosts.get_mut(&N3) {
+        host.clock.set_rate(harness.world.now, SLOW_CLOCK_PPM);
     }
-    stage.log("the clock of n3 runs at a tenth of its speed");
-    stage.overwrite(N1, "2")?;
-    stage.pass(2 * SEC);
-    let Ok(answered) = stage.try_read(N3, bounded, None) else {
+    harness.log("the clock of n3 runs at a tenth of its speed");
+    harness.overwrite(N1, "2")?;
+    harness.run_for(2 * SEC);
+    let Ok(answered) = harness.try_read(N3, bounded, None) else {
         return Ok(None);
     };
     let value = describe_value(&answered.answer);

@@ -12,12 +12,12 @@ use fulcrum_types::{Condition, KeyspaceId, Version};
 use std::ops::Range;
 
 /// Number of keys per partition key.
-const WIDTH: usize = 3;
-const COUNTERS: Range<Key> = 3 * WIDTH..5 * WIDTH;
-const LOCKS: [Key; 2] = [5 * WIDTH, 6 * WIDTH];
-pub(super) const KEYS: usize = 7 * WIDTH;
+const KEYS_PER_PARTITION: usize = 3;
+const COUNTERS: Range<Key> = 3 * KEYS_PER_PARTITION..5 * KEYS_PER_PARTITION;
+const LOCKS: [Key; 2] = [5 * KEYS_PER_PARTITION, 6 * KEYS_PER_PARTITION];
+pub(super) const KEYS: usize = 7 * KEYS_PER_PARTITION;
 /// The lower bound of all counters. They start at 0, so their sum is always 0.
-pub(super) const FLOOR: i64 = -10;
+pub(super) const COUNTER_MIN: i64 = -10;
 
 /// What a client does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) enum Role {
     /// Transfers between counters.
     Teller,
     /// Acquires a lock, renews it and writes with its token.
-    Holder,
+    LockHolder,
 }
 
 /// A lock that a client has acquired. It may have expired since.
@@ -64,6 +64,7 @@ pub(super) enum Shape {
     Single,
 }
 
+/// One operation of an application. Its `Debug` text is part of the trace.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Job {
     /// The situation that the run counts if the job succeeds.
@@ -81,9 +82,14 @@ pub(super) struct Job {
 
 impl Job {
     /// Reads whole partition keys at one moment.
-    pub(super) fn statement(keys: Range<Key>) -> Self {
-        let span = |first: Key| Span { keys: first..first + WIDTH, is_range: true, limit: 0, reverse: false };
-        let spans = keys.step_by(WIDTH).map(span).collect();
+    pub(super) fn snapshot_of(keys: Range<Key>) -> Self {
+        let span =
+            |first: Key| Span { keys: first..first + KEYS_PER_PARTITION, is_range: true, limit: 0, reverse: false };
+        Self::snapshot(keys.step_by(KEYS_PER_PARTITION).map(span).collect())
+    }
+
+    /// Reads spans at one moment.
+    fn snapshot(spans: Vec<Span>) -> Self {
         Self { situation: Some(Situation::ConsistentReadOfRanges), shape: Shape::Snapshot, spans, ..Self::default() }
     }
 
@@ -91,6 +97,7 @@ impl Job {
         Self { situation: Some(situation), shape: Shape::Single, writes: vec![(key, write)], ..Self::default() }
     }
 
+    /// Makes the job conditional on the fencing token of a lease.
     fn fenced(self, lease: &Lease) -> Self {
         let guard = Some(Fact::is(lease.key, Some(lease.value)));
         Self { guard, condition: Condition::VersionIs(lease.token), ..self }
@@ -98,7 +105,7 @@ impl Job {
 }
 
 pub(super) fn keyspace_of(key: Key) -> KeyspaceId {
-    KeyspaceId(1 + (key / WIDTH % 2) as u64)
+    KeyspaceId(1 + (key / KEYS_PER_PARTITION % 2) as u64)
 }
 
 /// Chooses the jobs of all clients.
@@ -109,7 +116,8 @@ pub(super) struct Workload {
     items: usize,
     think_max: Time,
     /// Percentage of a holder's jobs that are renewals.
-    renewals: u32,
+    renewal_percent: u32,
+    /// The value of the last put.
     last_value: i64,
     /// The key of the last write that a client has sent.
     pub(super) last_written: Key,
@@ -117,42 +125,45 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn new(seed: u64, mut rng: Rng) -> Self {
-        let items = rng.one_of(&[2, 3]) * WIDTH;
+        let items = rng.one_of(&[2, 3]) * KEYS_PER_PARTITION;
         let think_max = rng.one_of(&[30, 100]) * MS;
-        Self { seed, items, think_max, renewals: rng.one_of(&[10, 70]), rng, last_value: 0, last_written: 0 }
+        let renewal_percent = rng.one_of(&[10, 70]);
+        Self { seed, items, think_max, renewal_percent, rng, last_value: 0, last_written: 0 }
     }
 
     pub(super) fn prefix_of(&self, key: Key) -> Bytes {
-        format!("{{{}.{}}}/", self.seed, key / WIDTH).into()
+        format!("{{{}.{}}}/", self.seed, key / KEYS_PER_PARTITION).into()
     }
 
     pub(super) fn name_of(&self, key: Key) -> Bytes {
-        format!("{{{}.{}}}/{}", self.seed, key / WIDTH, key % WIDTH).into()
+        format!("{{{}.{}}}/{}", self.seed, key / KEYS_PER_PARTITION, key % KEYS_PER_PARTITION).into()
     }
 
     /// Returns the exclusive end of a span. It is empty if the span ends with its partition key.
     pub(super) fn end_of(&self, span: &Span) -> Bytes {
-        if span.keys.end.is_multiple_of(WIDTH) { Bytes::new() } else { self.name_of(span.keys.end) }
+        if span.keys.end.is_multiple_of(KEYS_PER_PARTITION) { Bytes::new() } else { self.name_of(span.keys.end) }
     }
 
+    /// Draws the next job of a client.
     pub(super) fn choose(&mut self, role: Role, lease: &mut Option<Lease>) -> Job {
         let job = match role {
             Role::Writer => self.writer_job(),
             Role::Reader => self.reader_job(),
-            Role::Teller => self.teller_job(),
-            Role::Holder => self.holder_job(lease),
+            Role::Teller => self.transfer_job(),
+            Role::LockHolder => self.lock_job(lease),
         };
         Job { pause: job.pause.max(self.think_max), ..job }
     }
 
+    /// Draws a read of `key` alone, or of its whole partition key.
     fn span_around(&mut self, key: Key) -> Span {
-        let first = key - key % WIDTH;
-        let keys = if self.rng.percent(50) { first..first + WIDTH } else { key..key + 1 };
+        let first = key - key % KEYS_PER_PARTITION;
+        let keys = if self.rng.percent(50) { first..first + KEYS_PER_PARTITION } else { key..key + 1 };
         let is_range = keys.len() > 1 || self.rng.percent(85);
         Span { keys, is_range, limit: self.rng.one_of(&[0, 0, 1, 2]), reverse: self.rng.percent(50) }
     }
 
-    fn spans(&mut self, count: u64) -> Vec<Span> {
+    fn draw_spans(&mut self, count: u64) -> Vec<Span> {
         let mut spans = Vec::new();
         for _ in 0..count {
             let key = self.rng.index(self.items);
@@ -161,13 +172,14 @@ impl Workload {
         spans
     }
 
+    /// Returns a put of a value that no other write has.
     fn put(&mut self, ttl: Option<Time>) -> Write {
         self.last_value += 1;
         Write::Put { value: self.last_value, ttl, token: None }
     }
 
     /// Returns writes of up to `count` different items.
-    fn writes(&mut self, count: u64) -> Vec<(Key, Write)> {
+    fn draw_writes(&mut self, count: u64) -> Vec<(Key, Write)> {
         let mut writes: Vec<(Key, Write)> = Vec::new();
         for _ in 0..count {
             let key = self.rng.index(self.items);
@@ -189,18 +201,20 @@ impl Workload {
             0 => Job {
                 situation: Some(Situation::SingleWrite),
                 shape: Shape::Single,
-                writes: self.writes(1),
+                writes: self.draw_writes(1),
                 ..Job::default()
             },
-            1 => Job { spans: self.spans(3), ..Job::statement(0..0) },
-            2..6 => Job { situation: Some(Situation::CommitWithoutReads), writes: self.writes(2), ..Job::default() },
+            1 => Job::snapshot(self.draw_spans(3)),
+            2..6 => {
+                Job { situation: Some(Situation::CommitWithoutReads), writes: self.draw_writes(2), ..Job::default() }
+            }
             _ => {
                 let reads = self.rng.range(1, 2);
                 let writes = self.rng.range(1, 2);
                 Job {
                     situation: Some(Situation::CommitWithRanges),
-                    spans: self.spans(reads),
-                    writes: self.writes(writes),
+                    spans: self.draw_spans(reads),
+                    writes: self.draw_writes(writes),
                     ..Job::default()
                 }
             }
@@ -209,42 +223,54 @@ impl Workload {
 
     fn reader_job(&mut self) -> Job {
         let mut spans = vec![self.span_around(self.last_written)];
-        let more = self.rng.one_of(&[0, 0, 1]);
-        let writes = self.rng.one_of(&[0, 0, 0, 1]);
-        spans.extend(self.spans(more));
-        let situation = if writes == 0 { Situation::ReadOnlyCommitWithRanges } else { Situation::CommitWithRanges };
-        let job =
-            Job { situation: Some(situation), spans, writes: self.writes(writes), pause: 300 * MS, ..Job::default() };
-        if self.rng.percent(20) { Job { spans: job.spans, ..Job::statement(0..0) } } else { job }
+        let more_spans = self.rng.one_of(&[0, 0, 1]);
+        let write_count = self.rng.one_of(&[0, 0, 0, 1]);
+        spans.extend(self.draw_spans(more_spans));
+
+        // Snapshots draw the writes too. Recorded seeds depend on the order of the draws.
+        let writes = self.draw_writes(write_count);
+        if self.rng.percent(20) {
+            return Job::snapshot(spans);
+        }
+
+        let situation =
+            if write_count == 0 { Situation::ReadOnlyCommitWithRanges } else { Situation::CommitWithRanges };
+        Job { situation: Some(situation), spans, writes, pause: 300 * MS, ..Job::default() }
     }
 
-    fn teller_job(&mut self) -> Job {
+    /// Draws a transfer between two counters. In 20 % of the calls, returns a read of all counters instead.
+    fn transfer_job(&mut self) -> Job {
         if self.rng.percent(20) {
-            return Job::statement(COUNTERS);
+            return Job::snapshot_of(COUNTERS);
         }
+
         let mut keys = [COUNTERS.start, COUNTERS.start + 1, COUNTERS.end - 2, COUNTERS.end - 1];
         self.rng.shuffle(&mut keys);
         let amount = self.rng.range(1, 12) as i64;
         let mut writes = vec![(keys[0], Write::Add(-amount)), (keys[1], Write::Add(amount))];
         // The first write determines the home group.
         self.rng.shuffle(&mut writes);
-        let guard = Some(Fact { key: keys[0], test: Test::AtLeast(FLOOR + amount), holds: true });
+
+        let guard = Some(Fact { key: keys[0], test: Test::AtLeast(COUNTER_MIN + amount), holds: true });
         Job { situation: Some(Situation::TransferByIncrements), guard, writes, ..Job::default() }
     }
 
-    fn holder_job(&mut self, lease: &mut Option<Lease>) -> Job {
+    /// Acquires a lock if the client has none. Otherwise uses, renews or releases the lock.
+    fn lock_job(&mut self, lease: &mut Option<Lease>) -> Job {
         let Some(held) = lease else {
             let key = self.rng.one_of(&LOCKS);
             let ttl = self.rng.range(100, 400) * MS;
             let job = Job::single(Situation::LockAcquired, key, self.put(Some(ttl)));
             return Job { guard: Some(Fact::is(key, None)), condition: Condition::Absent, ..job };
         };
+
         // Each lock protects an item in the other keyspace.
         let item = held.key - LOCKS[0];
         if std::mem::take(&mut held.is_new) {
-            return Job::statement(item..item + WIDTH);
+            return Job::snapshot_of(item..item + KEYS_PER_PARTITION);
         }
-        let job = if self.rng.percent(self.renewals) {
+
+        let job = if self.rng.percent(self.renewal_percent) {
             let ttl = self.rng.range(20, 700) * MS;
             Job {
                 pause: self.rng.one_of(&[0, 2 * ttl]),

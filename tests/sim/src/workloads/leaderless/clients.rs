@@ -6,7 +6,7 @@
 
 use super::LeaderlessEvent;
 use super::ledger::{
-    Acknowledgement, Guarantees, Kind, Replaced, SessionView, Violation, amount_of, increments_in, value_of,
+    Acknowledgement, Guarantees, Kind, Ledger, Replaced, SessionView, Violation, amount_of, increments_in, value_of,
 };
 use crate::environment::host::Caller;
 use crate::environment::network::Endpoint;
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Maximum number of attempts of a write.
-const ATTEMPTS: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// A causal context, and the writes that it covers according to the ledger.
 #[derive(Clone, Debug, Default)]
@@ -36,11 +36,13 @@ pub(super) struct Context {
 
 /// A client with one session.
 pub(super) struct Client {
+    /// The session token: the merged clocks of all receipts of each group.
     clocks: BTreeMap<GroupId, VersionVector>,
     /// What the session knows about each key.
     views: Vec<SessionView>,
     /// For each key, all contexts that the client has received, oldest first.
     pub(super) contexts: Vec<Vec<Context>>,
+    /// The number of the call whose response the client waits for.
     awaited: Option<u64>,
 }
 
@@ -84,11 +86,12 @@ pub(super) struct Call {
     request: ClientRequest,
     /// The quorum of the request. 0 selects that of the keyspace.
     quorum: u32,
+    /// Number of attempts so far.
     attempts: u32,
     /// The retry state of a write that goes through a router, and the node of its latest attempt.
     route: Option<(Attempts, NodeId)>,
     /// The number of the first attempt's call. It is the sequence number of the idempotency key.
-    first: u64,
+    first_number: u64,
     began: Time,
     /// The client's session when the call began.
     views: Vec<SessionView>,
@@ -105,7 +108,7 @@ impl Call {
             quorum,
             attempts: 0,
             route: None,
-            first: 0,
+            first_number: 0,
             began: 0,
             views: Vec::new(),
             is_final: false,
@@ -122,6 +125,14 @@ impl Call {
     fn has_increment(&self) -> bool {
         self.writes().iter().any(|write| write.kind == Kind::Increment)
     }
+}
+
+/// The receipt of a successful call, with the quorum that the ledger may rely on.
+#[derive(Clone, Copy)]
+struct CheckedReceipt<'a> {
+    receipt: &'a Receipt,
+    /// See [`World::overlapping_quorum`].
+    quorum: u32,
 }
 
 fn bad_receipt(reason: &str, receipt: &Receipt) -> Violation {
@@ -145,7 +156,7 @@ impl World {
         if !call.writes().is_empty() && client.is_multiple_of(2) {
             let idempotent = !call.has_increment() && self.keyspace().recognises_late_attempts();
             let mut attempts = Attempts::new(group, RequestKind::Write { idempotent }, 0);
-            if let Next::Send(node) = attempts.next(&self.view_of(client)) {
+            if let Next::Send(node) = attempts.next(&self.client_routing_view(client)) {
                 call.route = Some((attempts, node));
             }
         }
@@ -188,7 +199,7 @@ impl World {
         (read, self.keyspace().read_quorum_at(level))
     }
 
-    fn view_of(&self, client: usize) -> RoutingView {
+    fn client_routing_view(&self, client: usize) -> RoutingView {
         RoutingView::new(self.map_at(Endpoint::Client(client as u64)))
     }
 
@@ -197,26 +208,37 @@ impl World {
         let settings = self.plan.leaderless.as_ref().expect("clients need a plan");
         let rng = &mut self.leaderless.rng;
         let contexts = &self.leaderless.clients[client].contexts[key];
-        let kind = match settings.keyspace.conflicts {
-            _ if rng.percent(settings.deletes) => Kind::Delete,
-            Conflicts::Counter => Kind::Increment,
-            _ => Kind::Put(rng.percent(settings.expiring).then(|| rng.range(20, 1_500) * MS)),
+        let is_counter = settings.keyspace.conflicts == Conflicts::Counter;
+
+        let kind = if rng.percent(settings.deletes) {
+            Kind::Delete
+        } else if is_counter {
+            Kind::Increment
+        } else {
+            Kind::Put(rng.percent(settings.expiring).then(|| rng.range(20, 1_500) * MS))
         };
-        let context = match rng.percent(80) {
-            _ if settings.keyspace.conflicts == Conflicts::Counter || rng.percent(settings.blind) => None,
-            true => contexts.last(),
-            false => contexts.get(rng.index(contexts.len())),
+
+        // Blind writes make this draw too. Recorded seeds depend on the order of the draws.
+        let uses_newest = rng.percent(80);
+        let context = if is_counter || rng.percent(settings.blind) {
+            None
+        } else if uses_newest {
+            contexts.last()
+        } else {
+            contexts.get(rng.index(contexts.len()))
         };
         KeyWrite { key, kind, context: context.cloned().unwrap_or_default(), number: None }
     }
 
-    /// Sends an attempt to a replica in the map of the client's router.
+    /// Sends an attempt to a replica in the map of the client's router. An attempt that the client does not wait for is
+    /// a duplicate of an acknowledged write, and always arrives late.
     fn send_leaderless(&mut self, mut call: Call, is_awaited: bool) {
         let client = call.client;
-        let from = Endpoint::Client(call.client as u64);
+        let from = Endpoint::Client(client as u64);
         let map = self.map_at(from);
-        let random = self.leaderless.rng.one_of(map.replicas(call.group));
-        let to = call.route.as_ref().map_or(random, |(_, node)| *node);
+        let random_replica = self.leaderless.rng.one_of(map.replicas(call.group));
+        let to = call.route.as_ref().map_or(random_replica, |(_, node)| *node);
+
         let may_be_late = self.injects_faults && !self.plan.has_only_distance() && !call.writes().is_empty();
         let is_late = !is_awaited || (may_be_late && self.leaderless.rng.percent(3));
         let timeout = self.leaderless.rng.range(100 * MS, SEC);
@@ -227,17 +249,20 @@ impl World {
             deadline: Duration::from_nanos(timeout + self.plan.travel()),
             operation: self.begin_call(&mut call),
         };
+
         let number = self.leaderless.last_call;
         self.record.event(self.now, &[number, to.0], || {
             format!("{from} sends call {number} to {to}: {:?}", request.operation)
         });
         self.leaderless.calls.insert(number, call);
+
         if is_awaited {
             self.leaderless.clients[client].awaited = Some(number);
             // A client can give up before the deadline, like a router that turns to another replica.
             let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS) + 2 * self.plan.travel();
             self.schedule_leaderless_event(gives_up_after, LeaderlessEvent::Timeout(number));
         }
+
         let caller = Caller::Leaderless { client, number };
         let event = SimulationEvent::Request { to, caller, request };
         if is_late {
@@ -252,47 +277,43 @@ impl World {
         let state = &mut self.leaderless;
         state.last_call += 1;
         if call.attempts == 0 {
-            call.first = state.last_call;
+            call.first_number = state.last_call;
         }
+
         let client = &state.clients[call.client];
+        call.attempts += 1;
+        call.began = self.now;
+        call.views = client.views.clone();
+
         let ledger = &mut state.ledger;
-        (call.attempts, call.began, call.views) = (call.attempts + 1, self.now, client.views.clone());
-        let (level, query) = match &mut call.request {
+        let read = match &mut call.request {
             ClientRequest::Get(keys, level) => {
                 let names = keys.iter().map(|key| ledger.keys[*key].name.clone());
-                (*level, Query::get(names.collect()))
+                ReadRequest::new(*level, Query::get(names.collect()))
             }
-            ClientRequest::Scan(limit, level) => (*level, scan(*limit, call.first)),
+            ClientRequest::Scan(limit, level) => ReadRequest::new(*level, scan(*limit, call.first_number)),
             ClientRequest::Write(writes) => {
-                let ops = writes.iter_mut().map(|write| {
-                    let number = ledger.begin(write.key, write.kind, self.now, write.context.covers, write.number);
-                    write.number = Some(number);
-                    let name = ledger.keys[write.key].name.clone();
-                    WriteOp::new(name, mutation(write, number)).with_context(write.context.bytes.clone())
-                });
-                let key = idempotency_key(call.client, call.first);
-                return Operation::Write(vec![WriteRequest {
-                    quorum: call.quorum,
-                    ..WriteRequest::new(Some(key), ops.collect())
-                }]);
+                let ops = writes.iter_mut().map(|write| begin_write(ledger, write, self.now)).collect();
+                let key = idempotency_key(call.client, call.first_number);
+                let request = WriteRequest { quorum: call.quorum, ..WriteRequest::new(Some(key), ops) };
+                return Operation::Write(vec![request]);
             }
         };
-        Operation::Read(ReadRequest {
-            quorum: call.quorum,
-            seen_clock: client.clocks.get(&call.group).cloned().unwrap_or_default(),
-            ..ReadRequest::new(level, query)
-        })
+        let seen_clock = client.clocks.get(&call.group).cloned().unwrap_or_default();
+        Operation::Read(ReadRequest { quorum: call.quorum, seen_clock, ..read })
     }
 
     pub(super) fn on_leaderless_timeout(&mut self, number: u64) {
         let Some(call) = self.leaderless.calls.get(&number) else {
             return;
         };
-        if self.leaderless.clients[call.client].awaited == Some(number) {
-            self.leaderless.tally.unknown += 1;
-            self.repeat_or_continue(call.clone(), AttemptError::Lost("no response before the timeout".into()));
-            self.fail_if_only_distance(|| format!("call {number} got no response"));
+        if self.leaderless.clients[call.client].awaited != Some(number) {
+            return;
         }
+
+        self.leaderless.tally.unknown += 1;
+        self.retry_or_continue(call.clone(), AttemptError::Lost("no response before the timeout".into()));
+        self.fail_if_only_distance(|| format!("call {number} got no response"));
     }
 
     /// Handles the response to a call.
@@ -307,18 +328,21 @@ impl World {
         if self.leaderless.clients[call.client].awaited != Some(number) {
             return;
         }
+
         let tally = &mut self.leaderless.tally;
         match result {
             Ok(_) => tally.ok += 1,
             Err(error) if error.action() == ErrorAction::CheckOutcome => tally.unknown += 1,
             Err(_) => tally.failed += 1,
         }
+
         if let Err(error) = result {
             if !matches!(error, RequestError::CannotServe { .. } | RequestError::TooManySiblings) {
                 self.fail_if_only_distance(|| format!("call {number} failed: {error}"));
             }
-            return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
+            return self.retry_or_continue(call, AttemptError::Rejected(error.clone()));
         }
+
         self.continue_client(call.client);
         if self.may_send_again(&call) && self.leaderless.rng.percent(10) {
             self.record.count(Situation::LateDuplicate);
@@ -328,13 +352,13 @@ impl World {
 
     fn may_send_again(&self, call: &Call) -> bool {
         let has_room = |write: &KeyWrite| self.leaderless.ledger.has_room(write.key);
-        self.has_load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
+        self.has_load && call.attempts < ATTEMPTS_MAX && !call.writes().is_empty() && call.writes().iter().all(has_room)
     }
 
-    /// Repeats a write if its retry policy says so. A client without a router repeats a write with an unknown outcome.
-    fn repeat_or_continue(&mut self, mut call: Call, failure: AttemptError) {
-        let view = self.view_of(call.client);
-        let repeats = match &mut call.route {
+    /// Retries a write if its retry policy says so. A client without a router retries a write with an unknown outcome.
+    fn retry_or_continue(&mut self, mut call: Call, failure: AttemptError) {
+        let view = self.client_routing_view(call.client);
+        let retries = match &mut call.route {
             Some((attempts, node)) => {
                 let next = match attempts.after(&view, *node, failure, Duration::ZERO) {
                     Next::Pause(_) => attempts.next(&view),
@@ -347,13 +371,15 @@ impl World {
             }
             None => !matches!(failure, AttemptError::Rejected(error) if error.action() != ErrorAction::CheckOutcome),
         };
-        if !repeats || !self.may_send_again(&call) {
+        if !retries || !self.may_send_again(&call) {
             return self.continue_client(call.client);
         }
+
         self.record.count(Situation::WriteRepeated);
         self.send_leaderless(call, true);
     }
 
+    /// Schedules the client's next operation after a random pause.
     fn continue_client(&mut self, client: usize) {
         self.leaderless.clients[client].awaited = None;
         let pause = self.leaderless.rng.skewed(MS, self.plan.load.think_max);
@@ -376,59 +402,79 @@ impl World {
         if error.action() == ErrorAction::FixRequest && *error != RequestError::TooManySiblings {
             return Err(("valid request rejected", format!("{error}: {:?}", call.request)));
         }
-        match &call.request {
-            ClientRequest::Write(writes) if error.action() != ErrorAction::CheckOutcome => {
-                let mut numbers = writes.iter().filter_map(|write| Some((write.key, write.number?)));
-                numbers.try_for_each(|(key, number)| self.leaderless.ledger.reject(key, number))
-            }
-            _ => Ok(()),
+        if error.action() == ErrorAction::CheckOutcome {
+            return Ok(());
         }
+
+        // Every other error promises that the writes were not applied.
+        for write in call.writes() {
+            if let Some(number) = write.number {
+                self.leaderless.ledger.reject(write.key, number)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_response(&mut self, call: &Call, Answered { answer, receipt }: &Answered) -> Result<(), Violation> {
-        let quorum = call.quorum.max(match &call.request {
+        let checked = self.check_quorum_receipt(call, receipt)?;
+
+        match (&call.request, answer, answer.written()) {
+            (ClientRequest::Write(writes), _, Some(outcomes)) if outcomes.len() == writes.len() => {
+                for (write, outcome) in writes.iter().zip(outcomes) {
+                    self.check_written(call, write, outcome, checked)?;
+                }
+            }
+            (ClientRequest::Get(keys, level), Answer::Objects(objects), _) if objects.len() == keys.len() => {
+                for (key, object) in keys.iter().zip(objects) {
+                    self.check_object(call, *key, object, *level, checked)?;
+                }
+            }
+            (ClientRequest::Scan(limit, level), Answer::ObjectRows { rows, next }, _)
+                if rows.len() <= *limit as usize =>
+            {
+                let direction = direction_of(*limit, call.first_number);
+                for (key, object) in self.scanned_objects(call.group, direction, rows, next.as_ref())? {
+                    self.check_object(call, key, &object, *level, checked)?;
+                }
+            }
+            _ => return Err(("unexpected response", format!("{answer:?} for {:?}", call.request))),
+        }
+        Ok(())
+    }
+
+    /// Checks that a receipt names a quorum, and merges its clock into the client's session token.
+    fn check_quorum_receipt<'a>(&mut self, call: &Call, receipt: &'a Receipt) -> Result<CheckedReceipt<'a>, Violation> {
+        let keyspace_quorum = match &call.request {
             ClientRequest::Write(_) => self.keyspace().write_quorum,
             ClientRequest::Get(_, level) | ClientRequest::Scan(_, level) => self.keyspace().read_quorum_at(*level),
-        });
+        };
+        let quorum = call.quorum.max(keyspace_quorum);
         let replicas: BTreeSet<&NodeId> = receipt.acknowledged_by.iter().collect();
         let Some(proof) = receipt.quorum.as_ref().filter(|_| replicas.len() >= quorum as usize) else {
             return Err(bad_receipt(&format!("the quorum is {quorum}"), receipt));
         };
+
         for node in replicas {
             if !self.metadata.read(call.group).is_in_sync(*node) {
                 self.note_removal(call.group, *node);
             }
         }
-        let quorum = self.overlapping_quorum(call, quorum, receipt.replica);
+
         let clocks = &mut self.leaderless.clients[call.client].clocks;
         clocks.entry(call.group).or_default().merge(&proof.clock);
-        match (&call.request, answer, answer.written()) {
-            (ClientRequest::Write(writes), _, Some(outcomes)) if outcomes.len() == writes.len() => {
-                let mut both = writes.iter().zip(outcomes);
-                both.try_for_each(|(write, outcome)| self.check_written(call, write, outcome, (receipt, quorum)))
-            }
-            (ClientRequest::Get(keys, level), Answer::Objects(objects), _) if objects.len() == keys.len() => {
-                let mut both = keys.iter().zip(objects);
-                both.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
-            }
-            (ClientRequest::Scan(limit, level), Answer::ObjectRows { rows, next }, _)
-                if rows.len() <= *limit as usize =>
-            {
-                let objects = self.scanned(call.group, direction_of(*limit, call.first), rows, next.as_ref())?;
-                let mut objects = objects.iter();
-                objects.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
-            }
-            _ => Err(("unexpected response", format!("{answer:?} for {:?}", call.request))),
-        }
+        Ok(CheckedReceipt { receipt, quorum: self.overlapping_quorum(call, quorum, receipt.replica) })
     }
 
     /// Returns the quorum that decides whether reads and writes overlap. When replicas change, only the quorums of the
     /// keyspace do. A removed replica that answers a read alone may not know that it was removed.
     fn overlapping_quorum(&self, call: &Call, quorum: u32, replica: NodeId) -> u32 {
+        if !self.leaderless.has_added_replica {
+            return quorum;
+        }
+
         let keyspace = self.keyspace();
         let is_member = self.metadata.read(call.group).is_in_sync(replica);
         match call.request {
-            _ if !self.leaderless.has_added_replica => quorum,
             ClientRequest::Write(_) => keyspace.write_quorum,
             ClientRequest::Get(_, Level::Session) | ClientRequest::Scan(_, Level::Session)
                 if is_member || keyspace.read_quorum > 1 =>
@@ -440,7 +486,7 @@ impl World {
     }
 
     /// Returns the object of each key in the range that a scan has covered. The objects of absent keys are empty.
-    fn scanned(
+    fn scanned_objects(
         &self,
         group: GroupId,
         direction: Direction,
@@ -454,6 +500,7 @@ impl World {
             .filter(|(_, key)| key.group == group && is_covered(&key.name))
             .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
             .collect();
+
         let present = objects.iter().filter(|(_, object)| !object.values.is_empty()).count();
         let is_sorted = rows.is_sorted_by(|a, b| direction.compare(&a.0, &b.0).is_lt());
         if is_sorted && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
@@ -463,26 +510,31 @@ impl World {
         }
     }
 
+    /// Enters the outcome of one write into the ledger and the session, and checks it.
     fn check_written(
         &mut self,
         call: &Call,
         write: &KeyWrite,
         outcome: &WriteOutcome,
-        (receipt, quorum): (&Receipt, u32),
+        CheckedReceipt { receipt, quorum }: CheckedReceipt<'_>,
     ) -> Result<(), Violation> {
-        let (key, number) = (write.key, write.number.expect("the write was sent"));
+        let key = write.key;
+        let number = write.number.expect("the write was sent");
         let ledger = &mut self.leaderless.ledger;
         let client = &mut self.leaderless.clients[call.client];
         if *outcome == WriteOutcome::TooManySiblings {
             self.record.count(Situation::TooManySiblings);
             return ledger.reject(key, number);
         }
+
         let at = self.now;
         let by = receipt.acknowledged_by.clone();
         let covers = ledger.acknowledge(key, number, receipt.replica, Acknowledgement { at, by, quorum });
         client.views[key].seen |= 1 << number;
+
         match (write.kind, outcome) {
             (Kind::Increment, WriteOutcome::Incremented { value, .. }) => {
+                // The new total must include the increment itself.
                 let mut own = Guarantees::default();
                 own.session.seen = 1 << number;
                 ledger.check_read(key, increments_in(*value), &own, at)
@@ -496,22 +548,26 @@ impl World {
         }
     }
 
+    /// Checks the values that a read has returned for one key, and adds them to the session.
     fn check_object(
         &mut self,
         call: &Call,
         key: usize,
         object: &Siblings,
-        (receipt, quorum, level): (&Receipt, u32, Level),
+        level: Level,
+        CheckedReceipt { receipt, quorum }: CheckedReceipt<'_>,
     ) -> Result<(), Violation> {
-        if matches!(level, Level::Bounded(asked) if receipt.staleness.is_none_or(|bound| bound > asked)) {
+        if matches!(level, Level::Bounded(requested) if receipt.staleness.is_none_or(|bound| bound > requested)) {
             return Err(bad_receipt(&format!("the level is {level}"), receipt));
         }
+
         if object.values.len() > 1 {
             self.record.count(Situation::ReadWithSiblings);
         }
         if receipt.basis == StalenessBasis::Repair {
             self.record.count(Situation::BoundProvedByRepair);
         }
+
         let session = Some(call.views[key]).filter(|_| level == Level::Session);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
         let guarantees = Guarantees {
@@ -521,10 +577,12 @@ impl World {
             session: session.unwrap_or_default(),
             is_final: call.is_final,
         };
+
         let ledger = &mut self.leaderless.ledger;
         let client = &mut self.leaderless.clients[call.client];
         let values = ledger.writes_in(key, &object.values)?;
         ledger.check_read(key, values, &guarantees, self.now)?;
+
         client.views[key].gone |= guarantees.session.seen & !values;
         client.views[key].seen |= values;
         client.contexts[key].push(Context { bytes: object.context.clone(), covers: ledger.context_of(key, values) });
@@ -532,16 +590,25 @@ impl World {
     }
 }
 
-/// Every second scan of all keys is a reverse scan. `first` is the number of the call's first attempt.
-fn direction_of(limit: u32, first: u64) -> Direction {
-    Direction::reverse_if(limit >= 100 && first % 2 == 1)
+/// Returns the direction of a scan. Every second scan of all keys is a reverse scan.
+fn direction_of(limit: u32, call_number: u64) -> Direction {
+    Direction::reverse_if(limit >= 100 && call_number % 2 == 1)
 }
 
-fn scan(limit: u32, first: u64) -> Query {
+fn scan(limit: u32, call_number: u64) -> Query {
     Query::Scan(ScanQuery {
-        direction: direction_of(limit, first),
+        direction: direction_of(limit, call_number),
         ..ScanQuery::new(KeyRange::default(), limit, 1 << 20)
     })
+}
+
+/// Enters an attempt of a write into the ledger. Returns the operation that carries the attempt's unique value.
+fn begin_write(ledger: &mut Ledger, write: &mut KeyWrite, now: Time) -> WriteOp {
+    let number = ledger.begin(write.key, write.kind, now, write.context.covers, write.number);
+    write.number = Some(number);
+
+    let name = ledger.keys[write.key].name.clone();
+    WriteOp::new(name, mutation(write, number)).with_context(write.context.bytes.clone())
 }
 
 fn mutation(write: &KeyWrite, number: usize) -> Mutation {

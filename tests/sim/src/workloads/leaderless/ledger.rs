@@ -68,7 +68,7 @@ pub struct Acknowledgement {
 
 /// One attempt of a write.
 #[derive(Clone, Debug)]
-struct Write {
+struct WriteAttempt {
     kind: Kind,
     began: Time,
     replaces: Replaced,
@@ -79,12 +79,12 @@ struct Write {
 
 /// A key and its writes.
 #[derive(Clone, Debug)]
-pub struct Key {
+pub struct KeyHistory {
     /// The key.
     pub name: Bytes,
     /// Its group.
     pub group: GroupId,
-    writes: Vec<Write>,
+    writes: Vec<WriteAttempt>,
     /// Writes that were answered with an error that says "not applied".
     rejected: Writes,
     /// Writes that a read has returned.
@@ -132,7 +132,7 @@ pub struct Guarantees {
 #[derive(Debug, Default)]
 pub struct Ledger {
     /// The keys of all groups.
-    pub keys: Vec<Key>,
+    pub keys: Vec<KeyHistory>,
     /// All losses of data so far.
     pub losses: Vec<Loss>,
     /// The largest error that any wall clock has had so far.
@@ -140,11 +140,12 @@ pub struct Ledger {
     /// When a node last crashed.
     pub last_crash: Time,
     conflicts: Conflicts,
-    factor: u32,
+    replication_factor: u32,
     /// Whether any two write quorums overlap.
     writes_overlap: bool,
 }
 
+/// Returns the numbers of the writes in a set, in ascending order.
 fn numbers(mut writes: Writes) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let number = (writes != 0).then(|| writes.trailing_zeros() as usize);
@@ -171,16 +172,19 @@ pub fn value_of(key: usize, number: usize) -> Bytes {
     Bytes::from(format!("{key}.{number}"))
 }
 
-impl Key {
-    fn select(&self, is_selected: impl Fn(&Write) -> bool) -> Writes {
+impl KeyHistory {
+    /// Returns the writes that match a predicate.
+    fn select(&self, is_selected: impl Fn(&WriteAttempt) -> bool) -> Writes {
         let selected = self.writes.iter().enumerate().filter(|(_, write)| is_selected(write));
         selected.fold(0, |all, (number, _)| all | 1 << number)
     }
 
-    fn union(&self, of: Writes, part: impl Fn(&Write) -> Writes) -> Writes {
-        numbers(of).fold(0, |all, number| all | part(&self.writes[number]))
+    /// Returns the union of the sets that `part` returns for each of `writes`.
+    fn union(&self, writes: Writes, part: impl Fn(&WriteAttempt) -> Writes) -> Writes {
+        numbers(writes).fold(0, |all, number| all | part(&self.writes[number]))
     }
 
+    /// Extends a set by the other attempts of the same requests.
     fn with_attempts(&self, writes: Writes) -> Writes {
         self.union(writes, |write| write.attempts)
     }
@@ -189,7 +193,7 @@ impl Key {
         let name = self.name.escape_ascii();
         let write = &self.writes[number];
         let ended = match &write.acknowledged {
-            Some(done) => format!("acknowledged at {} ms by {:?}", done.at / MS, done.by),
+            Some(ack) => format!("acknowledged at {} ms by {:?}", ack.at / MS, ack.by),
             None => "not acknowledged".into(),
         };
         let kind = write.kind;
@@ -205,15 +209,16 @@ impl Ledger {
         let Some(settings) = &plan.leaderless else {
             return Self::default();
         };
-        let keys = plan.groups.iter().flat_map(|of| {
-            of.keys.iter().map(|name| Key {
+        let keys = plan.groups.iter().flat_map(|group| {
+            group.keys.iter().map(|name| KeyHistory {
                 name: name.clone(),
-                group: of.group,
+                group: group.group,
                 writes: Vec::new(),
                 rejected: 0,
                 returned: 0,
             })
         });
+
         // A replica extrapolates its peers' wall clocks with its monotonic clock, whose rate must be within the bound.
         let wall_error = match plan.profile {
             Profile::BeyondBound => plan.safety_phase / 1_000_000 * plan.rate_ppm,
@@ -223,7 +228,7 @@ impl Ledger {
             keys: keys.collect(),
             wall_error,
             conflicts: settings.keyspace.conflicts,
-            factor: settings.keyspace.replication_factor,
+            replication_factor: settings.keyspace.replication_factor,
             writes_overlap: 2 * settings.keyspace.write_quorum > settings.keyspace.replication_factor,
             ..Self::default()
         }
@@ -232,8 +237,8 @@ impl Ledger {
     /// Returns whether the ledger has room for another write of a client. It reserves room for the final checks.
     #[must_use]
     pub fn has_room(&self, key: usize) -> bool {
-        let most = if self.conflicts == Conflicts::Counter { 52 } else { 116 };
-        self.writes_of(key) < most
+        let limit = if self.conflicts == Conflicts::Counter { 52 } else { 116 };
+        self.writes_of(key) < limit
     }
 
     /// Returns the number of writes of a key.
@@ -247,7 +252,7 @@ impl Ledger {
         let writes = &mut self.keys[key].writes;
         let number = writes.len();
         let attempts = repeats.map_or(0, |earlier| writes[earlier].attempts) | 1 << number;
-        writes.push(Write { kind, began, replaces, attempts, acknowledged: None });
+        writes.push(WriteAttempt { kind, began, replaces, attempts, acknowledged: None });
         numbers(attempts).for_each(|attempt| writes[attempt].attempts = attempts);
         number
     }
@@ -271,24 +276,26 @@ impl Ledger {
     }
 
     /// Records the acknowledgement of a write that `replica` accepted. Returns what the context of the response covers.
-    pub fn acknowledge(&mut self, key: usize, number: usize, replica: NodeId, done: Acknowledgement) -> Replaced {
-        let of = &self.keys[key];
-        let write = &self.keys[key].writes[number];
+    pub fn acknowledge(&mut self, key: usize, number: usize, replica: NodeId, ack: Acknowledgement) -> Replaced {
+        let history = &self.keys[key];
+        let write = &history.writes[number];
         let is_only_attempt = write.attempts == 1 << number;
+
         // These writes replace everything that their replica has stored.
         let replaces_stored = match self.conflicts {
             Conflicts::Siblings => false,
             Conflicts::LastWriterWins => is_only_attempt,
             Conflicts::Counter => write.kind == Kind::Delete && is_only_attempt,
         };
-        let stored = of.select(|earlier| {
-            let is_stored = |done: &Acknowledgement| done.at < write.began && done.by.contains(&replica);
+        let stored = history.select(|earlier| {
+            let is_stored = |ack: &Acknowledgement| ack.at < write.began && ack.by.contains(&replica);
             replaces_stored
                 && earlier.acknowledged.as_ref().is_some_and(is_stored)
-                && !self.losses_after(of.group, earlier.began).any(|loss| loss.node == replica)
+                && !self.losses_after(history.group, earlier.began).any(|loss| loss.node == replica)
         });
+
         let write = &mut self.keys[key].writes[number];
-        write.acknowledged = Some(done);
+        write.acknowledged = Some(ack);
         write.replaces.surely |= stored;
         Replaced {
             surely: write.replaces.surely | if is_only_attempt { write.attempts } else { 0 },
@@ -313,20 +320,21 @@ impl Ledger {
     /// # Errors
     /// No client has written such values.
     pub fn writes_in(&self, key: usize, values: &[Sibling]) -> Result<Writes, Violation> {
-        let of = &self.keys[key];
-        let writes_in = |sibling: &Sibling| {
+        let history = &self.keys[key];
+        let parse = |sibling: &Sibling| {
             let text = std::str::from_utf8(&sibling.value).ok()?;
             if self.conflicts == Conflicts::Counter {
                 return text.parse().ok().map(increments_in);
             }
             Writes::checked_shl(1, text.strip_prefix(&format!("{key}."))?.parse().ok()?)
         };
-        let most = if self.conflicts == Conflicts::Siblings { usize::MAX } else { 1 };
+
+        let limit = if self.conflicts == Conflicts::Siblings { usize::MAX } else { 1 };
         let all = values
             .iter()
-            .try_fold(0, |all, sibling| writes_in(sibling).filter(|one| all & one == 0).map(|one| all | one));
-        all.filter(|_| values.len() <= most).ok_or_else(|| {
-            let reason = format!("'{}' has the values {values:?}", of.name.escape_ascii());
+            .try_fold(0, |all, sibling| parse(sibling).filter(|writes| all & writes == 0).map(|writes| all | writes));
+        all.filter(|_| values.len() <= limit).ok_or_else(|| {
+            let reason = format!("'{}' has the values {values:?}", history.name.escape_ascii());
             ("convergence (value never written)", reason)
         })
     }
@@ -337,53 +345,82 @@ impl Ledger {
     /// The first rule that the read breaks.
     pub fn check_read(&mut self, key: usize, values: Writes, read: &Guarantees, now: Time) -> Result<(), Violation> {
         self.check_values(key, values, read.is_final)?;
-        let of = &self.keys[key];
+
+        let history = &self.keys[key];
+        self.check_guarantees(history, values, read, now)?;
+        self.check_monotonic_reads(history, values, read.session, now)
+    }
+
+    /// Checks that a read reflects the writes that each of its guarantees requires.
+    fn check_guarantees(
+        &self,
+        history: &KeyHistory,
+        values: Writes,
+        read: &Guarantees,
+        now: Time,
+    ) -> Result<(), Violation> {
         let acknowledged = |counts: &dyn Fn(&Acknowledgement) -> bool| {
-            of.select(|write| write.acknowledged.as_ref().is_some_and(counts))
+            history.select(|write| write.acknowledged.as_ref().is_some_and(counts))
         };
-        let overlaps = |done: &Acknowledgement| done.at < read.began && done.quorum + read.quorum > self.factor;
-        let is_older = |done: &Acknowledgement| read.staleness.is_some_and(|bound| done.at + bound < read.began);
+        let overlaps =
+            |ack: &Acknowledgement| ack.at < read.began && ack.quorum + read.quorum > self.replication_factor;
+        let is_older = |ack: &Acknowledgement| read.staleness.is_some_and(|bound| ack.at + bound < read.began);
         let rules = [
             ("durability", acknowledged(&|_| read.is_final)),
             ("durability (quorum read)", acknowledged(&overlaps)),
             ("staleness", acknowledged(&is_older)),
             ("sessions", read.session.seen),
         ];
-        for (property, writes) in rules {
-            let required = writes & !of.select(|write| self.may_be_lost(of.group, write));
-            self.check_reflects(of, values, required, now)
+
+        let may_be_lost = history.select(|write| self.may_be_lost(history.group, write));
+        for (property, required) in rules {
+            self.check_reflects(history, values, required & !may_be_lost, now)
                 .map_err(|reason| (property, format!("{reason}; {read:?}")))?;
         }
-        // Replicas disagree on expiry. A lost disk can take the only copy of the write that replaced a value.
-        let may_return = of.select(|write| {
-            matches!(write.kind, Kind::Put(Some(_))) || self.losses_after(of.group, write.began).next().is_some()
-        });
-        let hides_values = self.conflicts == Conflicts::LastWriterWins && self.expired(of, now) != 0;
-        match numbers(values & read.session.gone & !may_return).next() {
-            Some(number) if !hides_values => {
-                let reason = format!("{} had disappeared for a session, and returned", of.describe(number));
-                Err(("sessions (monotonic reads)", reason))
-            }
-            _ => Ok(()),
+        Ok(())
+    }
+
+    /// Checks that a read returns no value that had already disappeared for its session.
+    fn check_monotonic_reads(
+        &self,
+        history: &KeyHistory,
+        values: Writes,
+        session: SessionView,
+        now: Time,
+    ) -> Result<(), Violation> {
+        // An expired winner may have hidden the other values from an earlier read.
+        if self.conflicts == Conflicts::LastWriterWins && self.expired(history, now) != 0 {
+            return Ok(());
         }
+
+        // Replicas disagree on expiry. A lost disk can take the only copy of the write that replaced a value.
+        let may_return = history.select(|write| {
+            matches!(write.kind, Kind::Put(Some(_))) || self.losses_after(history.group, write.began).next().is_some()
+        });
+        let Some(number) = numbers(values & session.gone & !may_return).next() else {
+            return Ok(());
+        };
+        let reason = format!("{} had disappeared for a session, and returned", history.describe(number));
+        Err(("sessions (monotonic reads)", reason))
     }
 
     /// Checks the rules that hold for the values of a read at any level.
     fn check_values(&mut self, key: usize, values: Writes, is_final: bool) -> Result<(), Violation> {
         self.keys[key].returned |= values;
-        let of = &self.keys[key];
-        if let Some(number) = numbers(values & !of.select(|write| write.kind != Kind::Delete)).next() {
-            let reason = format!("no client has sent write {number} of '{}'", of.name.escape_ascii());
+        let history = &self.keys[key];
+        if let Some(number) = numbers(values & !history.select(|write| write.kind != Kind::Delete)).next() {
+            let reason = format!("no client has sent write {number} of '{}'", history.name.escape_ascii());
             return Err(("convergence (value never written)", reason));
         }
+
         for number in numbers(values) {
-            let write = &of.writes[number];
-            let repeats = of.select(|other| self.excludes(of.group, write, other, is_final)) & write.attempts;
-            let excluded = repeats | write.replaces.surely | of.with_attempts(write.replaces.seen);
-            let is_excluded = |other: &usize| repeats & 1 << *other != 0 || !self.is_forgotten(of, write, *other);
+            let write = &history.writes[number];
+            let repeats = history.select(|other| self.excludes(history.group, write, other, is_final)) & write.attempts;
+            let excluded = repeats | write.replaces.surely | history.with_attempts(write.replaces.seen);
+            let is_excluded = |other: &usize| repeats & 1 << *other != 0 || !self.is_forgotten(history, write, *other);
             if let Some(other) = numbers(values & !(1 << number) & excluded).find(is_excluded) {
-                let one = of.describe(number);
-                let other = of.describe(other);
+                let one = history.describe(number);
+                let other = history.describe(other);
                 let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
                 return Err(("convergence (replaced value returned)", reason));
             }
@@ -394,75 +431,95 @@ impl Ledger {
     /// Returns whether `values` has two attempts of a request that a final read must not both contain.
     #[must_use]
     pub fn has_copies(&self, key: usize, values: Writes) -> bool {
-        let of = &self.keys[key];
-        of.writes.iter().enumerate().filter(|(number, _)| values & (1 << *number) != 0).any(|(number, write)| {
+        let history = &self.keys[key];
+        let mut contained = history.writes.iter().enumerate().filter(|(number, _)| values & (1 << *number) != 0);
+        contained.any(|(number, write)| {
             let mut others = numbers(values & write.attempts & !(1 << number));
-            others.any(|other| self.excludes(of.group, write, &of.writes[other], true))
+            others.any(|other| self.excludes(history.group, write, &history.writes[other], true))
         })
     }
 
     /// Returns whether a read must not contain both of two attempts of a request. Copies of an increment count until a
     /// replica has received the requests of both. A later total can outlive the request of an unacknowledged copy.
-    fn excludes(&self, group: GroupId, one: &Write, other: &Write, is_final: bool) -> bool {
-        let is_kept = |write: &Write| {
+    fn excludes(&self, group: GroupId, one: &WriteAttempt, other: &WriteAttempt, is_final: bool) -> bool {
+        if one.kind != Kind::Increment {
+            return true;
+        }
+
+        let is_kept = |write: &WriteAttempt| {
             !self.may_be_lost(group, write) && (write.acknowledged.is_some() || self.last_crash < write.began)
         };
-        let is_found = self.writes_overlap && one.acknowledged.as_ref().is_some_and(|done| done.at < other.began);
-        one.kind != Kind::Increment || (is_kept(one) && (is_found || (is_final && is_kept(other))))
+        let is_found = self.writes_overlap && one.acknowledged.as_ref().is_some_and(|ack| ack.at < other.began);
+        is_kept(one) && (is_found || (is_final && is_kept(other)))
     }
 
-    fn check_reflects(&self, key: &Key, values: Writes, required: Writes, now: Time) -> Result<(), String> {
-        // A read cannot show these writes, so any of them may have been applied.
-        let is_hidden = |write: &Write| {
-            let mut losses = self.losses_after(key.group, write.began);
-            write.kind == Kind::Delete || (losses.any(|loss| loss.exceeds_quorum) && self.may_be_lost(key.group, write))
-        };
-        let hidden = (key.select(is_hidden) | self.expired(key, now)) & !key.rejected;
-        let witnesses = match self.conflicts {
+    /// Checks that a read with `values` reflects all `required` writes.
+    fn check_reflects(&self, key: &KeyHistory, values: Writes, required: Writes, now: Time) -> Result<(), String> {
+        // The writes that can explain the absence of another write.
+        let applied = match self.conflicts {
             Conflicts::LastWriterWins if values != 0 => values,
-            _ => values | hidden,
+            _ => values | self.invisible_writes(key, now),
         };
-        let explained = key.with_attempts(witnesses | key.union(witnesses, |write| write.replaces.possibly));
-        // A replica that accepts a write without its peers cannot know that an attempt is late.
-        let is_unchecked = |write: &Write| {
-            let has_lost_marks = self.losses_after(key.group, write.began).any(|loss| loss.exceeds_quorum);
-            write.attempts.count_ones() > 1 && (!self.writes_overlap || has_lost_marks)
-        };
-        let unchecked = key.select(|write| self.conflicts == Conflicts::LastWriterWins && is_unchecked(write));
-        let replacers = witnesses | (explained & unchecked & !key.rejected);
-        let shown = || format!("{:?}", numbers(values).collect::<Vec<_>>());
+        let explained = key.with_attempts(applied | key.union(applied, |write| write.replaces.possibly));
+        let undetected = self.undetected_retries(key);
+        let replacers = applied | (explained & undetected & !key.rejected);
+
         for number in numbers(required) {
             let write = &key.writes[number];
-            let replaced = write.replaces.surely | (key.with_attempts(write.replaces.seen) & !unchecked);
+            let replaced = write.replaces.surely | (key.with_attempts(write.replaces.seen) & !undetected);
             if let Some(old) = numbers(values & replaced).find(|old| !self.is_forgotten(key, write, *old)) {
                 let old = key.describe(old);
                 let new = key.describe(number);
                 return Err(format!("a read returned {old}, although {new} replaced it"));
             }
+
             let may_replace = |other: usize| self.may_replace_without_context(key, &key.writes[other], write);
             if explained & 1 << number == 0 && !numbers(replacers).any(may_replace) {
                 let write = key.describe(number);
-                let values = shown();
-                return Err(format!("a read with the writes {values} lacks {write}"));
+                let values: Vec<usize> = numbers(values).collect();
+                return Err(format!("a read with the writes {values:?} lacks {write}"));
             }
         }
         Ok(())
+    }
+
+    /// Returns the deletes, the lost writes and the expired writes. A read cannot show them, so any of them may have
+    /// been applied.
+    fn invisible_writes(&self, key: &KeyHistory, now: Time) -> Writes {
+        let deleted_or_lost = key.select(|write| {
+            write.kind == Kind::Delete
+                || (self.has_lost_quorum_since(key.group, write.began) && self.may_be_lost(key.group, write))
+        });
+        (deleted_or_lost | self.expired(key, now)) & !key.rejected
+    }
+
+    /// Returns the attempts of retried writes that a last-writer-wins replica may have treated as new writes. A replica
+    /// that accepts a write without its peers cannot know that an attempt is late.
+    fn undetected_retries(&self, key: &KeyHistory) -> Writes {
+        if self.conflicts != Conflicts::LastWriterWins {
+            return 0;
+        }
+        key.select(|write| {
+            let is_retried = write.attempts.count_ones() > 1;
+            is_retried && (!self.writes_overlap || self.has_lost_quorum_since(key.group, write.began))
+        })
     }
 
     /// Returns whether the context of `write` may lack `old`, which it covers only through an earlier write.
     ///
     /// That takes two losses of all replicas' data. The first removes `old`, so the context that the earlier write
     /// returns does not name it. The second removes the earlier write, and an old disk restores `old`.
-    fn is_forgotten(&self, key: &Key, write: &Write, old: usize) -> bool {
-        let has_seen = |one: &Write| key.with_attempts(one.replaces.seen) & 1 << old != 0;
+    fn is_forgotten(&self, key: &KeyHistory, write: &WriteAttempt, old: usize) -> bool {
+        let has_seen = |one: &WriteAttempt| key.with_attempts(one.replaces.seen) & 1 << old != 0;
         let Some(first) = self.total_loss_after(key.group, key.writes[old].began).filter(|_| !has_seen(write)) else {
             return false;
         };
+
         let earlier = || numbers(write.replaces.possibly).map(|number| &key.writes[number]);
         earlier().any(|lost| {
             let is_last = |second: Time| !earlier().any(|one| one.began > second && has_seen(one));
             lost.replaces.surely & 1 << old != 0
-                && lost.acknowledged.as_ref().is_none_or(|done| done.at > first)
+                && lost.acknowledged.as_ref().is_none_or(|ack| ack.at > first)
                 && self.total_loss_after(key.group, lost.began.max(first + 1)).is_some_and(is_last)
         })
     }
@@ -472,12 +529,12 @@ impl Ledger {
         let mut nodes = BTreeSet::new();
         self.losses_after(group, time).find_map(|loss| {
             nodes.insert(loss.node);
-            (nodes.len() >= self.factor as usize).then_some(loss.at)
+            (nodes.len() >= self.replication_factor as usize).then_some(loss.at)
         })
     }
 
     /// Returns whether `new` may replace `old` although its client has not seen `old`.
-    fn may_replace_without_context(&self, key: &Key, new: &Write, old: &Write) -> bool {
+    fn may_replace_without_context(&self, key: &KeyHistory, new: &WriteAttempt, old: &WriteAttempt) -> bool {
         let margin = match (self.conflicts, new.kind) {
             // Each write can raise the timestamp of a key by 1 ms above the wall clock.
             (Conflicts::LastWriterWins, _) => 2 * self.wall_error + (key.writes.len() as Time + 1) * MS,
@@ -485,35 +542,41 @@ impl Ledger {
             _ => return false,
         };
         let first = numbers(old.attempts).next().map_or(old, |first| &key.writes[first]);
-        self.ended(key, new).is_none_or(|at| at + margin >= first.began)
+        self.end_of_attempts(key, new).is_none_or(|at| at + margin >= first.began)
     }
 
     /// Returns the time from which no attempt of a write may take effect.
-    fn ended(&self, key: &Key, write: &Write) -> Option<Time> {
+    fn end_of_attempts(&self, key: &KeyHistory, write: &WriteAttempt) -> Option<Time> {
         let attempts = numbers(write.attempts).map(|number| &key.writes[number]);
-        let is_found = |one: &&Write| {
+        let is_found = |one: &&WriteAttempt| {
             write.attempts.count_ones() == 1 || (self.writes_overlap && !self.may_be_lost(key.group, one))
         };
         attempts.filter(is_found).filter_map(|one| Some(one.acknowledged.as_ref()?.at)).min()
     }
 
     /// Returns the writes whose time to live may have passed on some wall clock.
-    fn expired(&self, key: &Key, now: Time) -> Writes {
+    fn expired(&self, key: &KeyHistory, now: Time) -> Writes {
         let latest = now + 2 * self.wall_error + MS;
         key.select(|write| matches!(write.kind, Kind::Put(Some(ttl)) if write.began + ttl <= latest))
     }
 
     fn losses_after(&self, group: GroupId, time: Time) -> impl Iterator<Item = &Loss> {
-        let losses = self.losses.iter();
-        losses.filter(move |loss| loss.group == group && loss.at >= time)
+        self.losses.iter().filter(move |loss| loss.group == group && loss.at >= time)
     }
 
-    fn may_be_lost(&self, group: GroupId, write: &Write) -> bool {
+    /// Returns whether W replicas of a group were without their data at once, at or after `time`.
+    fn has_lost_quorum_since(&self, group: GroupId, time: Time) -> bool {
+        self.losses_after(group, time).any(|loss| loss.exceeds_quorum)
+    }
+
+    /// Returns whether the losses of data excuse the loss of a write. The module documentation has the rule.
+    fn may_be_lost(&self, group: GroupId, write: &WriteAttempt) -> bool {
         let losses = || self.losses_after(group, write.began);
-        let Some(done) = &write.acknowledged else {
+        let Some(ack) = &write.acknowledged else {
             return losses().next().is_some();
         };
-        losses().any(|loss| loss.exceeds_quorum) && done.by.iter().all(|node| losses().any(|loss| loss.node == *node))
+        let has_lost_data = |node: &NodeId| losses().any(|loss| loss.node == *node);
+        self.has_lost_quorum_since(group, write.began) && ack.by.iter().all(has_lost_data)
     }
 }
 
@@ -532,8 +595,8 @@ mod tests {
     };
 
     fn ledger(conflicts: Conflicts) -> Ledger {
-        let key = Key { name: Bytes::from("k"), group: GROUP, writes: Vec::new(), rejected: 0, returned: 0 };
-        Ledger { keys: vec![key], conflicts, factor: 3, ..Ledger::default() }
+        let key = KeyHistory { name: Bytes::from("k"), group: GROUP, writes: Vec::new(), rejected: 0, returned: 0 };
+        Ledger { keys: vec![key], conflicts, replication_factor: 3, ..Ledger::default() }
     }
 
     /// Adds a write that n1 and n2 acknowledge. Each write begins one second after the previous one.

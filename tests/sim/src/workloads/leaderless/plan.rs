@@ -37,34 +37,34 @@ pub struct LeaderlessPlan {
 
 /// Returns the plan of a seed. The network, the disks and the clocks are those of the seed in `async`.
 pub(crate) fn draw(seed: u64, selection: Selection) -> Plan {
-    let drawn = parameters::draw(seed, Selection { mode: Some(Mode::Async), ..selection });
+    let base = parameters::draw(seed, Selection { mode: Some(Mode::Async), ..selection });
     let mut rng = Rng::new(seed ^ 0x1ead);
-    let keyspace = KeyspaceOptions { fsync: drawn.fsync, ..keyspace(&mut rng) };
-    let spare = rng.one_of(&[0, 1, 1, 2]);
-    let nodes: Vec<NodeId> = (1..=u64::from(keyspace.replication_factor) + spare).map(NodeId).collect();
+    let keyspace = KeyspaceOptions { fsync: base.fsync, ..draw_keyspace(&mut rng) };
+    let spare_nodes = rng.one_of(&[0, 1, 1, 2]);
+    let nodes: Vec<NodeId> = (1..=u64::from(keyspace.replication_factor) + spare_nodes).map(NodeId).collect();
     let map = Arc::new(cluster_map(&nodes, keyspace.clone()));
+
     Plan {
         mode: Mode::Leaderless,
         groups: groups(&map, KeyspaceId(1), rng.range(2, 8) as usize),
         jumping_clocks: nodes.iter().copied().filter(|_| rng.percent(20)).collect(),
         tick: rng.one_of(&[25, 50]) * MS,
-        load: Load { processes: 0, think_max: rng.one_of(&[40, 120, 400]) * MS, ..drawn.load },
-        faults: faults(&mut rng, &drawn),
+        load: Load { processes: 0, think_max: rng.one_of(&[40, 120, 400]) * MS, ..base.load },
+        faults: draw_faults(&mut rng, &base),
         fault_every: rng.range(200 * MS, 2 * SEC),
         // The longest faults last until all faults end.
         fault_max: rng.one_of(&[300 * MS, SEC, 3 * SEC, 10 * SEC]),
-        safety_phase: rng.range(3, 6) * SEC * if drawn.has(Feature::Zones) { 2 } else { 1 },
-        recovery_limit: drawn.recovery_limit.max(30 * SEC),
-        leaderless: Some(draw_settings(&mut rng, keyspace, drawn.profile)),
-
+        safety_phase: rng.range(3, 6) * SEC * if base.has(Feature::Zones) { 2 } else { 1 },
+        recovery_limit: base.recovery_limit.max(30 * SEC),
+        leaderless: Some(draw_settings(&mut rng, keyspace, base.profile)),
         nodes,
         map,
-        ..drawn
+        ..base
     }
 }
 
 /// Draws N, W, R and the conflict option. Half of the keyspaces have majorities as quorums.
-fn keyspace(rng: &mut Rng) -> KeyspaceOptions {
+fn draw_keyspace(rng: &mut Rng) -> KeyspaceOptions {
     use Conflicts::{Counter, LastWriterWins, Siblings};
     let factor = rng.one_of(&[1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5]);
     let mut options = KeyspaceOptions {
@@ -79,14 +79,15 @@ fn keyspace(rng: &mut Rng) -> KeyspaceOptions {
     options
 }
 
-/// Replaces hand-overs, which need a primary, by lost disks.
-fn faults(rng: &mut Rng, drawn: &Plan) -> Vec<Fault> {
+/// Returns the faults of the base plan, sometimes with more crashes and lost disks. Lost disks also replace hand-overs,
+/// which need a primary.
+fn draw_faults(rng: &mut Rng, base: &Plan) -> Vec<Fault> {
     let replace = |fault: &Fault| match fault {
         Fault::HandOver => Fault::Wipe,
         other => *other,
     };
-    let mut faults: Vec<Fault> = drawn.faults.iter().map(replace).collect();
-    if matches!(drawn.profile, Profile::Swarm | Profile::Crash) && rng.percent(40) {
+    let mut faults: Vec<Fault> = base.faults.iter().map(replace).collect();
+    if matches!(base.profile, Profile::Swarm | Profile::Crash) && rng.percent(40) {
         faults.extend([Fault::Wipe, Fault::Crash]);
     }
     faults
@@ -104,6 +105,7 @@ fn draw_settings(rng: &mut Rng, keyspace: KeyspaceOptions, profile: Profile) -> 
         page_bytes: rng.one_of(&[100, 1_000, 256 * 1024]),
         ..Options::new(GroupId::ZERO, NodeId::ZERO, keyspace.conflicts, factor)
     };
+
     LeaderlessPlan {
         options,
         clients: rng.range(2, 6) as usize,

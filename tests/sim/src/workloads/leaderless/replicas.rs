@@ -61,7 +61,7 @@ impl World {
     pub(crate) fn are_replicas_equal(&self, group: GroupId) -> bool {
         let replicas = self.metadata.read(group).replicas.iter();
         let stored: Option<Vec<_>> = replicas.map(|node| self.stored_values(group, *node)).collect();
-        stored.is_some_and(|stored| stored.iter().all(|one| *one == stored[0]))
+        stored.is_some_and(|stored| stored.iter().all(|values| *values == stored[0]))
     }
 
     /// Describes a leaderless replica, for the report of a failure.
@@ -71,7 +71,7 @@ impl World {
         Some(format!("{status:?}\n    {objects:?}"))
     }
 
-    /// Checks that no replica has stopped and that no scrub has found a difference. Also observes the wall clocks.
+    /// Checks that no replica has stopped and that no scrub has found a difference.
     pub(super) fn check_leaderless_replicas(&mut self) {
         let mut verdict = Ok(());
         for (node, host) in &self.hosts {
@@ -95,8 +95,6 @@ impl World {
         *largest = (offset_ms.unsigned_abs() * MS).max(*largest);
     }
 
-    // ---- lost disks ----
-
     /// Returns whether at least W replicas of a group would be without their data if `node` lost its disk.
     fn exceeds_quorum_without(&self, group: GroupId, node: NodeId) -> bool {
         let stored = self.metadata.read(group);
@@ -106,9 +104,10 @@ impl World {
             member.node != node && !self.leaderless.lost.contains(&(group, **member)) && !is_joining(member.node)
         };
         let intact = stored.in_sync.iter().filter(is_intact).count();
+
         let keyspace = self.plan.map.keyspace_of(group);
         let quorum = keyspace.map_or(1, |keyspace| keyspace.options.write_quorum);
-        placed(stored).len() >= intact + quorum as usize
+        data_nodes(stored).len() >= intact + quorum as usize
     }
 
     /// Returns whether the plan lets a replica of a leaderless group lose its disk now.
@@ -143,7 +142,7 @@ impl World {
     /// Records the removal of a member that has left by itself, before placement notices it.
     pub(super) fn note_departure(&mut self) {
         if let Some(Replacement { group, old, .. }) = self.leaderless.replacement
-            && !placed(self.metadata.read(group)).contains(&old)
+            && !data_nodes(self.metadata.read(group)).contains(&old)
         {
             self.note_removal(group, old);
         }
@@ -187,10 +186,11 @@ impl World {
     /// In some plans, keeps the disk version from revealing that a node has received an older copy of its disk. Its
     /// replicas then count for quorums although they lack writes, so any earlier write may be lost.
     pub(crate) fn hide_older_disk(&mut self, node: NodeId) {
-        let hides = self.plan.leaderless.as_ref().is_some_and(|settings| settings.hides_older_disks);
-        let Some(host) = self.hosts.get_mut(&node).filter(|_| hides) else {
+        let hides_older_disks = self.plan.leaderless.as_ref().is_some_and(|settings| settings.hides_older_disks);
+        let Some(host) = self.hosts.get_mut(&node).filter(|_| hides_older_disks) else {
             return;
         };
+
         host.disk_version = 0;
         for (group, replica) in self.all_replicas() {
             self.note_loss(group, replica, true);
@@ -206,8 +206,6 @@ impl World {
         }
     }
 
-    // ---- placement ----
-
     /// Takes the next step of a replacement, or sometimes begins one.
     pub(super) fn continue_replacement(&mut self) {
         if self.now < self.metadata.outage_until {
@@ -216,11 +214,13 @@ impl World {
         let Some(Replacement { group, old, new }) = self.leaderless.replacement else {
             return self.begin_replacement();
         };
+
         // Placement can be slow, so the group has N + 1 members for a while.
-        let hesitates = self.injects_faults && self.leaderless.rng.percent(75);
-        if hesitates || !self.metadata.read(group).is_in_sync(new) {
+        let is_delayed = self.injects_faults && self.leaderless.rng.percent(75);
+        if is_delayed || !self.metadata.read(group).is_in_sync(new) {
             return;
         }
+
         // With W = 1, placement asks a member to leave, and waits until it has removed itself.
         let stored = self.metadata.read(group);
         if self.keyspace().write_quorum == 1 && stored.is_in_sync(old) {
@@ -229,6 +229,7 @@ impl World {
             }
             return;
         }
+
         self.note_removal(group, old);
         self.leaderless.replacement = None;
         self.record.count(Situation::ReplicaReplaced);
@@ -248,14 +249,16 @@ impl World {
         let Some(new) = rng.pick(&spare).filter(|_| self.injects_faults && rng.percent(percent)) else {
             return;
         };
+
         let group = plan.group;
         let old = rng.one_of(&plan.replicas);
         let down_for: Option<Time> = rng.percent(25).then(|| rng.range(SEC, 10 * SEC));
+
         self.leaderless.replacement = Some(Replacement { group, old, new });
         self.leaderless.has_added_replica = true;
         self.change_replicas(group, |configuration| configuration.replicas.push(new));
-        if let Some(lasts) = down_for {
-            self.crash(old, lasts);
+        if let Some(duration) = down_for {
+            self.crash(old, duration);
         }
     }
 
@@ -264,12 +267,15 @@ impl World {
         let mut configuration = self.metadata.read(group).clone();
         let before = self.plan.map.replicas(group).to_vec();
         change(&mut configuration);
-        let replicas = placed(&configuration);
+        let replicas = data_nodes(&configuration);
+
         let mut map = ClusterMap::clone(&self.plan.map);
         map.set_replicas(group, replicas.clone());
         self.store_map(map, || format!("placement puts {group} on {replicas:?}"));
+
         configuration.version = ConfigVersion(self.plan.map.version().0);
         self.metadata.create(group, configuration.clone());
+
         let removed = before.into_iter().filter(|node| !replicas.contains(node));
         self.announce_to(removed.chain(replicas.clone()).collect(), group, &configuration);
         if let Some(plan) = self.plan.groups.iter_mut().find(|plan| plan.group == group) {
@@ -278,8 +284,8 @@ impl World {
     }
 }
 
-/// The nodes that keep the data of a group: its replicas, and the members that have not left yet.
-fn placed(configuration: &GroupConfiguration) -> Vec<NodeId> {
+/// Returns the nodes that keep the data of a group: its replicas, and the members that have not left yet.
+fn data_nodes(configuration: &GroupConfiguration) -> Vec<NodeId> {
     let members = configuration.in_sync.iter().map(|member| member.node);
     let leaving = members.filter(|node| !configuration.replicas.contains(node));
     configuration.replicas.iter().copied().chain(leaving).collect()
@@ -290,7 +296,7 @@ fn placed(configuration: &GroupConfiguration) -> Vec<NodeId> {
 pub(crate) fn check_change(change: &Change) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
     let begins_timeline = after.epoch > before.epoch && !before.in_sync.iter().any(|old| after.has_member(*old));
-    let without_own = |configuration: &GroupConfiguration| {
+    let without_own_entry = |configuration: &GroupConfiguration| {
         let mut rest = configuration.clone();
         if begins_timeline {
             rest.epoch = Epoch::ZERO;
@@ -299,8 +305,10 @@ pub(crate) fn check_change(change: &Change) -> Result<(), String> {
         rest.in_sync.retain(|member| member.node != *by);
         rest.stored_in(ConfigVersion::ZERO)
     };
+
     let is_sorted = after.in_sync.is_sorted_by(|a, b| a.node < b.node);
-    if is_sorted && after.replicas.contains(by) == after.is_in_sync(*by) && without_own(before) == without_own(after) {
+    let is_member_if_placed = after.replicas.contains(by) == after.is_in_sync(*by);
+    if is_sorted && is_member_if_placed && without_own_entry(before) == without_own_entry(after) {
         return Ok(());
     }
     Err(format!("{by} changed {before:?} to {after:?}"))

@@ -1,7 +1,8 @@
-//! Requests and responses as text.
+//! Formats requests and responses for the transcript of a scenario.
 
-use super::stage::Response;
+use super::harness::Response;
 use bytes::Bytes;
+use fulcrum_two_phase::Reply;
 use fulcrum_types::{Answer, Answered, NodeId, RequestError};
 
 pub(super) fn describe_write(key: &Bytes, value: &str, node: NodeId) -> String {
@@ -9,8 +10,18 @@ pub(super) fn describe_write(key: &Bytes, value: &str, node: NodeId) -> String {
 }
 
 /// Describes an error with its code.
-pub(super) fn describe_error(error: &RequestError) -> String {
+fn describe_error(error: &RequestError) -> String {
     format!("{}: {error}", error.code())
+}
+
+/// Describes the response to a commit. `None` means that the coordinator has crashed.
+pub(super) fn describe_commit(response: Option<&Result<Reply, RequestError>>) -> String {
+    match response {
+        Some(Ok(Reply::Committed { .. })) => "committed".to_owned(),
+        Some(Ok(other)) => format!("{other:?}"),
+        Some(Err(error)) => describe_error(error),
+        None => "no response, because the coordinator has crashed".to_owned(),
+    }
 }
 
 /// Describes the value of the first key.
@@ -22,7 +33,7 @@ pub(super) fn describe_value(answer: &Answer) -> String {
         },
         Answer::Objects(objects) => {
             let values = objects.iter().take(1).flat_map(|object| &object.values);
-            let values: Vec<String> = values.map(|one| one.value.escape_ascii().to_string()).collect();
+            let values: Vec<String> = values.map(|sibling| sibling.value.escape_ascii().to_string()).collect();
             if values.is_empty() { "no value".to_owned() } else { values.join(" and ") }
         }
         other => format!("{other:?}"),
@@ -35,6 +46,7 @@ pub(super) fn describe_response(response: &Response) -> String {
         Ok(answered) => answered,
         Err(error) => return describe_error(error),
     };
+
     let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();
     let nodes = nodes.join(" ");
     if let Answer::Written(_) = answer {
@@ -44,6 +56,7 @@ pub(super) fn describe_response(response: &Response) -> String {
             format!("applied; receipt: on disk at {nodes}")
         };
     }
+
     let staleness = match receipt.staleness {
         Some(bound) => format!("at most {} ms old ({})", bound.as_millis(), receipt.basis.name()),
         None => "of unknown age".to_owned(),

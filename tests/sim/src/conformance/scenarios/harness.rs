@@ -4,13 +4,13 @@
 //! production defaults. The seed determines delays, clock rates and the speed of the disks.
 
 use super::cluster::plan;
-use super::words::{describe_error, describe_response, describe_value, describe_write};
+use super::describe::{describe_commit, describe_response, describe_value, describe_write};
 use super::{Anomaly, Outcome, Scenario};
 use crate::conformance::matrix::{WIDTH, wrap};
 use crate::environment::network::Endpoint;
 use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::workloads::transactions::workload::CoordinatorRequest;
-use crate::world::World;
+use crate::world::{SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
@@ -21,9 +21,11 @@ use fulcrum_types::{
 pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub(super) const KEYSPACE_NAME: &str = "orders";
 /// Time limit for a cluster start, a failover, or a request with all its retries.
-pub(super) const RECOVERED_WITHIN: Time = 20 * SEC;
+pub(super) const RECOVERY_TIMEOUT: Time = 20 * SEC;
 /// A mode that promises availability must accept writes again within this time after a fault.
 pub(super) const FAILOVER_MAX: Time = 10 * SEC;
+/// Indentation of a response in the transcript, in columns.
+const RESPONSE_INDENT: usize = 14;
 /// Pause before a client repeats a request.
 const RETRY_AFTER: Time = 10 * MS;
 
@@ -31,13 +33,14 @@ const RETRY_AFTER: Time = 10 * MS;
 pub(super) type Response = Result<Answered, RequestError>;
 
 /// The cluster of a scenario, and what it has printed so far.
-pub(super) struct Stage {
+pub(super) struct Harness {
     pub(super) world: World,
     pub(super) lines: Vec<String>,
+    /// Number of transactions so far.
     transactions: u64,
 }
 
-impl Stage {
+impl Harness {
     /// Creates a cluster whose machines are about to start.
     pub(super) fn new(mode: Mode, seed: u64, scenario: &Scenario) -> Self {
         let mut world = World::new(plan(mode, seed, scenario), false);
@@ -49,10 +52,11 @@ impl Stage {
 
     /// Waits until all replicas are in sync, and writes the first value.
     pub(super) fn start(&mut self) -> Result<(), String> {
-        self.world.wait("start", RECOVERED_WITHIN, World::is_settled);
+        self.world.wait("start", RECOVERY_TIMEOUT, World::is_settled);
         if !self.world.plan.mode.is_ordered() {
             return self.start_leaderless();
         }
+
         let primary = self.primary()?;
         for group in &self.world.plan.groups {
             let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
@@ -61,17 +65,16 @@ impl Stage {
             let line = format!("{}: {mode}, replicas {}, min_in_sync {min_in_sync}", group.group, nodes.join(" "));
             self.lines.push(line);
         }
+
         self.log(format!("{primary} is the primary of g1"));
         self.write(primary, "1")?;
-        self.world.wait("replication", self.world.now + RECOVERED_WITHIN, World::is_quiet);
+        self.world.wait("replication", self.world.now + RECOVERY_TIMEOUT, World::is_quiet);
         Ok(())
     }
 
     pub(super) fn into_lines(self) -> Vec<String> {
         self.lines
     }
-
-    // ---- text ----
 
     /// Adds `text` to the output, prefixed with the current simulated time.
     pub(super) fn log(&mut self, text: impl AsRef<str>) {
@@ -81,19 +84,17 @@ impl Stage {
     fn log_at(&mut self, at: Time, text: &str) {
         let clock = format!("{:>7} ms  ", at / MS);
         for (number, line) in wrap(text, WIDTH - clock.len()).into_iter().enumerate() {
-            let before = if number == 0 { clock.clone() } else { " ".repeat(clock.len()) };
-            self.lines.push(before + &line);
+            let prefix = if number == 0 { clock.clone() } else { " ".repeat(clock.len()) };
+            self.lines.push(prefix + &line);
         }
     }
 
     /// Prints a request that began at `since`, and its response.
-    pub(super) fn report(&mut self, since: Time, request: &str, response: &str) {
+    pub(super) fn log_request(&mut self, since: Time, request: &str, response: &str) {
         self.log_at(since, request);
-        let lines = wrap(response, WIDTH - 14).into_iter();
-        self.lines.extend(lines.map(|line| " ".repeat(14) + &line));
+        let lines = wrap(response, WIDTH - RESPONSE_INDENT).into_iter();
+        self.lines.extend(lines.map(|line| " ".repeat(RESPONSE_INDENT) + &line));
     }
-
-    // ---- state ----
 
     /// Returns the ready primary of the first group.
     pub(super) fn primary(&self) -> Result<NodeId, String> {
@@ -108,21 +109,20 @@ impl Stage {
     }
 
     /// Returns the nodes of the first group, except `node`.
-    pub(super) fn others(&self, node: NodeId) -> Vec<NodeId> {
+    pub(super) fn other_replicas(&self, node: NodeId) -> Vec<NodeId> {
         let replicas = self.world.plan.groups[0].replicas.iter();
         replicas.copied().filter(|other| *other != node).collect()
     }
 
     /// Returns the backup with the highest id.
     pub(super) fn last_backup(&self) -> Result<NodeId, String> {
-        let backups = self.others(self.primary()?);
+        let backups = self.other_replicas(self.primary()?);
         backups.last().copied().ok_or_else(|| "the group has no backup".to_owned())
     }
 
-    // ---- time and faults ----
-
-    pub(super) fn pass(&mut self, time: Time) {
-        self.world.run_until(self.world.now + time);
+    /// Runs the simulation for a duration.
+    pub(super) fn run_for(&mut self, duration: Time) {
+        self.world.run_until(self.world.now + duration);
     }
 
     /// Crashes a node. It does not restart by itself.
@@ -131,8 +131,14 @@ impl Stage {
         self.log(format!("{node} crashes"));
     }
 
+    /// Restarts a crashed node after 1 ms.
+    pub(super) fn restart(&mut self, node: NodeId) {
+        self.log(format!("{node} starts again"));
+        self.world.queue.at(self.world.now + MS, SimulationEvent::Start(node));
+    }
+
     /// Blocks the link between two nodes in both directions.
-    pub(super) fn cut(&mut self, a: NodeId, b: NodeId) {
+    pub(super) fn cut_link(&mut self, a: NodeId, b: NodeId) {
         let a = Endpoint::Node(a);
         let b = Endpoint::Node(b);
         self.world.network.partition(a, b);
@@ -141,31 +147,31 @@ impl Stage {
 
     /// Partitions a node of the first group from the others and from the metadata store. Clients still reach it.
     pub(super) fn isolate(&mut self, node: NodeId) {
-        for other in self.others(node) {
-            self.cut(node, other);
+        for other in self.other_replicas(node) {
+            self.cut_link(node, other);
         }
-        let end = Endpoint::Node(node);
+        let endpoint = Endpoint::Node(node);
         let store = Endpoint::Metadata;
-        self.world.network.partition(end, store);
-        self.world.network.partition(store, end);
+        self.world.network.partition(endpoint, store);
+        self.world.network.partition(store, endpoint);
         self.log(format!("{node} reaches only its clients"));
     }
 
     /// Restores all links.
-    pub(super) fn restore(&mut self) {
+    pub(super) fn heal_links(&mut self) {
         self.world.network.heal();
         self.log("all links work again");
     }
 
     /// Waits until a node other than `old` is the primary.
-    pub(super) fn next_primary(&mut self, old: NodeId) -> Result<NodeId, String> {
-        let due = self.world.now + RECOVERED_WITHIN;
+    pub(super) fn await_new_primary(&mut self, old: NodeId) -> Result<NodeId, String> {
+        let due = self.world.now + RECOVERY_TIMEOUT;
         while self.world.now < due && self.world.failure.is_none() {
             if let Some(new) = self.primary_of(0).filter(|new| *new != old) {
                 self.log(format!("{new} is the new primary"));
                 return Ok(new);
             }
-            self.pass(RETRY_AFTER);
+            self.run_for(RETRY_AFTER);
         }
         Err(format!("no node has replaced {old} as primary"))
     }
@@ -181,7 +187,7 @@ impl Stage {
                 self.log(format!("{primary} accepts writes, after {after} ms"));
                 return true;
             }
-            self.pass(5 * RETRY_AFTER);
+            self.run_for(5 * RETRY_AFTER);
         }
         self.log(format!("no node has accepted a write for {} s", limit / SEC));
         false
@@ -189,17 +195,15 @@ impl Stage {
 
     /// Checks that the group accepts writes again after the fault, then returns the anomaly `what`. `response` is what
     /// a client received during the fault.
-    pub(super) fn recover(&mut self, response: Response, what: &str) -> Outcome {
+    pub(super) fn expect_recovery(&mut self, response: Response, what: &str) -> Outcome {
         let Err(error) = response else {
             return Err("a replica has accepted a write, although the group had no primary".into());
         };
-        if !self.accepts_writes_within(RECOVERED_WITHIN) {
+        if !self.accepts_writes_within(RECOVERY_TIMEOUT) {
             return Err("the group does not accept writes, although the fault has ended".into());
         }
         Ok(Some(Anomaly { what: what.into(), reported_by: format!("the error {} to the client", error.code()) }))
     }
-
-    // ---- clients ----
 
     /// Returns the first of a group's two keys.
     pub(super) fn key(&self, group: usize) -> Bytes {
@@ -213,12 +217,12 @@ impl Stage {
 
     /// Sends a request, and repeats it after each retryable error.
     pub(super) fn retry_until_done(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
-        let due = self.world.now + RECOVERED_WITHIN;
+        let due = self.world.now + RECOVERY_TIMEOUT;
         loop {
             let response = self.send(group, node, operation.clone(), due - self.world.now);
             match &response {
                 Err(error) if error.action() == ErrorAction::Retry && self.world.now + RETRY_AFTER < due => {
-                    self.pass(RETRY_AFTER);
+                    self.run_for(RETRY_AFTER);
                 }
                 _ => return response,
             }
@@ -230,7 +234,7 @@ impl Stage {
         let since = self.world.now;
         let key = self.key(group);
         let response = self.retry_until_done(group, node, &put(key.clone(), value));
-        self.report(since, &describe_write(&key, value, node), &describe_response(&response));
+        self.log_request(since, &describe_write(&key, value, node), &describe_response(&response));
         let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
         Ok(answered.receipt)
     }
@@ -245,7 +249,7 @@ impl Stage {
         let since = self.world.now;
         let key = self.key(group);
         let response = self.send(group, node, put(key.clone(), value), timeout);
-        self.report(since, &describe_write(&key, value, node), &describe_response(&response));
+        self.log_request(since, &describe_write(&key, value, node), &describe_response(&response));
         response
     }
 
@@ -266,7 +270,7 @@ impl Stage {
         let request = format!("client reads {} at {node}, level {level}{session}", key.escape_ascii());
         let read = ReadRequest { seen, ..ReadRequest::new(level, Query::get(vec![key])) };
         let response = self.retry_until_done(0, node, &Operation::Read(read));
-        self.report(since, &request, &describe_response(&response));
+        self.log_request(since, &request, &describe_response(&response));
         response
     }
 
@@ -278,7 +282,7 @@ impl Stage {
     }
 
     fn next_transaction(&mut self) -> TransactionId {
-        self.pass(MS);
+        self.run_for(MS);
         self.transactions += 1;
         TransactionId::new(WALL_ORIGIN_MS + self.world.now / MS, 1, self.transactions)
     }
@@ -289,7 +293,7 @@ impl Stage {
         let since = self.world.now;
         let at = Participant::new(KEYSPACE, self.world.plan.groups[0].group);
         let found = self.world.read_prefix_from_script(0, id, at, prefix.to_owned().into())?;
-        self.report(since, &format!("{client} reads the range {prefix}"), &format!("{} keys", found.rows.len()));
+        self.log_request(since, &format!("{client} reads the range {prefix}"), &format!("{} keys", found.rows.len()));
         Ok(found.check)
     }
 
@@ -315,16 +319,16 @@ impl Stage {
             writes: keys.iter().map(write).collect(),
             ..CommitRequest::default()
         };
+
         self.world.transactions.coordinators[0].crashes_before = crash.map(|effect| (effect, 0));
         let response = self.world.call_from_script(0, CoordinatorRequest::Commit(Box::new(commit)));
-        let shown = match &response {
-            Some(Ok(Reply::Committed { .. })) => "committed".to_owned(),
-            Some(Ok(other)) => format!("{other:?}"),
-            Some(Err(error)) => describe_error(error),
-            None => "no response, because the coordinator has crashed".to_owned(),
-        };
+
         let keys: Vec<String> = keys.iter().map(|key| format!("{} = 2", key.escape_ascii())).collect();
-        self.report(since, &format!("{client} commits {}", keys.join(" and ")), &shown);
+        self.log_request(
+            since,
+            &format!("{client} commits {}", keys.join(" and ")),
+            &describe_commit(response.as_ref()),
+        );
         response
     }
 }
