@@ -16,9 +16,11 @@ const FOLDER: &str = "tests/mutants";
 const ADDED: [(&str, &str); 2] =
     [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
 /// The copy inherits all other settings, because it lies inside the workspace.
+/// Planted expressions are always in parentheses. The wrapper allows that, but rustdoc does not run through it.
 const CARGO_CONFIG: &str = r#"[build]
 target-dir = ".."
 rustc-workspace-wrapper = "tests/mutants/rustc"
+rustdocflags = ["--allow", "unused_parens"]
 "#;
 
 /// A planted bug. The copy has a struct with the same fields, and compiles the `Debug` output of this one.

@@ -1,6 +1,5 @@
 //! Builds test programs, and selects their tests.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -86,41 +85,15 @@ fn artifacts(command: &mut Command) -> Result<Vec<Artifact>> {
 }
 
 impl TestProgram {
-    /// Adds the jobs for all tests that are not ignored.
-    pub(super) fn add_default_tests(&self, jobs: &mut Jobs) {
-        self.add(self.name(), &["--skip", ALONE], jobs);
+    /// Adds the jobs that run the tests of this program.
+    pub(super) fn add_jobs(&self, includes_ignored: bool, jobs: &mut Jobs) {
+        let mut flags = vec!["--skip", ALONE];
+        flags.extend(includes_ignored.then_some("--include-ignored"));
+        self.add(format!("{} ({})", self.folder.display(), self.target), &flags, jobs);
+
         if self.folder == Path::new(END_TO_END) {
             self.add(ALONE.to_owned(), &[ALONE], jobs);
         }
-    }
-
-    /// Adds a job for the ignored tests, and for those that exist only in the copy with the planted bugs. It uses the
-    /// program of that copy if `copies` has one.
-    pub(super) fn add_remaining_tests(&self, copies: &[TestProgram], jobs: &mut Jobs) -> Result<()> {
-        let is_copy = |other: &&TestProgram| other.folder == self.folder && other.target == self.target;
-        let program = copies.iter().find(is_copy).unwrap_or(self);
-
-        let finished = &self.list(&[])? - &self.list(&["--ignored"])?;
-        let remaining = &program.list(&[])? - &finished;
-        if remaining.is_empty() {
-            return Ok(());
-        }
-
-        let mut flags = vec!["--include-ignored", "--exact"];
-        flags.extend(remaining.iter().map(String::as_str));
-        program.add(format!("{}, remaining tests", self.name()), &flags, jobs);
-        Ok(())
-    }
-
-    fn name(&self) -> String {
-        format!("{} ({})", self.folder.display(), self.target)
-    }
-
-    /// Returns the names of the tests.
-    fn list(&self, flags: &[&str]) -> Result<BTreeSet<String>> {
-        let output = process::output_of(Command::new(&self.executable).arg("--list").args(flags))?;
-        let text = String::from_utf8_lossy(&output);
-        Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }
 
     fn add(&self, name: String, flags: &[&str], jobs: &mut Jobs) {

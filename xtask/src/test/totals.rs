@@ -11,8 +11,7 @@ pub(super) struct Totals {
     /// Includes the skipped tests, as the test harness does.
     passed: usize,
     failed: usize,
-    /// The ignored tests that no later program has run.
-    ignored: Vec<String>,
+    ignored: usize,
     /// The name and the reason of each skipped test.
     skipped: BTreeSet<(String, String)>,
 }
@@ -25,16 +24,7 @@ impl Totals {
         } else if let Some(summary) = line.strip_prefix("test result: ") {
             self.passed += count(summary, " passed");
             self.failed += count(summary, " failed");
-        } else if let Some((test, result)) = line.strip_prefix("test ").and_then(|line| line.split_once(" ... ")) {
-            self.add_result(test, result);
-        }
-    }
-
-    fn add_result(&mut self, test: &str, result: &str) {
-        if result.starts_with("ignored") {
-            self.ignored.push(test.to_owned());
-        } else if let Some(index) = self.ignored.iter().position(|ignored| ignored == test) {
-            self.ignored.swap_remove(index);
+            self.ignored += count(summary, " ignored");
         }
     }
 }
@@ -53,7 +43,7 @@ impl fmt::Display for Totals {
 
         let skipped = self.skipped.len();
         let passed = self.passed.saturating_sub(skipped);
-        write!(f, "{passed} passed, {} failed, {skipped} skipped, {} ignored", self.failed, self.ignored.len())
+        write!(f, "{passed} passed, {} failed, {skipped} skipped, {} ignored", self.failed, self.ignored)
     }
 }
 
@@ -70,19 +60,13 @@ mod tests {
     #[test]
     fn totals_add_up_over_test_programs() {
         let output = "test result: ok. 3 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
-                      test result: FAILED. 4 passed; 2 failed; 0 ignored; 0 measured; 7 filtered out";
-        assert_eq!(summary(output), "7 passed, 2 failed, 0 skipped, 0 ignored");
+                      test result: FAILED. 4 passed; 2 failed; 5 ignored; 0 measured; 7 filtered out";
+        assert_eq!(summary(output), "7 passed, 2 failed, 0 skipped, 5 ignored");
     }
 
     #[test]
     fn a_skipped_test_counts_once_and_not_as_passed() {
         let output = "SKIPPED a::b: no etcd\ntest c ... SKIPPED a::b: no etcd\ntest result: ok. 2 passed; 0 failed";
         assert_eq!(summary(output), "skipped a::b: no etcd\n1 passed, 0 failed, 1 skipped, 0 ignored");
-    }
-
-    #[test]
-    fn an_ignored_test_counts_until_it_runs() {
-        let output = "test a ... ignored, long search\ntest b ... ignored\ntest a ... ok";
-        assert_eq!(summary(output), "0 passed, 0 failed, 0 skipped, 1 ignored");
     }
 }
