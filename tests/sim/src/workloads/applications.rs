@@ -1,6 +1,6 @@
 //! Simulation of applications that use ranges, counters and locks, during failovers and slot moves.
 //!
-//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves](crate::workloads::moves).
+//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves].
 //! **Simulated:** the clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own
 //! clock, so only the servers protect a lock.
 //!
