@@ -45,6 +45,7 @@ macro_rules! metadata_conformance {
         $crate::metadata_conformance!(
             $make:
             a_transaction_applies_all_or_nothing,
+            a_lower_bound_rejects_older_and_absent_keys,
             the_largest_transaction_is_one_change,
             exactly_one_of_many_concurrent_swaps_succeeds,
             a_listing_contains_the_prefix_in_order,
@@ -143,6 +144,19 @@ pub async fn a_transaction_applies_all_or_nothing(subject: &dyn Subject) {
     assert_eq!(store.get("/a").await, Ok(None));
     // A key that is created again gets a new revision.
     assert!(put(&*store, "/a", "4").await > second);
+}
+
+/// A transaction without operations only tests its comparisons, and creates no revision.
+pub async fn a_lower_bound_rejects_older_and_absent_keys(subject: &dyn Subject) {
+    let store = subject.store();
+    let first = put(&*store, "/a", "1").await;
+    let revision = put(&*store, "/a", "2").await;
+    let test = |key, lowest| store.txn(vec![Compare::at_least(key, lowest)], Vec::new());
+
+    assert_eq!(test("/a", first).await, Ok(TxnOutcome::Succeeded { revision }));
+    assert_eq!(test("/a", revision).await, Ok(TxnOutcome::Succeeded { revision }));
+    assert_eq!(test("/a", revision.next()).await, Ok(TxnOutcome::Failed { revision }));
+    assert_eq!(test("/absent", first).await, Ok(TxnOutcome::Failed { revision }));
 }
 
 /// The largest allowed transaction takes one revision. A watch reports its changes in their order.

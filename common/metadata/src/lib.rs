@@ -124,20 +124,32 @@ pub struct Listing {
     pub entries: Vec<KeyValue>,
 }
 
-/// A condition of a transaction: the key still has this revision.
+/// A condition of a transaction on the revision of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The key.
     pub key: String,
     /// The expected revision. [`Revision::ABSENT`] if the key must not exist.
     pub mod_revision: Revision,
+    /// Whether a higher revision also meets the condition.
+    accepts_newer: bool,
 }
 
 impl Compare {
     /// Creates the condition that `key` still has this revision.
     pub fn new(key: impl Into<String>, mod_revision: Revision) -> Self {
         let key = key.into();
-        Self { key, mod_revision }
+        Self { key, mod_revision, accepts_newer: false }
+    }
+
+    /// Creates the condition that `key` has this revision or a higher one.
+    pub(crate) fn at_least(key: impl Into<String>, mod_revision: Revision) -> Self {
+        Self { accepts_newer: true, ..Self::new(key, mod_revision) }
+    }
+
+    /// Whether a key with the revision `found` meets the condition.
+    pub(crate) fn accepts(&self, found: Revision) -> bool {
+        found == self.mod_revision || (self.accepts_newer && found > self.mod_revision)
     }
 }
 

@@ -94,7 +94,7 @@ impl MetadataState {
     /// Whether all comparisons of a transaction hold. An absent key has [`Revision::ABSENT`].
     pub(super) fn holds(&self, compare: &[Compare]) -> bool {
         compare.iter().all(|comparison| {
-            self.get(&comparison.key).map_or(Revision::ABSENT, |kv| kv.mod_revision) == comparison.mod_revision
+            comparison.accepts(self.get(&comparison.key).map_or(Revision::ABSENT, |kv| kv.mod_revision))
         })
     }
 

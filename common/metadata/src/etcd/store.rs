@@ -14,7 +14,7 @@ use crate::{
     StoreSpace, TxnOutcome, WatchStream, check_txn,
 };
 use async_trait::async_trait;
-use etcd_client::{Client, Error, GetOptions, ResponseHeader, Txn, TxnOp, WatchOptions};
+use etcd_client::{Client, CompareOp, Error, GetOptions, ResponseHeader, Txn, TxnOp, WatchOptions};
 use fulcrum_api::config::ConfigError;
 use fulcrum_cluster::limits::MAX_TXN_OPS;
 use std::time::Duration;
@@ -59,6 +59,15 @@ impl EtcdMetadata {
     /// Converts a key of the cluster to a key of etcd, by adding the configured prefix.
     fn prefixed(&self, key: &str) -> Vec<u8> {
         [self.config().prefix.as_bytes(), key.as_bytes()].concat()
+    }
+
+    fn comparison_as_etcd(&self, comparison: &Compare) -> etcd_client::Compare {
+        let key = self.prefixed(&comparison.key);
+        let revision = revision_as_etcd(comparison.mod_revision);
+        if comparison.accepts_newer {
+            return etcd_client::Compare::mod_revision(key, CompareOp::Greater, revision - 1);
+        }
+        etcd_client::Compare::mod_revision(key, CompareOp::Equal, revision)
     }
 
     fn key_value(&self, found: &etcd_client::KeyValue) -> Option<KeyValue> {
@@ -146,17 +155,7 @@ impl Metadata for EtcdMetadata {
         let leases = leases_of(&ops);
 
         // Convert the transaction to etcd's types.
-        let compare: Vec<_> = compare
-            .into_iter()
-            .map(|comparison| {
-                let equal = etcd_client::CompareOp::Equal;
-                etcd_client::Compare::mod_revision(
-                    self.prefixed(&comparison.key),
-                    equal,
-                    revision_as_etcd(comparison.mod_revision),
-                )
-            })
-            .collect();
+        let compare: Vec<_> = compare.iter().map(|comparison| self.comparison_as_etcd(comparison)).collect();
         let ops: Result<Vec<TxnOp>, MetadataError> = ops.into_iter().map(|op| self.op_as_etcd(op)).collect();
         let txn = Txn::new().when(compare).and_then(nested(ops?));
 

@@ -179,7 +179,7 @@ impl StoreCopy {
 
     /// Whether the key has the revision that a transaction expects.
     pub(super) fn satisfies(&self, compare: &Compare) -> bool {
-        revision_of(self.get(&compare.key)) == compare.mod_revision
+        compare.accepts(revision_of(self.get(&compare.key)))
     }
 
     /// Returns a description of the evidence that the store was rolled back since this copy was made. Returns `None` if

@@ -254,7 +254,7 @@ impl Rollback {
 
         let found = store.get(&key).await?;
         let holds = match found.as_ref().and_then(|found| mark.visible_entry(keys, found)) {
-            Some(change) => change.mod_revision == comparison.mod_revision,
+            Some(change) => comparison.accepts(change.mod_revision),
             None => self.copy.satisfies(comparison),
         };
         if !holds {

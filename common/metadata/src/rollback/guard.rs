@@ -2,7 +2,7 @@
 //!
 //! While the store is current, calls pass through, and their revisions are compared with this process's copy. A
 //! response that looks too old starts a full comparison (`check`). If that proves a rollback, [`Rollback`] serves the
-//! calls until the store is repaired.
+//! calls until the store is repaired. Each write has conditions that a restored store fails (`fence`).
 //!
 //! A **rollback** is a restore of the store from an older snapshot. The first process to notice it writes the **mark**,
 //! a key that tells all other processes. A **witness** is a counter that a shard-node increments in the store, so a
@@ -15,6 +15,7 @@
 //! ```
 
 mod check;
+mod fence;
 
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
@@ -22,7 +23,6 @@ use super::host::{Host, SystemHost};
 use super::keeper::Keeper;
 use super::own_claim::OwnClaim;
 use super::repair::{Repair, repair};
-use super::saved::mark_revision;
 use super::{Keys, find, revision_of};
 use crate::peers::Relay;
 use crate::timers::MARK_RETRY;
@@ -42,8 +42,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-
-const RESTORED_STORE_APPLIED: &str = "the store was restored from an older state; read the current state, then retry";
 
 /// A metadata store that is checked for rollbacks. Clones share their state.
 #[derive(Clone)]
@@ -191,7 +189,7 @@ impl GuardedMetadata {
 impl GuardState {
     /// Returns the current rollback, if there is one. If this process has never checked the store, or if the rollback
     /// mark may have changed, runs [`Self::check`] first.
-    async fn detect_rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
+    pub(super) async fn detect_rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
         let mode = self.mode.lock().clone();
         match mode {
             Mode::Current => Ok(None),
@@ -214,11 +212,6 @@ impl GuardState {
     /// The revision of this process's copy. A current store is never below it.
     fn known_revision(&self) -> Revision {
         self.memory.lock().copy.revision
-    }
-
-    /// Returns the comparison that holds while the store is not marked as rolled back.
-    pub(super) fn mark_is_absent(&self) -> Compare {
-        Compare::new(self.keys.mark(), Revision::ABSENT)
     }
 
     /// Watches the keys that can change during a rollback, and adds their new values to this process's copy.
@@ -285,8 +278,8 @@ impl GuardState {
         }
     }
 
-    /// Applies a transaction, and checks the store if the outcome suggests a rollback.
-    async fn apply(&self, mut compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+    /// Applies a transaction to a current store, or to the overlay of a rolled-back one.
+    async fn apply(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
         if let Some(rollback) = self.detect_rollback().await? {
             // The transaction compares only the revision of the mark, which can recur after a second restore.
             self.check_mark_unchanged(&rollback).await?;
@@ -296,31 +289,7 @@ impl GuardState {
             }
             return Ok(outcome);
         }
-
-        // A put creates a revision, so a current store responds with a higher one than this process knows.
-        let known = self.known_revision();
-        let has_put = ops.iter().any(|op| matches!(op, Op::Put { .. }));
-        let lowest = if has_put { known.next() } else { known };
-
-        // The additional comparison keeps the transaction out of a store that another process has marked.
-        compare.push(self.mark_is_absent());
-        let outcome = self.store.txn(compare, ops).await?;
-        let is_suspect = match outcome {
-            TxnOutcome::Succeeded { revision } => revision < lowest,
-            TxnOutcome::Failed { revision } => {
-                revision < known || mark_revision(&*self.store, &self.keys).await? != Revision::ABSENT
-            }
-        };
-        if !is_suspect {
-            return Ok(outcome);
-        }
-
-        match (self.check().await, outcome) {
-            // The store has applied the transaction, but the saved copy lacks it. The caller must not rely on it.
-            (_, TxnOutcome::Succeeded { .. }) => Err(MetadataError::Unknown(RESTORED_STORE_APPLIED.to_owned())),
-            (Ok(Verdict::RolledBack(rollback)), _) => Err(MetadataError::RolledBack(rollback.explain())),
-            _ => Ok(outcome),
-        }
+        self.apply_fenced(compare, ops).await
     }
 
     /// Fails if the rollback mark has changed, because the values that the caller just read could then be a mix of old

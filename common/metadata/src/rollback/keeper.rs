@@ -9,7 +9,6 @@
 
 use super::copy::StoreCopy;
 use super::guard::GuardState;
-use super::saved::mark_revision;
 use super::{parse_counter, revision_of};
 use crate::timers::{SAVE_PAUSE, WITNESS_PAUSE};
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
@@ -120,6 +119,8 @@ async fn run_witness_loop(shared: &GuardState) {
                 incremented_at = Some(started);
                 increment.finish();
             }
+            // The end of the rollback requests the next increment.
+            Err(MetadataError::RolledBack(_)) => increment.finish(),
             Err(error) => tracing::debug!(%error, "cannot write this node's witness; retrying"),
         }
         pause = WITNESS_PAUSE.max(started.elapsed() * WITNESS_PAUSE_FACTOR);
@@ -159,7 +160,16 @@ fn random_delay(shared: &GuardState) -> Duration {
 pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
+    if let Some(rollback) = shared.detect_rollback().await? {
+        return Err(MetadataError::RolledBack(rollback.explain()));
+    }
+
+    // A lower value is evidence of a rollback, which the increment would destroy.
+    let known = shared.memory.lock().witness;
     let stored = shared.store.get(&key).await?;
+    if parse_counter(stored.as_ref()) < known {
+        shared.ensure_current().await?;
+    }
 
     // The new value must exceed every value that this node knows: in its memory, in its copy and in the store.
     let next = {
@@ -173,15 +183,14 @@ pub(super) async fn write_witness(shared: &GuardState) -> Result<(), MetadataErr
         None => next.to_string(),
     };
     let put = Op::put(key, value);
-    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.mark_is_absent(), unchanged], vec![put]).await? {
-        let mut memory = shared.memory.lock();
-        memory.witness = next;
-        memory.is_unsaved = true;
-        shared.save_due.notify_one();
-    } else if mark_revision(&*shared.store, &shared.keys).await? == Revision::ABSENT {
-        // The store is not marked as rolled back, so the comparison of the witness has failed.
+    if let TxnOutcome::Failed { .. } = shared.apply_fenced(vec![unchanged], vec![put]).await? {
         return Err(MetadataError::Unavailable("an earlier write of the witness arrived late".to_owned()));
     }
+
+    let mut memory = shared.memory.lock();
+    memory.witness = next;
+    memory.is_unsaved = true;
+    shared.save_due.notify_one();
     Ok(())
 }
 

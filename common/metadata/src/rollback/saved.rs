@@ -11,7 +11,7 @@
 //! and callers see the store's revision 43 as 103.
 
 use super::copy::StoreCopy;
-use super::{Keys, find, revision_of};
+use super::{Keys, find};
 use crate::{Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use bytes::Bytes;
 use fulcrum_os::entropy::random_u64;
@@ -188,9 +188,4 @@ pub(super) async fn remove_prefix(store: &dyn Metadata, prefix: &str) -> Result<
         store.txn(Vec::new(), vec![Op::Delete { key }]).await?;
     }
     Ok(())
-}
-
-/// Returns the current revision of the mark, or [`Revision::ABSENT`] if there is none.
-pub(super) async fn mark_revision(store: &dyn Metadata, keys: &Keys) -> Result<Revision, MetadataError> {
-    Ok(revision_of(store.get(&keys.mark()).await?.as_ref()))
 }

@@ -181,6 +181,7 @@ impl GuardState {
         let before = std::mem::replace(&mut *self.mode.lock(), Mode::Current);
         if let Mode::RolledBack(_) = before {
             tracing::info!("the metadata store was repaired");
+            self.witness_due.notify_one();
             let mut claim = self.claim.lock();
             if let Some(found) = find(&listing, claim.key()) {
                 claim.record_revision(found);

@@ -4,7 +4,8 @@
 //! process must never leave the branch that it is on, except within the limits in `docs/design/metadata.md`
 //! ([`World::may_lose`]).
 //!
-//! An **early write** is one that a restored store applies before it has the mark.
+//! An **early write** is one that a restored store applies before it has the mark. Only a process that has missed
+//! all changes since the snapshot may send the first one.
 
 use super::world::{ROUTER, TOKENS, TRACKED, World};
 use super::{Property, Situation};
@@ -33,6 +34,8 @@ pub(super) struct History(Vec<Value>);
 #[derive(Clone, Default)]
 struct Value {
     parent: usize,
+    /// The value of each key in its writer's copy.
+    known: [usize; 3],
     is_applied: bool,
     /// Whether its writer has learned that it was not applied.
     is_denied: bool,
@@ -45,8 +48,8 @@ impl History {
         Self(vec![Value { is_applied: true, ..Value::default() }; FIRST_VALUE + 1])
     }
 
-    pub(super) fn add_child(&mut self, parent: usize) -> usize {
-        self.0.push(Value { parent, ..Value::default() });
+    pub(super) fn add_child(&mut self, parent: usize, known: [usize; 3]) -> usize {
+        self.0.push(Value { parent, known, ..Value::default() });
         self.0.len() - 1
     }
 
@@ -55,6 +58,11 @@ impl History {
             value = self.0[value].parent;
         }
         value == ancestor
+    }
+
+    /// Whether the value of each key in `stored` is the one in `known`, or a later one.
+    fn includes(&self, stored: [usize; 3], known: [usize; 3]) -> bool {
+        stored.into_iter().zip(known).all(|(stored, known)| self.descends(stored, known))
     }
 }
 
@@ -114,9 +122,7 @@ impl World {
         let Some(process) = &mut self.machines[machine].process else { return };
 
         process.observed.is_witness = process.guarded.shared.memory.lock().witness > stored_witness;
-        let mut pairs = stored.into_iter().zip(process.observed.values);
-        self.episode.has_unaware_process |=
-            is_unnoticed && pairs.all(|(stored, own)| self.history.descends(stored, own));
+        self.episode.has_unaware_process |= is_unnoticed && self.history.includes(stored, process.observed.values);
     }
 
     /// Whether the design allows a process to lose a value.
@@ -212,6 +218,11 @@ impl World {
         };
         let mut is_at_risk = self.is_restore_unnoticed();
         if is_at_risk {
+            // An earlier write of this kind can have hidden the rollback from this writer.
+            let is_unaware = self.history.includes(self.stored_values(), self.history.0[value].known);
+            if !is_unaware && !self.episode.has_early_write {
+                self.fail(Property::FencedWrites, format!("the restored store has applied value {value} of {key}"));
+            }
             self.episode.has_early_write = true;
             self.note(Situation::EarlyWrite);
         }

@@ -116,7 +116,8 @@ async fn serve(handle: Handle, guarded: GuardedMetadata, saved_tokens: usize) {
 /// Replaces the value of a key by compare-and-swap.
 async fn change(handle: Handle, guarded: GuardedMetadata, key: usize) {
     let Ok(Some(found)) = guarded.get(TRACKED[key]).await else { return };
-    let value = handle.world.lock().history.add_child(number_of(Some(&found)));
+    let known_values = TRACKED.map(|key| number_of(guarded.shared.memory.lock().copy.get(key)));
+    let value = handle.world.lock().history.add_child(number_of(Some(&found)), known_values);
     let known = guarded.shared.memory.lock().copy.revision;
 
     let unchanged = Compare::new(TRACKED[key], found.mod_revision);

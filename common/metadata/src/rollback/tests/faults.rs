@@ -125,6 +125,88 @@ async fn a_change_is_witnessed_although_a_watch_ends_before_the_increment() {
     fulcrum_test_support::eventually!("the node increments its witness", node.shared.memory.lock().witness > 0);
 }
 
+/// Returns a node without a watch that has seen a change. Its store was then restored with an advanced revision.
+async fn node_before_detection(data_dir: &Path) -> (GuardedMetadata, EmbeddedMetadata, TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Faulty::new(&open(directory.path()), usize::MAX);
+    let node = GuardedMetadata::of_node(store.clone(), &cluster(), NODE, data_dir);
+    let typed = ClusterStore::open(Arc::new(node.clone()), cluster()).await.unwrap();
+    let snapshot = snapshot(directory.path());
+    typed.register_node(NODE, info(1), TTL).await.unwrap();
+    node.list(&node.shared.keys.root).await.unwrap();
+
+    let restored = open(snapshot.path());
+    for _ in 0..10 {
+        restored.txn(Vec::new(), vec![Op::put("/other", "1")]).await.unwrap();
+    }
+    store.replace(restored.clone());
+    (node, restored, snapshot)
+}
+
+#[tokio::test]
+async fn a_restored_store_with_an_advanced_revision_applies_no_write() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let (node, restored, _directory) = node_before_detection(data_dir.path()).await;
+    let key = node.shared.keys.tokens();
+
+    let outcome = node.txn(Vec::new(), vec![Op::put(&key, "[]")]).await;
+    assert!(matches!(outcome, Err(MetadataError::RolledBack(_))), "{outcome:?}");
+    assert_eq!(restored.get(&key).await, Ok(None));
+    assert!(restored.get(&node.shared.keys.mark()).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_restored_store_gets_no_witness() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let (node, restored, _directory) = node_before_detection(data_dir.path()).await;
+
+    let outcome = write_witness(&node.shared).await;
+    assert!(matches!(outcome, Err(MetadataError::RolledBack(_))), "{outcome:?}");
+    assert_eq!(restored.get(&node.shared.keys.witness(NODE)).await, Ok(None));
+}
+
+/// Writes to a restored store that has lost only a leased key, which no fence names.
+async fn write_after_loss_of_leased_key() -> Result<TxnOutcome, MetadataError> {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Faulty::new(&open(directory.path()), usize::MAX);
+    let router = open_router(store.clone()).await;
+    let snapshot = snapshot(directory.path());
+    router.register_process("router a:1", TTL).await.unwrap();
+    router.placement_view().await.unwrap();
+
+    store.replace(open(snapshot.path()));
+    router.untyped().txn(Vec::new(), vec![Op::put(Keys::of(&cluster()).tokens(), "[]")]).await
+}
+
+#[tokio::test]
+async fn a_write_at_a_revision_that_was_already_used_is_not_acknowledged() {
+    let outcome = write_after_loss_of_leased_key().await;
+    assert!(matches!(outcome, Err(MetadataError::Unknown(_))), "{outcome:?}");
+}
+
+#[cfg(planted)]
+#[tokio::test]
+async fn the_planted_acknowledgement_of_such_a_write_is_found() {
+    let _active = fulcrum_types::planted::activate("AcknowledgeEarlyWrite");
+    let outcome = write_after_loss_of_leased_key().await;
+    assert!(matches!(outcome, Ok(TxnOutcome::Succeeded { .. })), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn a_write_succeeds_although_the_newest_known_key_was_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let metadata = open(directory.path());
+    let router = GuardedMetadata::new(Arc::new(metadata.clone()), &cluster());
+    let key = router.shared.keys.claim(NODE);
+    metadata.txn(Vec::new(), vec![Op::put(&key, "1")]).await.unwrap();
+    router.list(&router.shared.keys.root).await.unwrap();
+    metadata.txn(Vec::new(), vec![Op::Delete { key }]).await.unwrap();
+
+    let outcome = router.txn(Vec::new(), vec![Op::put(router.shared.keys.tokens(), "[]")]).await;
+    assert!(matches!(outcome, Ok(TxnOutcome::Succeeded { .. })), "{outcome:?}");
+    assert_eq!(router.rollback(), None);
+}
+
 #[tokio::test]
 async fn a_repair_that_dies_after_any_write_can_be_repeated() {
     let data_dir = tempfile::tempdir().unwrap();
