@@ -11,6 +11,13 @@ impl Rng {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
+    /// Creates the stream of a seed that has this name. A search draws each feature from a stream of its own, so that
+    /// the features are independent, and a new one changes no other draw.
+    #[must_use]
+    pub fn named(seed: u64, name: &str) -> Self {
+        name.bytes().fold(Self::new(seed), |mut rng, byte| Self::new(rng.next() ^ u64::from(byte)))
+    }
+
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;

@@ -8,6 +8,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
+mod features;
 mod lost_node;
 mod mode_changes;
 #[cfg(planted)]
@@ -16,6 +17,7 @@ mod undetected_faults;
 mod voting_faults;
 
 use crate::world::{Metadata, World};
+use features::{Feature, Plan, frequencies};
 use fulcrum_replication::{Input, LogChange, Options, ReadWanted};
 use fulcrum_test_support::Rng;
 use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Index, LogPosition, Member, Mode, NodeId};
@@ -40,18 +42,18 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, mode: Mode) -> Self {
-        Self::build(seed, mode, |_| {})
+    fn new(plan: &Plan, mode: Mode) -> Self {
+        Self::build(plan, mode, |_| {})
     }
 
-    fn build(seed: u64, mode: Mode, prepare: impl FnOnce(&mut World)) -> Self {
-        let mut rng = Rng::new(seed ^ (mode as u64) << 40);
-        let nodes = if rng.chance(70) { 3 } else { 2 + rng.below(3) };
-        let nodes = match seed % 20 {
-            4 | 5 if mode.is_voting() => 5,
-            18 if mode.is_voting() => 7,
-            _ => nodes,
-        };
+    fn build(plan: &Plan, mode: Mode, prepare: impl FnOnce(&mut World)) -> Self {
+        let mut rng = Rng::new(plan.seed ^ (mode as u64) << 40);
+        let mut nodes = if rng.chance(70) { 3 } else { 2 + rng.below(3) };
+        if mode.is_voting() && plan.has(Feature::SevenVoters) {
+            nodes = 7;
+        } else if mode.is_voting() && plan.has(Feature::FiveVoters) {
+            nodes = 5;
+        }
         let mut options = Options::new(GroupId(1), NodeId(1), mode);
         options.min_in_sync = 1 + rng.below(2) as usize;
         options.retain_bytes = 200 + rng.below(3000) as usize;
@@ -67,7 +69,7 @@ impl Simulation {
             // no-op that follows them.
             options.append_bytes = 1;
         }
-        let evicts = seed % 7 == 3;
+        let evicts = plan.has(Feature::LogEviction);
         options.catch_up_bytes = if evicts { 4 * options.retain_bytes } else { 0 };
         options.validate().expect("options");
         let replace = rng.chance(50);
@@ -523,8 +525,9 @@ impl Activity {
 }
 
 /// Runs one seed. If `loud`, prints its trace to standard error.
-fn holds(seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
-    let run = || play(Simulation::new(seed, mode), seed, mode, loud);
+fn holds(plan: &Plan, mode: Mode, loud: bool) -> Result<Activity, String> {
+    let seed = plan.seed;
+    let run = || play(Simulation::new(plan, mode), seed, mode, loud);
     std::panic::catch_unwind(run).unwrap_or_else(|_| Err(format!("seed {seed} {mode}: an assertion failed")))
 }
 
@@ -556,54 +559,63 @@ fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activi
 }
 
 /// Seeds that once found bugs. They always run.
-const REGRESSIONS: [(u64, Mode); 14] = [
+const REGRESSIONS: [(u64, Mode, &[Feature]); 14] = [
     // A replica crashed while it installed a snapshot, and then applied an entry that was never committed.
-    (68_721, Mode::Paxos),
+    (68_721, Mode::Paxos, &[]),
     // These seeds lost a disk while the primary was reducing the group to two voters. The bug was in the simulation,
     // not in the protocol.
-    (48_152, Mode::Raft),
-    (53_017, Mode::Raft),
-    (53_976, Mode::Paxos),
-    (89_932, Mode::Paxos),
-    (92_807, Mode::Paxos),
+    (48_152, Mode::Raft, &[]),
+    (53_017, Mode::Raft, &[]),
+    (53_976, Mode::Paxos, &[]),
+    (89_932, Mode::Paxos, &[Feature::LogEviction]),
+    (92_807, Mode::Paxos, &[]),
     // This seed found a livelock. After the election winner received a snapshot from a voter, it kept switching between
     // two voters to fetch entries.
-    (50_246, Mode::Paxos),
+    (50_246, Mode::Paxos, &[]),
     // In these seeds, a loss certificate never became complete. The cause was a replica that won a newer epoch while it
     // held an entry of an older epoch.
-    (11_259, Mode::Async),
-    (20_851, Mode::Async),
-    (28_057, Mode::Async),
-    (37_535, Mode::Async),
+    (11_259, Mode::Async, &[Feature::LogEviction]),
+    (20_851, Mode::Async, &[]),
+    (28_057, Mode::Async, &[]),
+    (37_535, Mode::Async, &[]),
     // In this seed, the primary wrongly treated a learner as slow because the learner had a small send window.
-    (3_108, Mode::Sync),
+    (3_108, Mode::Sync, &[]),
     // A deposed primary sent a late acknowledgement for an entry that the newer epoch had kept. The bug was in the
     // simulation's check, not in the protocol.
-    (49_672, Mode::Sync),
-    (94_561, Mode::Sync),
+    (49_672, Mode::Sync, &[]),
+    (94_561, Mode::Sync, &[]),
 ];
 
 fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// Returns the recorded plan of a seed, or else the drawn one.
+fn plan_of(seed: u64, mode: Mode) -> Plan {
+    let recorded = REGRESSIONS.iter().find(|(number, its_mode, _)| *number == seed && *its_mode == mode);
+    recorded.map_or_else(|| Plan::draw(seed), |(_, _, features)| Plan::recorded(seed, features))
+}
+
 fn run(mode: Mode, seeds: u64) {
     if let Some(seed) = variable("SIM_SEED") {
-        holds(seed, mode, true).expect("the invariants must hold");
+        holds(&plan_of(seed, mode), mode, true).expect("the invariants must hold");
         return;
     }
     let seeds = variable("SIM_SEEDS").unwrap_or(seeds);
-    let (mut activity, mut broken) = (Activity::default(), Vec::new());
-    let found_before = REGRESSIONS.iter().filter(|(_, m)| *m == mode).map(|(seed, _)| *seed);
-    for seed in found_before.chain(1..=seeds) {
-        match holds(seed, mode, false) {
+    let recorded = REGRESSIONS.iter().filter(|(_, its_mode, _)| *its_mode == mode).map(|(seed, ..)| *seed);
+    let plans: Vec<Plan> = recorded.chain(1..=seeds).map(|seed| plan_of(seed, mode)).collect();
+
+    let mut activity = Activity::default();
+    let mut broken = Vec::new();
+    for plan in &plans {
+        match holds(plan, mode, false) {
             Ok(run) => activity.add(&run),
             Err(e) => broken.push(e),
         }
     }
     let shown: Vec<_> = broken.iter().take(10).cloned().collect();
     assert!(broken.is_empty(), "{} of {seeds} seeds:\n{}", broken.len(), shown.join("\n"));
-    println!("{mode}, {seeds} seeds: {activity:?}");
+    println!("{mode}, {seeds} seeds: {:?}, {activity:?}", frequencies(&plans));
     let enough = activity.acknowledged > seeds * 10 && activity.served > seeds * 5;
     assert!(enough, "too little progress: {activity:?}");
     assert!(mode.is_voting() || activity.unknown_swaps > seeds * 2, "too few unknown outcomes: {activity:?}");

@@ -1,6 +1,8 @@
 //! Random numbers from a seed: xoshiro256** with a state from splitmix64 (Blackman and Vigna).
 //! It uses only integers and exact floating-point operations, so a seed gives the same numbers on every platform.
 
+use fulcrum_types::splitmix::{INCREMENT, mix};
+
 /// A stream of random numbers. Streams that are forked from one seed do not affect each other.
 #[derive(Clone, Debug)]
 pub struct Rng {
@@ -8,11 +10,8 @@ pub struct Rng {
 }
 
 fn splitmix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    *state = state.wrapping_add(INCREMENT);
+    mix(*state)
 }
 
 impl Rng {

@@ -64,7 +64,7 @@ impl Plan {
         use Condition::{
             BarelyAvailable, CutOff, Healthy, Lagging, NoMajority, Overloaded, SilentPrimary, SlowPrimary,
         };
-        let has_faults = !seed.is_multiple_of(8);
+        let has_faults = !Rng::named(seed, "overload").percent(12);
         let faults = [SilentPrimary, SlowPrimary, NoMajority, Lagging, CutOff, BarelyAvailable];
         let troubles = if has_faults { &faults[..] } else { &[Overloaded] };
         Self {

@@ -2,9 +2,10 @@
 
 mod to_sync;
 
-use super::{Simulation, variable};
+use super::{Plan, Simulation, variable};
 use crate::world::Metadata;
 use crate::world::checks::TRANSACTION_STEP;
+use fulcrum_test_support::Rng;
 use fulcrum_types::{Mode, ModeChange};
 
 impl Simulation {
@@ -86,7 +87,8 @@ fn search(seeds: u64) {
     let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut changes, mut broken) = (0, Vec::new());
     for seed in seeds.clone() {
-        let mut sim = Simulation::new(seed, if seed % 2 == 0 { Mode::Sync } else { Mode::Async });
+        let mode = if Rng::named(seed, "first mode").chance(50) { Mode::Sync } else { Mode::Async };
+        let mut sim = Simulation::new(&Plan::draw(seed), mode);
         (sim.loses_disks, sim.world.tracing) = (false, only.is_some());
         match sim.change_modes() {
             Ok(done) => changes += done,

@@ -1,6 +1,6 @@
 //! Checks that the simulation finds the planted bugs of the ordered core. `SIM_BUG=name` looks for one bug only.
 
-use super::{MODES, Simulation, lost_node, play, undetected_faults, variable};
+use super::{Feature, MODES, Plan, Simulation, lost_node, play, undetected_faults, variable};
 
 /// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
 /// the protocol core. The simulation of whole nodes or a golden script finds them.
@@ -43,7 +43,21 @@ fn has_own_search(bug: &str) -> bool {
 }
 
 /// Seeds that have found rare bugs. The search tries them first.
-const FIRST_SEEDS: [u64; 13] = [39, 56, 68, 98, 140, 155, 166, 266, 432, 711, 979, 1536, 2113];
+const FIRST_SEEDS: [(u64, &[Feature]); 13] = [
+    (39, &[]),
+    (56, &[]),
+    (68, &[]),
+    (98, &[Feature::SevenVoters]),
+    (140, &[]),
+    (155, &[]),
+    (166, &[]),
+    (266, &[]),
+    (432, &[]),
+    (711, &[]),
+    (979, &[]),
+    (1536, &[Feature::LogEviction]),
+    (2113, &[]),
+];
 
 #[test]
 #[ignore = "long search"]
@@ -55,21 +69,22 @@ fn planted_bugs_are_found() {
         |bug: &&str| wanted.as_ref().map_or(!TOO_RARE.contains(bug) && !has_own_search(bug), |name| name == bug);
     for bug in fulcrum_types::planted::of("ordered").filter(is_wanted) {
         let _active = fulcrum_types::planted::activate(bug);
-        let hunt = |seed: u64| {
+        let hunt = |plan: &Plan| {
             MODES.into_iter().find_map(|mode| {
-                let sim = || Simulation::new(seed, mode);
+                let sim = || Simulation::new(plan, mode);
                 let run = || {
                     if IN_CHANGE_TO_SYNC.contains(&bug) && mode.is_voting() {
                         sim().leave_votes_repeatedly()
                     } else {
-                        play(sim(), seed, mode, false).map(drop)
+                        play(sim(), plan.seed, mode, false).map(drop)
                     }
                 };
                 std::panic::catch_unwind(run).map_or_else(|_| Some("an assertion failed".into()), Result::err)
             })
         };
-        match FIRST_SEEDS.into_iter().chain(1..=seeds).find_map(|seed| Some((seed, hunt(seed)?))) {
-            Some((seed, how)) => println!("{bug:<26} seed {seed}: {how}"),
+        let recorded = FIRST_SEEDS.into_iter().map(|(seed, features)| Plan::recorded(seed, features));
+        match recorded.chain((1..=seeds).map(Plan::draw)).find_map(|plan| Some((hunt(&plan)?, plan))) {
+            Some((how, plan)) => println!("{bug:<26} {plan:?}: {how}"),
             None => survivors.push(bug),
         }
     }

@@ -1,7 +1,7 @@
 //! Runs in which one replica loses acknowledged entries and keeps its data id. The disk version reveals nothing. Other
 //! replicas are often down meanwhile, for longer than a restarted replica waits by default.
 
-use super::{Simulation, variable};
+use super::{Plan, Simulation, variable};
 use fulcrum_types::{Mode, NodeId};
 
 /// Number of seeds in the long search.
@@ -132,7 +132,7 @@ fn search(fault: Fault, seeds: u64) -> (Vec<String>, usize) {
     let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut broken, mut lossy) = (Vec::new(), 0);
     for (seed, &(mode, min_in_sync)) in seeds.flat_map(|seed| fault.settings().iter().map(move |each| (seed, each))) {
-        let mut sim = Simulation::build(seed, mode, |world| {
+        let mut sim = Simulation::build(&Plan::draw(seed), mode, |world| {
             world.options.wait_after_restart = fault == Fault::OldDiskWithWait;
             world.options.min_in_sync = min_in_sync;
             world.tracing = only.is_some();

@@ -1,9 +1,10 @@
 //! Schedules in which a group goes back and forth between the voting modes and `sync` or `async`. A change to `sync`
 //! takes only a few messages, so each schedule stops it at a random step and injects a fault there.
 
-use crate::simulation::{Simulation, variable};
+use crate::simulation::{Plan, Simulation, variable};
 use crate::world::Metadata;
 use fulcrum_replication::Input;
+use fulcrum_test_support::Rng;
 use fulcrum_types::{Mode, NodeId};
 
 impl Simulation {
@@ -141,7 +142,8 @@ fn search(seeds: u64) {
     let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(seeds), |seed| seed..=seed);
     let (mut completed, mut cancelled, mut broken) = (0, 0, Vec::new());
     for seed in seeds.clone() {
-        let mut sim = Simulation::new(seed, if seed % 2 == 0 { Mode::Raft } else { Mode::Paxos });
+        let mode = if Rng::named(seed, "first mode").chance(50) { Mode::Raft } else { Mode::Paxos };
+        let mut sim = Simulation::new(&Plan::draw(seed), mode);
         sim.world.tracing = only.is_some();
         if let Err(error) = sim.leave_votes_repeatedly() {
             broken.push(format!("seed {seed}: {error}"));
