@@ -289,6 +289,11 @@ impl TwoPhase {
                 }
             }
             Ok(_) => self.retry_read(request, index, unexpected_response()),
+            // The transaction is already aborted, so its client needs a cause instead of the group's error.
+            Err(RequestError::WrongGroup { .. }) if matches!(read.purpose, Purpose::FailedCondition(_)) => {
+                let group = part.participant.group;
+                self.abort_read(request, AbortCause::NotPrepared { group });
+            }
             Err(error) if is_final(&error) => self.end_read(request, Err(error), Ending::Refused),
             Err(error) => self.retry_read(request, index, error),
         }
