@@ -8,7 +8,7 @@ use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
-use fulcrum_types::{Epoch, GroupId, Member, NodeId};
+use fulcrum_types::{Epoch, GroupId, Member, NodeId, Role};
 
 impl World {
     /// Checks a vote or vote request that a node sends, and counts `paxos` fetches.
@@ -74,7 +74,7 @@ impl World {
         self.await_first_maps();
         self.set_store_unreachable(true);
         let due = self.now + self.plan.recovery_limit;
-        let are_settled = |world: &World| groups.iter().all(|group| world.is_group_settled(*group));
+        let are_settled = |world: &World| groups.iter().all(|group| world.has_all_voters(*group));
         self.run_under_load(are_settled);
         self.has_load &= are_settled(self);
         self.wait("progress without the metadata store (voters)", due, are_settled);
@@ -97,6 +97,16 @@ impl World {
             self.wait("start without the metadata store", due, are_served);
         }
         self.set_store_unreachable(false);
+    }
+
+    /// Returns whether a group is settled, and all its replicas can vote. A replica that detects an older disk gives
+    /// up its vote before that disk shows it. A stalled node can still have the detection ahead.
+    fn has_all_voters(&self, group: GroupId) -> bool {
+        let can_vote = |node: &NodeId| {
+            let is_voter = self.status(group, *node).is_some_and(|status| status.role != Role::Learner);
+            is_voter && self.hosts[node].inbox.is_empty()
+        };
+        self.is_group_settled(group) && self.newest_configuration(group).replicas.iter().all(can_vote)
     }
 
     /// Returns whether a replica of a voting group has the first configuration on disk.

@@ -106,7 +106,7 @@ impl KeyHistory {
                 ChangeKind::Expire { version } => {
                     // Each later owner has converted the expiry to its own time.
                     let importers = &self.tenures[written_in + 1..=*tenure];
-                    let advance_ms: u64 = importers.iter().map(|owner| replays[&owner.group].advance_ms).sum();
+                    let advance_ms: u64 = importers.iter().map(|owner| replays[&owner.group].advance_ms()).sum();
                     let writers_time = ReplicatedTime(change.time.0 + advance_ms);
                     current.is_some_and(|value| value.version == *version && has_expired(value, writers_time))
                 }
@@ -130,9 +130,9 @@ impl KeyHistory {
         Some((tenure, self.changes.partition_point(is_applied)))
     }
 
-    /// Returns the value after the first `count` changes, unless it has expired at `time`.
-    fn visible_after(&self, count: usize, time: ReplicatedTime) -> Option<&VersionedValue> {
-        value_of(&self.changes[..count].last()?.1).filter(|value| !has_expired(value, time))
+    /// Returns the value after the first `count` changes, as its writer has stored it.
+    fn value_after(&self, count: usize) -> Option<&VersionedValue> {
+        value_of(&self.changes[..count].last()?.1)
     }
 }
 
@@ -154,11 +154,35 @@ impl JoinedLogs {
         self.replays.get(&group).is_some_and(|replay| replay.log.contains(position))
     }
 
+    /// Returns what a group can show for a key at an index. Each owner after the writer has converted the expiry by the
+    /// shift of one of its imports. Unless the groups' times have differed, there is thus one result.
+    fn possible_values(&self, history: &KeyHistory, group: GroupId, index: Index) -> Vec<Option<VersionedValue>> {
+        let Some((tenure, count)) = history.locate(group, index) else { return vec![None] };
+        let Some(value) = history.value_after(count) else { return vec![None] };
+        if value.expires_at_ms == 0 {
+            return vec![Some(value.clone())];
+        }
+
+        let (written_in, _) = history.changes[count - 1];
+        let mut expiries = BTreeSet::from([value.expires_at_ms]);
+        for importer in &history.tenures[written_in + 1..=tenure] {
+            let shifts = &self.replays[&importer.group].shifts_ms;
+            let convert = |expiry: u64| shifts.iter().map(move |shift| expiry.saturating_add_signed(*shift));
+            if !shifts.is_empty() {
+                expiries = expiries.into_iter().flat_map(convert).collect();
+            }
+        }
+
+        let time = self.replays[&group].time_at(index);
+        let converted = expiries.into_iter().map(|expires_at_ms| VersionedValue { expires_at_ms, ..value.clone() });
+        converted.map(|value| (!has_expired(&value, time)).then_some(value)).collect()
+    }
+
     /// Checks one response. Returns whether it repeats the outcome of a write at an earlier owner.
     fn check_served(&self, served: &Served) -> Result<bool, RunFailure> {
         let history = &self.keys[&(KEYSPACE, served.key.clone())];
         let tenures = &history.tenures;
-        let Some((tenure, count)) = history.locate(served.group, served.position.index) else {
+        let Some((tenure, _)) = history.locate(served.group, served.position.index) else {
             return Err(RunFailure::new("moves (one owner)", format!("{served:?}, but the owners were {tenures:?}")));
         };
         if served.map_version < tenures[tenure].map_version {
@@ -167,9 +191,8 @@ impl JoinedLogs {
         }
         match &served.what {
             ServedAs::Read(found) => {
-                let time = self.replays[&served.group].time_at(served.position.index);
-                let expected = history.visible_after(count, time);
-                if found.as_ref() == expected {
+                let expected = self.possible_values(history, served.group, served.position.index);
+                if expected.contains(found) {
                     Ok(false)
                 } else {
                     Err(RunFailure::new("moves (reads)", format!("{served:?}, but the logs give {expected:?}")))
@@ -194,20 +217,19 @@ impl JoinedLogs {
             if let Some(served) = replay.served.filter(|served| *served != assigned) {
                 return Err(format!("{group} serves {served:?}, but the map assigns {assigned:?} to it"));
             }
-            let time = replay.time_at(replay.log.last);
             for ((_, key), history) in self.keys.iter().filter(|((keyspace, _), _)| *keyspace == replay.keyspace) {
                 let stored = replay.stored.get(key);
                 let count = history.locate(*group, replay.log.last).map(|(_, count)| count);
                 // A renewal extends an expiry without a change.
-                let last = count.and_then(|count| history.visible_after(count, ReplicatedTime::default()));
+                let last = count.and_then(|count| history.value_after(count));
                 if let (true, Some(Some(stored)), Some(last)) = (has_renewals, stored, last)
                     && (stored.version, &stored.value) == (last.version, &last.value)
                     && (1..stored.expires_at_ms).contains(&last.expires_at_ms)
                 {
                     continue;
                 }
-                let expected = count.and_then(|count| history.visible_after(count, time));
-                if stored.and_then(Option::as_ref) != expected || (count.is_none() && stored.is_some()) {
+                let expected = self.possible_values(history, *group, replay.log.last);
+                if !expected.contains(stored.unwrap_or(&None)) || (count.is_none() && stored.is_some()) {
                     return Err(format!("{group} stores {stored:?} for {key:?}, but the logs give {expected:?}"));
                 }
             }
@@ -244,7 +266,7 @@ impl World {
             history.check_order(&joined.replays).map_err(|why| RunFailure::new("moves (history of a key)", why))?;
             for tenure in 1..history.tenures.len() {
                 let count = history.changes.partition_point(|(number, _)| *number < tenure);
-                if history.visible_after(count, ReplicatedTime::default()).is_some() {
+                if history.value_after(count).is_some() {
                     self.record.count(Situation::KeyMoved);
                 }
             }

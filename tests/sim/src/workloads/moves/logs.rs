@@ -18,7 +18,7 @@ use fulcrum_types::{
     Change, Entry, GroupId, Index, KeyspaceId, LogPosition, MapVersion, Mono, MoveRequest, MoveStep, Now,
     OwnershipChange, Payload, ReplicatedTime, Slot, SlotSet, VersionedValue,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -136,8 +136,8 @@ pub(super) struct Replay {
     /// The changes in the log, and then the expiries of the next 20 s.
     pub(super) changes: Vec<Change>,
     ownership: BTreeMap<Index, OwnershipChange>,
-    /// The most that an import has subtracted from expiry times, because this group's time was behind the source's.
-    pub(super) advance_ms: u64,
+    /// What the imports have added to expiry times, to convert them from the time of their source.
+    pub(super) shifts_ms: BTreeSet<i64>,
     /// The keys that have a value or a tombstone at the end, each with its visible value.
     pub(super) stored: BTreeMap<Bytes, Option<VersionedValue>>,
     /// The slots that the group serves at the end. `None` if it has never taken part in a move.
@@ -146,6 +146,11 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    /// The most that an import has subtracted from expiry times, because this group's time was behind the source's.
+    pub(super) fn advance_ms(&self) -> u64 {
+        self.shifts_ms.first().map_or(0, |lowest| (*lowest).min(0).unsigned_abs())
+    }
+
     /// Returns the replicated time of the entry at `index`.
     pub(super) fn time_at(&self, index: Index) -> ReplicatedTime {
         self.times[..index.0 as usize].last().copied().unwrap_or_default()
@@ -159,7 +164,7 @@ impl Replay {
             && let Ok(Command::Move(operation)) = Command::decode(command)
             && let MoveRequest::Step(MoveStep::Import { page, .. }) = operation.request
         {
-            self.advance_ms = self.advance_ms.max(page.shift_ms.min(0).unsigned_abs());
+            self.shifts_ms.insert(page.shift_ms);
         }
 
         let annotation = annotations(store, self.group, index, index)?.remove(&index);
