@@ -63,7 +63,10 @@ pub(super) struct TestProgram {
 pub(super) fn build(command: &mut Command, workspace: &Path) -> Result<Vec<TestProgram>> {
     let mut programs = Vec::new();
     for Artifact { executable, manifest_path, target, profile, .. } in artifacts(command)? {
-        let Some(executable) = executable.filter(|_| profile.test) else { continue };
+        if !profile.test {
+            continue;
+        }
+        let Some(executable) = executable else { continue };
         let folder = manifest_path.parent().unwrap_or(workspace);
         let folder = folder.strip_prefix(workspace).unwrap_or(folder);
         programs.push(TestProgram { folder: folder.to_owned(), target: target.name, executable });
