@@ -1,5 +1,6 @@
 //! The timers of a shard-node's process that depend on each other, and assertions of their relations.
 
+use fulcrum_cluster::placement::STALLED_AFTER;
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use std::time::Duration;
 
@@ -28,6 +29,16 @@ const _: () = {
     assert!(2 * ISOLATION_TIMEOUT.as_millis() < check_every, "both steps of a check must end before the next check");
     assert!(STORE_PAUSE_MAX.as_millis() < LEASE_GAP.as_millis(), "a pause must not look like an outage of etcd");
 };
+
+// ---- placement ----
+
+/// Placement asks the nodes for their disks, sizes and loads at least this often.
+pub(crate) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+const _: () = assert!(
+    2 * SURVEY_INTERVAL_MAX.as_millis() < STALLED_AFTER.as_millis(),
+    "one lost report must not make a learner look stalled"
+);
 
 // ---- shutdown ----
 

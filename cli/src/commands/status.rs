@@ -256,6 +256,16 @@ fn placement_section(status: &ClusterStatus, paint: Paint) -> String {
     }
     lines.extend(placement.draining.iter().map(node::progress));
 
+    if placement.needs_disks() {
+        lines.push(paint.red("the cluster needs more disks: start more nodes, or enlarge the disks"));
+    }
+    if !placement.overfull_nodes.is_empty() {
+        lines.push(format!("  above 80 %, with no room elsewhere: {}", names('n', &placement.overfull_nodes)));
+    }
+    if !placement.groups_without_room.is_empty() {
+        lines.push(format!("  no room for a new replica: {}", group_names(&placement.groups_without_room)));
+    }
+
     // Replicas and primaries that are badly placed.
     if placement.zones > 0 && placement.zones < placement.wanted {
         let zones = number_of(placement.zones.into(), "zone");
@@ -569,6 +579,17 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let shown = render(&status, Paint::plain());
         assert!(shown.lines().nth(2).unwrap().contains("fulcrum metadata repair"), "{shown}");
         assert_eq!(as_json(&status)["metadata_rollback"], status.metadata_rollback.unwrap());
+    }
+
+    #[test]
+    fn a_cluster_that_needs_disks_names_the_nodes_and_groups() {
+        assert!(!render(&sample(), Paint::plain()).contains("needs more disks"));
+
+        let placement = Placement { overfull_nodes: vec![3], groups_without_room: vec![1], ..Placement::default() };
+        let shown = render(&ClusterStatus { placement: Some(placement), ..sample() }, Paint::plain());
+        for line in ["the cluster needs more disks", "no room elsewhere: n3", "no room for a new replica: g1"] {
+            assert!(shown.contains(line), "{shown}");
+        }
     }
 
     #[test]

@@ -3386,8 +3386,12 @@ type StatusResponse_Placement struct {
 	OutsidePrimaryZone []uint64 `protobuf:"varint,8,rep,packed,name=outside_primary_zone,json=outsidePrimaryZone,proto3" json:"outside_primary_zone,omitempty"`
 	// Groups with two replicas on one machine, other than a replica and its replacement.
 	SharingMachine []uint64 `protobuf:"varint,9,rep,packed,name=sharing_machine,json=sharingMachine,proto3" json:"sharing_machine,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Nodes whose disks stay above 80 % even after all possible relocations. The cluster then needs more disks.
+	OverfullNodes []uint64 `protobuf:"varint,10,rep,packed,name=overfull_nodes,json=overfullNodes,proto3" json:"overfull_nodes,omitempty"`
+	// Groups that must replace a replica, and find no disk with room for it. The cluster then needs more disks.
+	GroupsWithoutRoom []uint64 `protobuf:"varint,11,rep,packed,name=groups_without_room,json=groupsWithoutRoom,proto3" json:"groups_without_room,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Placement) Reset() {
@@ -3479,6 +3483,20 @@ func (x *StatusResponse_Placement) GetOutsidePrimaryZone() []uint64 {
 func (x *StatusResponse_Placement) GetSharingMachine() []uint64 {
 	if x != nil {
 		return x.SharingMachine
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement) GetOverfullNodes() []uint64 {
+	if x != nil {
+		return x.OverfullNodes
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement) GetGroupsWithoutRoom() []uint64 {
+	if x != nil {
+		return x.GroupsWithoutRoom
 	}
 	return nil
 }
@@ -4848,7 +4866,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xeb\x19\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xc2\x1a\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4876,7 +4894,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\arelease\x18\x02 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x1a@\n" +
 	"\x12UnreadableKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xa3\x04\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xfa\x04\n" +
 	"\tPlacement\x12\x1b\n" +
 	"\x06acting\x18\x01 \x01(\x04H\x00R\x06acting\x88\x01\x01\x12)\n" +
 	"\x10under_replicated\x18\x02 \x03(\x04R\x0funderReplicated\x12H\n" +
@@ -4886,7 +4904,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x06wanted\x18\x06 \x01(\rR\x06wanted\x12I\n" +
 	"\bdraining\x18\a \x03(\v2-.fulcrum.v1.StatusResponse.Placement.DrainingR\bdraining\x120\n" +
 	"\x14outside_primary_zone\x18\b \x03(\x04R\x12outsidePrimaryZone\x12'\n" +
-	"\x0fsharing_machine\x18\t \x03(\x04R\x0esharingMachine\x1a3\n" +
+	"\x0fsharing_machine\x18\t \x03(\x04R\x0esharingMachine\x12%\n" +
+	"\x0eoverfull_nodes\x18\n" +
+	" \x03(\x04R\roverfullNodes\x12.\n" +
+	"\x13groups_without_room\x18\v \x03(\x04R\x11groupsWithoutRoom\x1a3\n" +
 	"\aRebuild\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\x1aX\n" +

@@ -9,6 +9,7 @@
 //! - [`leaderless`] - siblings, clocks and quorums.
 //! - [`kv`] - requests and responses of the public key-value API.
 //! - [`map`] - cluster map and keyspaces.
+//! - [`placement`] - the measurements of placement.
 //! - [`shard`] - requests and responses between routers and shard-nodes.
 //! - [`watch`] - watches.
 //! - [`transactions`] - transaction types that all services share.
@@ -27,6 +28,7 @@ pub mod decoded_size;
 pub mod kv;
 pub mod leaderless;
 pub mod map;
+pub mod placement;
 pub mod shard;
 pub mod status;
 pub mod timeout;

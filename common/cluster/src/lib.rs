@@ -2,6 +2,7 @@
 //!
 //! - [`limits`] and [`key`]: the limits of keys and values. [`partitioning`]: the slot of a key.
 //! - [`ring`] proposes a group for each slot. [`placement`] proposes the nodes of each group.
+//! - [`space`]: whether a replica fits on a disk.
 //! - [`keyspace`] and [`map`]: the keyspaces and the cluster map.
 //! - [`lock_queue`]: the keys with which routers wait for locks.
 //! - [`rights`]: what a token may do in a keyspace.
@@ -17,6 +18,7 @@ pub mod restore_progress;
 pub mod rights;
 pub mod ring;
 mod slot_table;
+pub mod space;
 
 pub use keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, Timing};
 pub use map::{ClusterId, ClusterMap, MapError, NodeInfo, ShardGroup};

@@ -13,7 +13,7 @@ mod plan;
 mod removed;
 mod scaling;
 
-pub use create::Unfit;
+pub use create::{NodeSurvey, Unfit};
 pub use error::MapError;
 pub use removed::UnreadableKeyspace;
 pub use scaling::ScaleRequest;

@@ -6,6 +6,7 @@
 //! - No two replicas of a group are placed on one machine, except a replica and its replacement. If nodes come to share
 //!   a machine, their replicas count as one, and the group gets a new replica elsewhere.
 //! - Replicas and primaries are spread over the nodes by number, size and load. A new node receives its share.
+//! - A replica goes only to a disk with [room](crate::space). Disks fill evenly, and replicas leave one above 80 %.
 //! - No change loses a committed write that a live node has. No change triggers an endless series of further changes.
 //! - In a healthy, balanced cluster nothing moves.
 //!
@@ -27,11 +28,11 @@
 //!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.
 //! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
-//!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, or while a group is
-//!    under-replicated.
-//! 5. *Balance the replicas.* If the cluster has been healthy and unbalanced for `rebalance_after`, placement
-//!    **relocates** replicas by steps 1 to 3. A relocation widens the spread of a group over zones, or keeps it and
-//!    evens out the nodes. Balancing skips keyspaces in which slots are moving.
+//!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, in a group that is
+//!    under-replicated, or while a dead node is not yet leaving.
+//! 5. *Balance the replicas.* If the cluster has been unbalanced for `rebalance_after`, placement **relocates**
+//!    replicas of healthy groups by steps 1 to 3. A relocation widens the spread of a group over zones, relieves a
+//!    disk, or evens out the nodes. Balancing skips keyspaces in which slots are moving.
 //! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
 //!    primary moves there when that replica has been in sync, and the group without a failover, for
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
@@ -57,11 +58,12 @@
 //!
 //! # Modules
 //! `cluster_state` is the input, `assessment` summarises it, `core` keeps the timers, `turn` decides repairs, and
-//! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`.
+//! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`. `disks`
+//! accounts for space, `stalls` finds learners that lack it, and `shortage` tells when the whole cluster does.
 //!
 //! # Limitations
 //! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
-//! - Rebuilds and drains choose nodes by the number of replicas. Balancing corrects for size and load afterwards.
+//! - Rebuilds and drains choose nodes by replicas per capacity. Balancing corrects for size and load afterwards.
 //! - Only single changes are considered. Nodes can stay unbalanced if balancing them needs a swap or a chain.
 
 mod assessment;
@@ -69,7 +71,10 @@ mod balance;
 mod choose;
 mod cluster_state;
 mod core;
+mod disks;
 mod effect;
+mod shortage;
+mod stalls;
 #[cfg(test)]
 mod tests;
 mod turn;
@@ -78,6 +83,11 @@ mod weights;
 pub use assessment::{Assessment, Draining, Rebuild, assess};
 pub(crate) use choose::count_replicas;
 pub use choose::{Load, count_machines, place};
-pub use cluster_state::{ClusterState, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, Usage};
+pub use cluster_state::{
+    ClusterState, DiskReport, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, StoredReplica, Usage,
+};
 pub use core::Placement;
+pub(crate) use disks::Disks;
 pub use effect::{Effect, Reason, RebuildBlocked};
+pub use shortage::DiskShortage;
+pub use stalls::STALLED_AFTER;

@@ -25,7 +25,7 @@ use crate::{StoreMember, StoreSpace, TokenTable, cluster_name};
 use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::secret::Internal;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo};
+use fulcrum_cluster::map::{ClusterId, ClusterMap, MapError, NodeInfo, NodeSurvey};
 use fulcrum_types::{
     ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Release, UnsupportedVersion,
 };
@@ -246,26 +246,24 @@ impl ClusterStore {
         })
     }
 
-    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before, and without isolated nodes.
+    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before, and without a survey.
     pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
-        self.create_keyspace_at(name, options, 0, &BTreeSet::new()).await
+        self.create_keyspace_at(name, options, 0, &NodeSurvey::default()).await
     }
 
-    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map. The
-    /// `isolated` nodes count as dead.
+    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
     pub async fn create_keyspace_at(
         &self,
         name: &str,
         options: KeyspaceOptions,
         now_ms: u64,
-        isolated: &BTreeSet<NodeId>,
+        survey: &NodeSurvey,
     ) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
-        let live = &live - isolated;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             // The same transaction writes the first configuration of each new group.
             self.randomize_ids(map);
-            let unfit = map.unfit(&live, &drained);
+            let unfit = map.unfit(&live, &drained, survey);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
             map.continue_versions(id, now_ms);
             for group in map.groups_of(id) {

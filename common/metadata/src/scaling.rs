@@ -6,10 +6,9 @@
 
 use super::format::encode;
 use super::{ClusterStore, Op, StoreError};
-use fulcrum_cluster::map::{ClusterMap, MapError, ScaleRequest};
+use fulcrum_cluster::map::{ClusterMap, MapError, NodeSurvey, ScaleRequest};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, NodeId, Traffic};
-use std::collections::BTreeSet;
+use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
 use std::sync::Arc;
 
 impl ClusterStore {
@@ -29,20 +28,20 @@ impl ClusterStore {
     }
 
     /// Begins to scale a keyspace ([`ClusterMap::begin_scale`]). One transaction adds the new groups with their
-    /// configurations and starts the first move. Returns the new map. The `isolated` nodes count as dead.
+    /// configurations and starts the first move. Returns the new map.
     pub async fn begin_scale(
         &self,
         name: &str,
         groups: u32,
         traffic: Traffic,
         now_ms: u64,
-        isolated: &BTreeSet<NodeId>,
+        survey: &NodeSurvey,
     ) -> Result<Arc<ClusterMap>, StoreError> {
         let (live, drained) = self.live_and_drained().await?;
-        let live = &live - isolated;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             self.randomize_ids(map);
-            let request = ScaleRequest { groups, unfit: map.unfit(&live, &drained), traffic: traffic.clone(), now_ms };
+            let request =
+                ScaleRequest { groups, unfit: map.unfit(&live, &drained, survey), traffic: traffic.clone(), now_ms };
             let id = id_of(map, name)?;
 
             let added = map.begin_scale(id, &request)?;

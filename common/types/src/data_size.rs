@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 use std::iter::Sum;
 use std::ops::Add;
 
+/// The approximate space that a table needs for a record, beside its key and value.
+const STORED_OVERHEAD_BYTES: u64 = 32;
+
 /// Number of keys with a value, and their size in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataSize {
@@ -14,6 +17,12 @@ pub struct DataSize {
 }
 
 impl DataSize {
+    /// The approximate size in tables, without compression, in bytes.
+    #[must_use]
+    pub fn with_overhead(self) -> u64 {
+        self.keys.saturating_mul(STORED_OVERHEAD_BYTES).saturating_add(self.bytes)
+    }
+
     /// Updates the total after part of the data has changed size: subtracts `old` and adds `new`.
     pub fn replace(&mut self, old: DataSize, new: DataSize) {
         self.keys = self.keys.saturating_sub(old.keys).saturating_add(new.keys);

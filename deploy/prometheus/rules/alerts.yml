@@ -271,6 +271,14 @@ groups:
           summary: "the disk of {{ $labels.instance }} of {{ $labels.cluster }} has {{ $value | humanizePercentage }} left"
           runbook_url: docs/runbooks/disk-almost-full.md
 
+      - alert: FulcrumClusterNeedsDisks
+        expr: max by (cluster) (fulcrum_placement_needs_disks) == 1
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }} needs more disks: replicas that must move find no room"
+          runbook_url: docs/runbooks/disk-almost-full.md
+
       - alert: FulcrumDiskFull
         expr: max by (cluster, instance) (fulcrum_shard_node_disk_full) == 1
         labels: { severity: page }

@@ -347,6 +347,21 @@ tests:
               summary: "kept has found damage in its files: check its disk"
               runbook_url: docs/runbooks/data-damaged.md
 
+  - name: fires if the cluster keeps lacking disk space, but not if merges free it
+    interval: 1m
+    input_series:
+      - series: fulcrum_placement_needs_disks{cluster="c",instance="n1"}
+        values: "1x5 0x5 1x20"
+    alert_rule_test:
+      - { eval_time: 15m, alertname: FulcrumClusterNeedsDisks }
+      - eval_time: 30m
+        alertname: FulcrumClusterNeedsDisks
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: "c needs more disks: replicas that must move find no room"
+              runbook_url: docs/runbooks/disk-almost-full.md
+
   - name: fires for a disk that is almost full or will be within hours, but not for one that fills slowly
     interval: 1m
     input_series:

@@ -53,8 +53,11 @@ impl v1::admin_server::Admin for AdminService {
 
         let work = async {
             let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
-            let isolated = self.isolated_before(until).await.map_err(store_error)?;
-            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms, &isolated);
+            let reserved_memory = reserve_reports().await?;
+            let survey = self.survey_before(until).await.map_err(store_error)?;
+            drop(reserved_memory);
+
+            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms, &survey);
             let (id, created) = created.await.map_err(store_error)?;
             self.wait_for_map(created.version(), until).await;
 
@@ -179,9 +182,10 @@ impl v1::admin_server::Admin for AdminService {
         let (answers, placement, processes, metadata_space, metadata_members) =
             tokio::join!(join_all(asked), placement, self.processes(), self.metadata_space(), self.metadata_members());
 
-        let mut response = status_response(&view, only.as_deref(), &answers.into_iter().collect());
+        let answers = answers.into_iter().collect();
+        let mut response = status_response(&view, only.as_deref(), &answers);
         response.placement =
-            placement.map(|(isolated, stored)| placement_status(stored, &isolated, &mut response.nodes));
+            placement.map(|(isolated, stored)| placement_status(stored, &isolated, &answers, &mut response.nodes));
         response.processes = processes;
         response.metadata_space = metadata_space;
         response.metadata_members = metadata_members;

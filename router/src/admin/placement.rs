@@ -4,11 +4,14 @@
 //! metadata store and its own probes. It therefore shows under-replicated groups even while no shard-node runs
 //! placement.
 
+use crate::admin::cluster_status::NodeAnswers;
 use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::wire::placement::measurements;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Process, placement};
-use fulcrum_cluster::placement::{ClusterState, PlacementTimeouts, assess};
+use fulcrum_cluster::map::NodeSurvey;
+use fulcrum_cluster::placement::{ClusterState, Measurements, PlacementTimeouts, assess};
 use fulcrum_metadata::{PlacementView, StoreError};
 use fulcrum_server::routing::{IsolatedNodes, isolated_nodes};
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
@@ -39,11 +42,14 @@ impl AdminService {
         self.isolated_among(&live.collect(), ISOLATION_TIMEOUT).await
     }
 
-    /// Returns the nodes that new groups must avoid although they have a lease. Leaves time for the change itself.
-    pub(super) async fn isolated_before(&self, until: Instant) -> Result<BTreeSet<NodeId>, StoreError> {
+    /// Checks the connections and disks of the nodes for new groups. Leaves time for the change itself.
+    pub(super) async fn survey_before(&self, until: Instant) -> Result<NodeSurvey, StoreError> {
         let live = self.store.live_nodes().await?;
         let time_limit = ISOLATION_TIMEOUT.min(until.saturating_duration_since(Instant::now()) / 3);
-        Ok(self.isolated_among(&live, time_limit).await.into_keys().collect())
+        let view = self.dispatch.table.view();
+        let (isolated, answers) =
+            tokio::join!(self.isolated_among(&live, time_limit), self.node_statuses(&view, &live, time_limit));
+        Ok(NodeSurvey { isolated: isolated.into_keys().collect(), measured: measurements_in(&answers) })
     }
 
     /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.
@@ -133,8 +139,17 @@ pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSet
     }
 }
 
+fn measurements_in(answers: &NodeAnswers) -> Measurements {
+    measurements(answers.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().ok()?))))
+}
+
 /// Adds placement information to the nodes, and returns the cluster-wide placement status.
-pub(crate) fn placement_status(mut view: PlacementView, isolated: &IsolatedNodes, nodes: &mut [Node]) -> Placement {
+pub(crate) fn placement_status(
+    mut view: PlacementView,
+    isolated: &IsolatedNodes,
+    answers: &NodeAnswers,
+    nodes: &mut [Node],
+) -> Placement {
     for node in nodes {
         let id = NodeId(node.id);
         node.leased = Some(view.cluster_state.is_alive(id));
@@ -146,6 +161,7 @@ pub(crate) fn placement_status(mut view: PlacementView, isolated: &IsolatedNodes
     for (id, node) in &mut view.cluster_state.nodes {
         node.alive &= !isolated.contains_key(id);
     }
+    view.cluster_state.measured = measurements_in(answers);
     placement_to_wire(&view.cluster_state, view.leader.map(|leader| leader.node.0))
 }
 
@@ -166,6 +182,8 @@ fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Place
         rebuilds: rebuilds.collect(),
         narrow: assessment.narrow.iter().map(|group| group.0).collect(),
         sharing_machine: assessment.sharing_machine.iter().map(|group| group.0).collect(),
+        overfull_nodes: assessment.disk_shortage.overfull_nodes.iter().map(|node| node.0).collect(),
+        groups_without_room: assessment.disk_shortage.groups_without_room.iter().map(|group| group.0).collect(),
         zones: count(assessment.zones),
         wanted: count(assessment.wanted),
         draining: draining.collect(),

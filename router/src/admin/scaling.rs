@@ -44,9 +44,9 @@ impl AdminService {
                 return self.store.cancel_scale(name).await;
             }
             // The plan takes the traffic into account when it chooses the slots to move.
-            let (traffic, isolated) = tokio::join!(self.traffic_of(name), self.isolated_before(until));
+            let (traffic, survey) = tokio::join!(self.traffic_of(name), self.survey_before(until));
             let now_ms = self.clock.now().wall_ms;
-            self.store.begin_scale(name, *groups, traffic, now_ms, &isolated?).await
+            self.store.begin_scale(name, *groups, traffic, now_ms, &survey?).await
         };
         let changed = in_time(until, change).await?.map_err(store_error)?;
         self.changed_keyspace(&changed, name, until).await
@@ -56,8 +56,18 @@ impl AdminService {
     async fn ask_nodes(&self, view: &RoutingView, keyspaces: &[&Keyspace]) -> NodeAnswers {
         let groups = keyspaces.iter().flat_map(|keyspace| view.map.groups_of(keyspace.id));
         let nodes: BTreeSet<NodeId> = groups.flat_map(|group| view.map.replicas(group)).copied().collect();
-        let asked = nodes.into_iter().map(|node| async move {
-            let answer = timeout(REPORT_TIMEOUT, self.node_status(view, node)).await;
+        self.node_statuses(view, &nodes, REPORT_TIMEOUT).await
+    }
+
+    /// Asks these nodes for their status, all at once.
+    pub(super) async fn node_statuses(
+        &self,
+        view: &RoutingView,
+        nodes: &BTreeSet<NodeId>,
+        time_limit: Duration,
+    ) -> NodeAnswers {
+        let asked = nodes.iter().copied().map(|node| async move {
+            let answer = timeout(time_limit, self.node_status(view, node)).await;
             (node, answer.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         });
         join_all(asked).await.into_iter().collect()

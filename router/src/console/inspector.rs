@@ -6,7 +6,6 @@
 
 use crate::admin::AdminService;
 use crate::admin::cluster_status::{NodeAnswers, status_response};
-use crate::admin::placement::placement_status;
 use crate::admin::scaling::running_scales;
 use crate::kv::KvService;
 use crate::timers::CONSOLE_DEADLINE;
@@ -14,13 +13,13 @@ use bytes::Bytes;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::admin_server::Admin;
 use fulcrum_api::wire::v1::kv_server::Kv;
-use fulcrum_api::wire::v1::status_response::{Node, Placement};
 use fulcrum_api::wire::v1::transactions_server::Transactions;
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::TransactionsService;
+use fulcrum_metadata::PlacementView;
 use fulcrum_server::auth::{Caller, Guard};
-use fulcrum_server::routing::{IsolatedNodes, RoutingView};
+use fulcrum_server::routing::RoutingView;
 use fulcrum_server::tls::{Acceptor, Port, Tls};
 use fulcrum_types::{NodeId, RequestError};
 use futures::StreamExt;
@@ -91,19 +90,10 @@ impl Inspector {
         running_scales(view, answers, self.wall_ms())
     }
 
-    /// Reads the state of placement from the metadata store. Of each node, the result has only `id`, `leased` and
-    /// `draining`. Returns `None` if the store does not answer within 2 s.
-    pub async fn placement(&self) -> Option<(Placement, Vec<Node>)> {
-        let node = |id: &NodeId| Node { id: id.0, ..Node::default() };
-        let mut nodes: Vec<Node> = self.view().map.nodes().keys().map(node).collect();
+    /// Reads the state of placement from the metadata store. Returns `None` if the store does not answer within 2 s.
+    pub async fn placement(&self) -> Option<PlacementView> {
         let admin = self.admin.clone();
-        let read = self.run(async move {
-            // The console polls too often to look for isolated nodes.
-            let view = admin.placement_view().await;
-            let placement = view.map(|view| placement_status(view, &IsolatedNodes::new(), &mut nodes));
-            Ok(Response::new(placement.map(|placement| (placement, nodes))))
-        });
-        read.await.ok()?
+        self.run(async move { Ok(Response::new(admin.placement_view().await)) }).await.ok()?
     }
 
     /// The loss certificates of the keyspaces in `map`, as the router has last read them. They lack the lost entries.

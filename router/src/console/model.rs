@@ -19,6 +19,8 @@ pub(crate) struct Snapshot {
     pub(crate) cluster: Cluster,
     /// Says that the metadata store was restored to an older state. `None` if it was not.
     pub(crate) metadata_rollback: Option<String>,
+    /// Whether the cluster lacks space that no relocation can provide.
+    pub(crate) needs_disks: bool,
     /// The names of the keyspaces whose metadata cannot be decoded.
     pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,

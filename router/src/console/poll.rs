@@ -12,6 +12,7 @@ mod probe;
 pub(crate) mod slots;
 mod traffic;
 
+use crate::admin::placement::placement_status;
 use crate::console::model::{Cluster, InDoubt, Snapshot};
 use crate::console::options::ConsoleOptions;
 use crate::timers::{CONSOLE_ANSWER_WAIT, CONSOLE_SILENCE_TIMEOUT};
@@ -22,6 +23,8 @@ use fulcrum_api::wire::internal::NodeStatusResponse;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::PlacementView;
+use fulcrum_server::routing::IsolatedNodes;
 use fulcrum_types::{GroupId, NodeId, TransactionId};
 use history::History;
 use probe::Probe;
@@ -102,7 +105,7 @@ struct Poller {
     /// The number of completed polls.
     number: u64,
     nodes: BTreeMap<NodeId, Probe<NodeAnswer>>,
-    placement: Probe<Option<(v1::status_response::Placement, Vec<v1::status_response::Node>)>>,
+    placement: Probe<Option<PlacementView>>,
     in_doubt: Probe<Option<v1::ListInDoubtResponse>>,
     cluster: ClusterTracker,
     slots: SlotTracker,
@@ -129,7 +132,7 @@ impl Poller {
 
         // The trackers add what only a comparison with earlier polls can show.
         let mut status = inspector.merge(&view, &answers);
-        let metadata_answers = self.add_placement(&mut status);
+        let metadata_answers = self.add_placement(&mut status, &answers);
         let time_ms = inspector.wall_ms();
         self.history.note_certificates(&inspector.certificates(map));
         let certificates = self.history.certificates();
@@ -161,6 +164,7 @@ impl Poller {
             certificates,
             in_doubt: in_doubt.map(|list| old_transactions(map, list)).unwrap_or_default(),
             lab: options.extension.as_ref().map(|lab| lab.state()).unwrap_or_default(),
+            needs_disks: status.placement.is_some_and(|placement| placement.needs_disks()),
             metadata_rollback: status.metadata_rollback,
             unreadable: status.unreadable_keyspaces.into_iter().map(|keyspace| keyspace.name).collect(),
         }
@@ -215,19 +219,14 @@ impl Poller {
     }
 
     /// Adds what the metadata store knows. Returns whether the store answers.
-    fn add_placement(&self, status: &mut v1::StatusResponse) -> bool {
+    fn add_placement(&self, status: &mut v1::StatusResponse, answers: &NodeAnswers) -> bool {
         if self.placement.is_overdue(scaled_by_groups(CONSOLE_SILENCE_TIMEOUT, status.groups.len())) {
             return false;
         }
-        let Some(Some((placement, leases))) = self.placement.last() else { return false };
+        let Some(Some(view)) = self.placement.last() else { return false };
 
-        for node in &mut status.nodes {
-            if let Some(known) = leases.iter().find(|known| known.id == node.id) {
-                node.leased = known.leased;
-                node.draining = known.draining;
-            }
-        }
-        status.placement = Some(placement.clone());
+        // The console polls too often to look for isolated nodes.
+        status.placement = Some(placement_status(view.clone(), &IsolatedNodes::new(), answers, &mut status.nodes));
         true
     }
 }

@@ -6,8 +6,8 @@
 //! exists.
 //!
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
-//! The service requests transfers of the primary role in the same way as an operator. For balancing, it asks the nodes
-//! for the sizes and request rates of their replicas.
+//! The service requests transfers of the primary role in the same way as an operator. It asks the nodes for their disk
+//! space, and for the sizes and request rates of their replicas.
 //!
 //! The active node also looks for isolated nodes (`exclusions`). It gives up the leader key if it is isolated itself.
 
@@ -15,10 +15,11 @@ mod exclusions;
 
 use super::with_deadline;
 use crate::telemetry::metrics::PlacementMetrics;
-use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
+use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE, SURVEY_INTERVAL_MAX};
 use exclusions::{Addresses, Exclusions};
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
-use fulcrum_cluster::placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
+use fulcrum_api::wire::placement::measurements;
+use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
 use fulcrum_os::Clock;
@@ -48,24 +49,6 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 struct Survey {
     asked_at: Option<Mono>,
     reports: BTreeMap<NodeId, NodeStatusResponse>,
-}
-
-impl Survey {
-    /// Combines the reports. A group has the size of its largest replica, and the request rate of all its replicas.
-    fn measurements(&self) -> Measurements {
-        let mut measured = Measurements::default();
-        for (node, report) in &self.reports {
-            if let Some(disk) = report.node.as_ref().and_then(|node| node.disk) {
-                measured.free_bytes.insert(*node, disk.free_bytes);
-            }
-            for group in &report.groups {
-                let usage = measured.groups.entry(GroupId(group.id)).or_default();
-                usage.bytes = usage.bytes.max(group.data().bytes);
-                usage.rate = usage.rate + group.traffic().total;
-            }
-        }
-        measured
-    }
 }
 
 /// The state of placement while it is active on this node.
@@ -129,14 +112,14 @@ impl Placer {
         }
     }
 
-    /// Makes the changes that the cluster needs, and collects the measurements for the next check.
+    /// Collects the measurements, and makes the changes that the cluster needs.
     async fn check(&self, store: &ClusterStore, active: &mut ActivePlacement, leader: Leader, mut view: PlacementView) {
-        view.cluster_state.measured = active.survey.measurements();
+        self.refresh_survey(&mut active.survey, &view.cluster_state).await;
+        view.cluster_state.measured = measurements(&active.survey.reports);
         for effect in self.step(&mut active.core, &view.cluster_state) {
             self.run_effect(store, leader, effect).await;
         }
 
-        self.refresh_survey(&mut active.survey, &view.cluster_state).await;
         // After a failure, the gauges keep their last values.
         if let Ok(Some(space)) = with_deadline(store.space()).await {
             self.metrics.set_store_space(space);
@@ -197,15 +180,22 @@ impl Placer {
     async fn refresh_survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
         let now = self.clock.now().mono;
         let settings = &cluster_state.settings;
-        let interval = settings.rebalance_after / SURVEYS_PER_PERIOD;
-        if !settings.relocates() || survey.asked_at.is_some_and(|asked_at| now.since(asked_at) < interval) {
-            return;
+        let mut interval = SURVEY_INTERVAL_MAX;
+        if settings.relocates() {
+            interval = interval.min(settings.rebalance_after / SURVEYS_PER_PERIOD);
         }
-        survey.asked_at = Some(now);
 
+        let is_due = survey.asked_at.is_none_or(|asked_at| now.since(asked_at) >= interval);
+        if is_due {
+            survey.asked_at = Some(now);
+        }
+
+        // An unknown disk counts as unlimited, so each check asks such a node again.
         survey.reports.retain(|node, _| cluster_state.is_alive(*node));
-        let alive = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
-        let reports = futures::future::join_all(alive.map(|node| self.status_of(*node))).await;
+        let is_unknown = |node: &NodeId| survey.reports.get(node).is_none_or(|report| report.disk.is_none());
+        let asked =
+            cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node) && (is_due || is_unknown(node)));
+        let reports = futures::future::join_all(asked.map(|node| self.status_of(*node))).await;
         survey.reports.extend(reports.into_iter().flatten());
     }
 
@@ -294,7 +284,7 @@ fn log_blocked(blocked: &RebuildBlocked) {
             tracing::warn!(
                 groups = groups.join(" "),
                 "cannot rebuild under-replicated groups because no live node can take another replica; add nodes on \
-                 other machines"
+                 other machines, or free disk space"
             );
         }
 

@@ -8,6 +8,8 @@
 
 use bytes::Bytes;
 use fulcrum_os::Clock;
+use fulcrum_os::entropy::random_u64;
+use fulcrum_server::machine::boot_id;
 use fulcrum_storage::{
     Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, StorageError,
     set_aside_folder,
@@ -15,9 +17,10 @@ use fulcrum_storage::{
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 /// Idle time after which the disk is probed.
@@ -26,10 +29,15 @@ const PROBE_AFTER: Duration = Duration::from_secs(1);
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 const PROBE_FILE: &str = "probe";
 
+/// Device numbers are unique only within one running kernel. Without its id, no other process counts as sharing a disk.
+static BOOT_ID: LazyLock<String> = LazyLock::new(|| boot_id().unwrap_or_else(|_| random_u64().to_string()));
+
 #[derive(Default)]
 struct SpaceReading {
     /// The last measured disk space. `None` before the first measurement, and after a failed one.
     latest: Option<DiskSpace>,
+    /// See [`DiskWatch::disk_id`].
+    disk_id: Option<String>,
     /// Whether files of a damaged store take up space.
     has_set_aside_files: bool,
     /// Whether the next measurement deletes those files first.
@@ -123,6 +131,17 @@ impl DiskWatch {
         self.space.lock().latest
     }
 
+    /// Returns a name that is equal for all nodes on this file system. `None` without a measurement of its space.
+    pub(crate) fn disk_id(&self) -> Option<String> {
+        self.space.lock().disk_id.clone()
+    }
+
+    /// Folders with quotas share a device, so the size is a part of the id.
+    fn identify_disk(&self, space: &DiskSpace) -> Option<String> {
+        let device = std::fs::metadata(&self.data_dir).ok()?.dev();
+        Some(format!("{}:{device}:{}", *BOOT_ID, space.size))
+    }
+
     /// Whether the last measurement has found files that a salvage has set aside.
     pub(crate) fn has_set_aside_files(&self) -> bool {
         self.space.lock().has_set_aside_files
@@ -161,7 +180,10 @@ impl DiskWatch {
             if let Err(error) = &latest {
                 tracing::warn!(path = %watch.data_dir.display(), %error, "cannot measure the free disk space");
             }
+            let disk_id = latest.as_ref().ok().and_then(|space| watch.identify_disk(space));
+
             let mut space = watch.space.lock();
+            space.disk_id = disk_id;
             space.latest = latest.ok();
             space.has_set_aside_files = has_set_aside_files;
             space.measuring = false;

@@ -288,6 +288,9 @@ impl EventLoop {
                 let _ = reply.send(NodeHealth {
                     now: now.mono,
                     disk_healthy: self.disk.is_healthy(now.mono),
+                    disk_id: self.disk.disk_id(),
+                    spare_bytes: self.node.spare_bytes(),
+                    replica_bytes: self.node.replica_bytes(),
                     failovers: self.effects.failovers().to_vec(),
                     commit_waits: self.metrics.commit_waits(),
                     invalid_aborts: self.metrics.invalid_aborts(),

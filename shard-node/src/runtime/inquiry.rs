@@ -24,10 +24,16 @@ pub(crate) enum Inquiry {
     VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
 }
 
-/// The part of a node's status that the event loop keeps, outside of [`fulcrum_node::Node`].
+/// The part of a node's status that only routers and placement ask for.
 pub(crate) struct NodeHealth {
     pub(crate) now: Mono,
     pub(crate) disk_healthy: bool,
+    /// `None` until the node has measured its disk.
+    pub(crate) disk_id: Option<String>,
+    /// See [`fulcrum_node::Node::spare_bytes`].
+    pub(crate) spare_bytes: u64,
+    /// See [`fulcrum_node::Node::replica_bytes`].
+    pub(crate) replica_bytes: BTreeMap<GroupId, u64>,
     /// Oldest first.
     pub(crate) failovers: Vec<PastFailover>,
     /// How often a commit waited only for one peer, by peer.

@@ -28,8 +28,17 @@ pub(super) fn status_to_wire(
         failovers: failovers.collect(),
         commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
         scales,
+        disk: disk_to_wire(health),
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
     }
+}
+
+fn disk_to_wire(health: &NodeHealth) -> Option<internal::node_status_response::Disk> {
+    Some(internal::node_status_response::Disk {
+        id: health.disk_id.clone()?,
+        spare_bytes: health.spare_bytes,
+        replica_bytes: health.replica_bytes.iter().map(|(group, bytes)| (group.0, *bytes)).collect(),
+    })
 }
 
 fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) -> Node {

@@ -33,8 +33,6 @@ pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 const WASTED_PER_PART: usize = 8_192;
 /// Estimated size of the kind and the lengths of an encoded record.
 const RECORD_OVERHEAD_BYTES: usize = 8;
-/// Estimated size of a record in a table, without the key and the value of the client.
-const STORED_OVERHEAD_BYTES: u64 = 32;
 
 /// Reads a group's state part by part. It holds a store snapshot, so drop it when the transfer ends.
 pub struct SnapshotSource {
@@ -124,7 +122,7 @@ impl SnapshotSource {
 
     /// Returns the offer, unless the data fits into one part.
     fn offer(&self, applied: Applied) -> Option<Box<SnapshotOffer>> {
-        let data_bytes = applied.size.bytes + applied.size.keys * STORED_OVERHEAD_BYTES;
+        let data_bytes = applied.size.with_overhead();
         if data_bytes <= self.part_bytes as u64 {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
 
 use super::v1::list_moves_response::Report;
-use super::v1::status_response::{Group, Replica};
+use super::v1::status_response::{Group, Placement, Replica};
 use super::{types, v1};
 use fulcrum_types::{ClusterVersion, DataSize, Mode, Release, Role, Traffic};
 use serde::{Serialize, Serializer};
@@ -46,6 +46,14 @@ impl Group {
     pub fn traffic(&self) -> Traffic {
         let reported = self.replicas.iter().flat_map(|replica| &replica.traffic);
         Traffic::sum(&reported.map(Traffic::from).collect::<Vec<_>>())
+    }
+}
+
+impl Placement {
+    /// Whether the cluster lacks space that no relocation can provide.
+    #[must_use]
+    pub fn needs_disks(&self) -> bool {
+        !self.overfull_nodes.is_empty() || !self.groups_without_room.is_empty()
     }
 }
 

@@ -6,7 +6,7 @@
 use super::{ClusterMap, MapError, ShardGroup};
 use crate::keyspace::{Keyspace, KeyspaceOptions, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
-use crate::placement::{Load, count_replicas, place};
+use crate::placement::{Disks, Load, Measurements, count_replicas, place};
 use crate::ring::propose_slots;
 use crate::slot_table::SlotTable;
 use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId};
@@ -19,6 +19,17 @@ pub struct Unfit {
     pub dead: BTreeSet<NodeId>,
     /// Nodes that are being drained. They get no replicas.
     pub drained: BTreeSet<NodeId>,
+    /// The disks. A node with a full one counts like a dead node, and one with a small disk gets fewer replicas.
+    pub measured: Measurements,
+}
+
+/// What a router learns from the nodes themselves before it adds groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeSurvey {
+    /// The nodes that have a lease, but no working connections with their peers.
+    pub isolated: BTreeSet<NodeId>,
+    /// The reports of the nodes that have answered.
+    pub measured: Measurements,
 }
 
 impl ClusterMap {
@@ -111,11 +122,13 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the nodes that are drained or not among the `live` ones.
-    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>) -> Unfit {
+    /// Returns the nodes that are drained, isolated, short of space, or not among the `live` ones.
+    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>, survey: &NodeSurvey) -> Unfit {
+        let is_dead = |node: &NodeId| !live.contains(node) || survey.isolated.contains(node);
         Unfit {
-            dead: self.nodes.keys().copied().filter(|node| !live.contains(node)).collect(),
+            dead: self.nodes.keys().copied().filter(is_dead).collect(),
             drained: drained.clone(),
+            measured: survey.measured.clone(),
         }
     }
 
@@ -148,6 +161,7 @@ impl ClusterMap {
             };
             loads.insert(*id, load);
         }
+        Disks::reported(&unfit.measured).describe(&mut loads);
 
         // Retired groups are about to be removed, so their replicas do not count.
         for (id, group) in &self.groups {

@@ -5,6 +5,7 @@
 
 use crate::placement::choose::zone_counts;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::shortage::DiskShortage;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,8 @@ pub struct Assessment {
     pub wanted: usize,
     /// The draining nodes, each with the number of replicas and primaries that it still has.
     pub draining: BTreeMap<NodeId, Draining>,
+    /// Why the cluster needs more disks.
+    pub disk_shortage: DiskShortage,
 }
 
 /// A learner that is replacing another replica.
@@ -56,6 +59,7 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
     let mut assessment = Assessment {
         zones: zones.len(),
         wanted: cluster_state.groups.values().map(|group| group.wanted).max().unwrap_or(0),
+        disk_shortage: DiskShortage::of(cluster_state),
         ..Assessment::default()
     };
     let drained = cluster_state.nodes.iter().filter(|(_, node)| node.draining);
@@ -101,16 +105,17 @@ pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -
     members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
 }
 
-/// Replicas that are not in sync, on nodes with a valid lease. A group that is not founded yet has none, because its
-/// replicas receive no data. They must not hold up rebuilds.
+/// Replicas that are not in sync, on nodes with a valid lease. A group has none before it is founded, or while all its
+/// members are dead. Its replicas then receive no data, and must not hold up other groups.
 pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
     let configuration = &group.configuration;
-    let is_founded = !group.is_unfounded();
+    let has_live_member = configuration.in_sync.iter().any(|member| cluster_state.is_alive(member.node));
+    let has_source = has_live_member && !group.is_unfounded();
     configuration
         .replicas
         .iter()
         .copied()
-        .filter(move |node| is_founded && !configuration.is_in_sync(*node) && cluster_state.is_alive(*node))
+        .filter(move |node| has_source && !configuration.is_in_sync(*node) && cluster_state.is_alive(*node))
 }
 
 /// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has

@@ -2,10 +2,10 @@
 //!
 //! A machine that has a replica of the group is never chosen.
 //!
-//! Placement prefers healthy nodes first, then zones with the fewest replicas of the group, then nodes with the fewest
-//! replicas overall. A rendezvous hash breaks ties, so that two groups that share one node do not always share their
-//! other nodes too. The first node in the resulting list becomes the primary. Placement gives this position to the
-//! chosen node with the fewest primaries. Replacement replicas use the same order of preference.
+//! Placement prefers healthy nodes first, then zones with the fewest replicas of the group, then disks that are not
+//! overfull, then nodes with the fewest replicas for their capacity. A rendezvous hash breaks ties, so that two groups
+//! that share one node do not always share their other nodes too. The chosen node with the fewest primaries comes first
+//! in the resulting list, and becomes the primary. Replacement replicas use the same order of preference.
 //!
 //! A group with a primary zone gets one replica and its first primary in that zone, if a healthy node is there.
 
@@ -21,13 +21,34 @@ pub struct Load {
     pub zone: Option<String>,
     /// The machine, if the node names one.
     pub machine: Option<String>,
-    /// Whether the node is dead or draining. Such a node is chosen only if no other is available.
+    /// Whether the node is dead, draining or full. Such a node is chosen only if no other is available.
     pub unfit: bool,
     /// Number of replicas on the node.
     pub replicas: usize,
     /// Number of groups whose primary is on this node. Includes new groups that list this node first, because the first
     /// replica becomes the primary.
     pub primaries: usize,
+    /// Nodes get replicas in proportion to this size.
+    pub capacity_bytes: u64,
+    /// Whether replicas take more than 80 % of the capacity of the node's disk.
+    pub is_overfull: bool,
+}
+
+impl Load {
+    /// Orders nodes by their replicas per capacity. The next replica counts half, as in Sainte-Laguë's method, which
+    /// favours neither large nor small disks.
+    fn density(&self) -> u128 {
+        self.per_capacity(2 * self.replicas + 1)
+    }
+
+    /// Whether this node is at most half a replica fuller than `other`.
+    pub(crate) fn is_as_empty_as(&self, other: &Self) -> bool {
+        self.per_capacity(2 * self.replicas) <= other.density() && (other.is_overfull || !self.is_overfull)
+    }
+
+    fn per_capacity(&self, count: usize) -> u128 {
+        ((count as u128) << u64::BITS) / u128::from(self.capacity_bytes.max(1))
+    }
 }
 
 /// Chooses `count` nodes for `group` and counts the new replicas in `loads`. Returns `None` if `loads` has fewer than
@@ -81,43 +102,54 @@ pub(crate) fn best_node(
     beside: &[NodeId],
     is_eligible: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let candidates = loads.iter().filter(|(node, _)| is_eligible(**node) && !shares_machine(loads, beside, **node));
+    let neighbours = Neighbours::new(primary_zone, loads, beside);
+    let candidates = loads.iter().filter(|(node, load)| is_eligible(**node) && !neighbours.share_machine_with(load));
     let best = candidates.min_by_key(|(node, load)| {
         // The tuple lists the preferences in their order. For each of them, lower is better.
-        let crowding = crowding(primary_zone, loads, beside, **node);
-        (load.unfit, crowding, load.replicas, load.primaries, rendezvous_hash(group, **node))
+        let crowding = neighbours.crowding(load);
+        (load.unfit, crowding, load.is_overfull, load.density(), load.primaries, rendezvous_hash(group, **node))
     });
     best.map(|(node, _)| *node)
 }
 
+/// The replicas of a group beside which another one is placed.
+pub(crate) struct Neighbours<'a> {
+    loads: Vec<&'a Load>,
+    /// The group's primary zone, if none of these replicas is in it.
+    missing_zone: Option<&'a str>,
+}
+
+impl<'a> Neighbours<'a> {
+    pub(crate) fn new(primary_zone: Option<&'a str>, loads: &'a BTreeMap<NodeId, Load>, nodes: &[NodeId]) -> Self {
+        let loads: Vec<&Load> = nodes.iter().filter_map(|node| loads.get(node)).collect();
+        let missing_zone = primary_zone.filter(|zone| loads.iter().all(|load| load.zone.as_deref() != Some(zone)));
+        Self { loads, missing_zone }
+    }
+
+    pub(crate) fn share_machine_with(&self, node: &Load) -> bool {
+        node.machine.is_some() && self.loads.iter().any(|other| other.machine == node.machine)
+    }
+
+    /// Measures how badly a replica on `node` would spread its group over the zones. 0 is best.
+    ///
+    /// Number of neighbours in the zone of `node`, plus 1 if none of all these nodes is in the primary zone. A node
+    /// without a zone counts as a zone of its own.
+    pub(crate) fn crowding(&self, node: &Load) -> usize {
+        let in_zone = self.loads.iter().filter(|other| node.zone.is_some() && other.zone == node.zone).count();
+        let lacks_primary_zone = self.missing_zone.is_some() && node.zone.as_deref() != self.missing_zone;
+        if lacks_primary_zone { in_zone + 1 } else { in_zone }
+    }
+}
+
 /// Whether `node` runs on the machine of one of the nodes in `beside`.
 pub(crate) fn shares_machine(loads: &BTreeMap<NodeId, Load>, beside: &[NodeId], node: NodeId) -> bool {
-    let machine = |node: &NodeId| loads.get(node)?.machine.as_deref();
-    machine(&node).is_some_and(|own| beside.iter().any(|other| machine(other) == Some(own)))
+    loads.get(&node).is_some_and(|load| Neighbours::new(None, loads, beside).share_machine_with(load))
 }
 
 /// Counts the distinct machines of some nodes. A node that names no machine has one of its own.
 pub fn count_machines<'a>(machines: impl IntoIterator<Item = Option<&'a str>>) -> usize {
     let mut seen = BTreeSet::new();
     machines.into_iter().filter(|machine| machine.is_none_or(|name| seen.insert(name))).count()
-}
-
-/// Measures how badly a replica on `node` would spread its group over the zones. 0 is best.
-///
-/// Number of nodes in `beside` that share the zone of `node`, plus 1 if none of all these nodes is in the primary zone.
-/// A node without a zone counts as a zone of its own.
-pub(crate) fn crowding(
-    primary_zone: Option<&str>,
-    loads: &BTreeMap<NodeId, Load>,
-    beside: &[NodeId],
-    node: NodeId,
-) -> usize {
-    let zone = |node: &NodeId| loads.get(node)?.zone.as_deref();
-    let own = zone(&node);
-    let lacks_primary_zone =
-        primary_zone.is_some() && own != primary_zone && beside.iter().all(|other| zone(other) != primary_zone);
-    let neighbours = beside.iter().filter(|other| own.is_some() && zone(other) == own).count();
-    if lacks_primary_zone { neighbours + 1 } else { neighbours }
 }
 
 /// Number of occurrences of each zone.

@@ -39,24 +39,61 @@ pub struct ClusterState {
 pub struct Measurements {
     /// Size and load of the groups. A missing group counts as empty and idle.
     pub groups: BTreeMap<GroupId, Usage>,
-    /// How many more bytes each node can store. A missing node counts as unlimited.
-    pub free_bytes: BTreeMap<NodeId, u64>,
+    /// The disk of each node. A missing node counts as unlimited.
+    pub disks: BTreeMap<NodeId, DiskReport>,
+}
+
+/// What a node reports about its disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskReport {
+    /// Equal for the nodes that share a file system.
+    pub id: String,
+    /// The free space above the node's reserve. 0 while the disk is full.
+    pub spare_bytes: u64,
+    /// The replicas of this node.
+    pub replicas: BTreeMap<GroupId, StoredReplica>,
+}
+
+impl DiskReport {
+    /// The size of all replicas of this node.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.replicas.values().map(|replica| replica.bytes).fold(0, u64::saturating_add)
+    }
+}
+
+/// A replica on a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredReplica {
+    /// Size of its state on the disk, with garbage.
+    pub bytes: u64,
+    /// Whether it was in sync at the time of the report. Otherwise it will grow to the size of its group.
+    pub is_member: bool,
 }
 
 /// Size and load of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Size of the keys and values of one replica.
+    /// Estimated size of a new copy on its disk.
     pub bytes: u64,
     /// The requests that all replicas serve together.
     pub rate: Rate,
 }
 
 impl Measurements {
-    /// Whether the node has space for a replica of the group. Requires twice the size, because compaction copies data.
-    pub(crate) fn fits(&self, group: GroupId, node: NodeId) -> bool {
-        let bytes = self.groups.get(&group).map_or(0, |usage| usage.bytes);
-        self.free_bytes.get(&node).is_none_or(|free| *free / 2 > bytes)
+    /// The space that a replica of the group needs.
+    pub(crate) fn bytes_of(&self, group: GroupId) -> u64 {
+        self.groups.get(&group).map_or(0, |usage| usage.bytes)
+    }
+
+    /// The space that a relocated replica needs in the long run. It collects as much garbage as on its old node.
+    pub(crate) fn relocated_bytes(&self, group: GroupId, from: NodeId) -> u64 {
+        self.bytes_of(group).max(self.replica(group, from).bytes)
+    }
+
+    /// What a node has stored of a group. The default if it has reported nothing.
+    pub(crate) fn replica(&self, group: GroupId, node: NodeId) -> StoredReplica {
+        self.disks.get(&node).and_then(|disk| disk.replicas.get(&group)).copied().unwrap_or_default()
     }
 }
 

@@ -12,7 +12,8 @@
 use crate::placement::assessment::{Rebuild, rebuilds_of};
 use crate::placement::balance::{Balancer, Shift};
 use crate::placement::cluster_state::ClusterState;
-use crate::placement::effect::{Effect, Reason, RebuildBlocked};
+use crate::placement::effect::{Effect, RebuildBlocked};
+use crate::placement::stalls::Stalls;
 use crate::placement::turn::Turn;
 use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +59,7 @@ pub struct Placement {
     /// The earliest time for the next transfer that balances the primaries.
     next_transfer: Mono,
     rebuild_blocked: Option<RebuildBlocked>,
+    stalls: Stalls,
     balancer: Balancer,
 }
 
@@ -78,6 +80,7 @@ impl Placement {
             transfers: BTreeMap::new(),
             next_transfer: Mono::default(),
             rebuild_blocked: None,
+            stalls: Stalls::default(),
             balancer: Balancer::default(),
         }
     }
@@ -107,11 +110,12 @@ impl Placement {
         self.observe_epochs(now, cluster_state);
         self.end_transfers(now, cluster_state);
         self.observe_rebuilds(now, cluster_state);
-        self.balancer.observe(now, cluster_state);
+        let stalled = self.stalls.observe(now, cluster_state);
+        self.balancer.observe(now, cluster_state, &stalled);
 
         // A step changes each group at most once, so repairs come before balancing.
         let relocations = self.balancer.relocations.clone();
-        let mut turn = Turn::new(self.lost_nodes(now, cluster_state), relocations, cluster_state);
+        let mut turn = Turn::new(self.lost_nodes(now, cluster_state), stalled, relocations, cluster_state);
         turn.release(effects);
         turn.remove(effects);
         self.rebuild(now, &mut turn, effects);
@@ -213,18 +217,21 @@ impl Placement {
 
     /// How many more rebuilds or relocations may start.
     fn rebuild_capacity(&self, now: Mono, turn: &Turn) -> usize {
-        let counts = |since: &&Mono| now.since(**since) < REBUILD_COUNTS_FOR;
-        let running = self.rebuilding_since.values().filter(counts).count();
-        turn.cluster_state.settings.rebuilds.saturating_sub(running)
+        let recent = self.rebuilding_since.iter().filter(|(_, since)| now.since(**since) < REBUILD_COUNTS_FOR);
+        let running = recent.filter(|(rebuild, _)| !turn.stalled.contains(rebuild)).count();
+        turn.cluster_state.settings.rebuilds.saturating_sub(running + turn.added_learners)
     }
 
     /// Adds the learners of new relocations. [`Turn::remove`] later removes the replicas that they replace.
     fn relocate(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
-        let may_start = self.is_cooled_down(now, turn) && self.transfers.is_empty();
-        let max_starts = if may_start { self.rebuild_capacity(now, turn) } else { 0 };
-        for shift in self.balancer.relocate(now, turn.cluster_state, &turn.changed_groups, max_starts) {
-            turn.add(shift.group, shift.to, Reason::Rebalance, effects);
+        if turn.is_repair_waiting {
+            return self.balancer.cancel_copies(turn.cluster_state);
         }
+
+        let is_outage = matches!(self.rebuild_blocked, Some(RebuildBlocked::TooManyGone { .. }));
+        let may_start = !is_outage && self.is_cooled_down(now, turn) && self.transfers.is_empty();
+        let max_starts = if may_start { self.rebuild_capacity(now, turn) } else { 0 };
+        self.balancer.relocate(now, turn, max_starts, effects);
     }
 
     /// Whether `failover_cooldown` has passed since the last failover of any group.
@@ -283,9 +290,8 @@ impl Placement {
         effects.push(Effect::HandOver { group, from, to });
     }
 
-    /// Whether placement may transfer a primary to balance the load. There must be no recent failover, no
-    /// under-replicated group and no change in this step. Also, `rebalance_interval` must have passed since the last
-    /// transfer.
+    /// Whether placement may transfer a primary to balance the load. There must be no recent failover, and the step
+    /// must be [quiet](Turn::is_quiet). Also, `rebalance_interval` must have passed since the last transfer.
     fn may_balance(&self, now: Mono, turn: &Turn) -> bool {
         let enabled = !turn.cluster_state.settings.rebalance_interval.is_zero();
         enabled && self.is_cooled_down(now, turn) && turn.is_quiet() && now >= self.next_transfer

@@ -1,6 +1,7 @@
 //! Scenarios in which nodes die, return and drain, one per test. One more test runs random scenarios.
 
 mod balancing;
+mod disks;
 mod leaderless;
 mod machines;
 mod primary_zone;

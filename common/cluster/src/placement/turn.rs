@@ -8,14 +8,18 @@
 //! 1. [`Turn::rebuild`] adds a **learner** on another node. It catches up, and becomes a **member** of the in-sync set.
 //! 2. [`Turn::remove`] removes the old replica, because the group now has more than the `wanted` number.
 //! 3. [`Turn::release`] lets the old node delete its data.
+//!
+//! The same steps replace a **stalled** learner, which makes no progress on a disk that lacks room.
 
 mod removal;
 
-use crate::placement::assessment::{learners, living_members};
+use crate::placement::assessment::{Rebuild, learners, living_members};
 use crate::placement::balance::Shift;
-use crate::placement::choose::{Load, best_node, crowding};
+use crate::placement::choose::{Load, Neighbours, best_node};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason, RebuildBlocked};
+use crate::space::Fit;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +34,20 @@ pub(crate) struct Turn<'a> {
     lost: BTreeSet<NodeId>,
     /// Nodes that must give up all their replicas, because they are lost or draining.
     leaving: BTreeSet<NodeId>,
+    /// The learners that must be replaced, because their disks lack room.
+    pub(crate) stalled: BTreeSet<Rebuild>,
+    /// The nodes with active learners, including those of this step. A node receives one replica at a time.
+    pub(crate) receiving: BTreeSet<NodeId>,
+    /// Number of learners that this step has added.
+    pub(crate) added_learners: usize,
+    /// Whether a group that lacks a replica waits for the end of other copies.
+    pub(crate) is_repair_waiting: bool,
+    /// The disks, including the learners of this step.
+    pub(crate) disks: Disks<'a>,
     /// The relocations in progress. The balancer owns them.
     relocations: BTreeMap<GroupId, Shift>,
     /// The load of each node, including the rebuilds that this step has started.
-    loads: BTreeMap<NodeId, Load>,
+    pub(crate) loads: BTreeMap<NodeId, Load>,
     /// Groups that this step already changes. Further changes to them wait for the next step.
     pub(crate) changed_groups: BTreeSet<GroupId>,
 }
@@ -41,17 +55,37 @@ pub(crate) struct Turn<'a> {
 impl<'a> Turn<'a> {
     pub(crate) fn new(
         lost: BTreeSet<NodeId>,
+        stalled: BTreeSet<Rebuild>,
         relocations: BTreeMap<GroupId, Shift>,
         cluster_state: &'a ClusterState,
     ) -> Self {
         let nodes = cluster_state.nodes.keys().copied();
         let leaving = nodes.filter(|node| lost.contains(node) || cluster_state.is_draining(*node));
+
+        let mut receiving = BTreeSet::new();
+        for (id, group) in &cluster_state.groups {
+            let is_active = |node: &NodeId| !stalled.contains(&Rebuild { group: *id, node: *node });
+            receiving.extend(learners(cluster_state, group).filter(is_active));
+        }
+
+        let mut disks = Disks::expected(cluster_state);
+        for shift in relocations.values() {
+            disks.remove_replica(shift.group, shift.from);
+        }
+        let mut loads = cluster_state.loads();
+        disks.describe(&mut loads);
+
         Self {
             cluster_state,
+            stalled,
+            receiving,
+            added_learners: 0,
+            is_repair_waiting: false,
+            disks,
             leaving: leaving.collect(),
             lost,
             relocations,
-            loads: cluster_state.loads(),
+            loads,
             changed_groups: BTreeSet::new(),
         }
     }
@@ -75,8 +109,15 @@ impl<'a> Turn<'a> {
         });
     }
 
-    /// Adds a learner to a group.
+    /// Adds a learner to a group. The later decisions of this step take it into account.
     pub(crate) fn add(&mut self, id: GroupId, node: NodeId, reason: Reason, effects: &mut Vec<Effect>) {
+        self.added_learners += 1;
+        self.receiving.insert(node);
+        self.disks.add_replica(id, node);
+        if let Some(load) = self.loads.get_mut(&node) {
+            load.replicas += 1;
+        }
+
         let group = &self.cluster_state.groups[&id];
         let with_learner = |nodes: &[NodeId]| nodes.iter().copied().chain([node]).collect();
         self.place(id, with_learner(&group.placed), with_learner(&group.configuration.replicas), reason, effects);
@@ -143,51 +184,69 @@ impl<'a> Turn<'a> {
     /// `max_starts` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which
     /// no suitable node is left.
     pub(crate) fn rebuild(&mut self, mut max_starts: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
-        let cluster_state = self.cluster_state;
-
-        // A node receives only one replica at a time.
-        let mut receiving: BTreeSet<NodeId> =
-            cluster_state.groups.values().flat_map(|group| learners(cluster_state, group)).collect();
-
         let mut without_node = Vec::new();
         for (living, id) in self.groups_to_rebuild() {
-            // Find the best node as if none were busy. This also runs at the limit, to report the groups without a
-            // node.
-            let group = &cluster_state.groups[&id];
-            let staying: Vec<NodeId> = self.staying_replicas(group).collect();
-            let primary_zone = group.primary_zone.as_deref();
-            let is_eligible =
-                |node: NodeId| cluster_state.is_alive(node) && !self.leaving.contains(&node) && !group.involves(node);
-            let Some(ideal) = best_node(id, primary_zone, &self.loads, &staying, is_eligible) else {
+            // This also runs at the limit, to report the groups without a node.
+            let is_urgent = living < self.cluster_state.groups[&id].wanted;
+            let Some(fit) = self.best_possible_fit(id, is_urgent) else {
                 without_node.push(id);
                 continue;
             };
-            if max_starts == 0 {
-                continue;
+            if max_starts > 0
+                && let Some(node) = self.choose_learner(id, fit, is_urgent)
+            {
+                max_starts -= 1;
+                self.add(id, node, Reason::Rebuild, effects);
+            } else if is_urgent {
+                self.is_repair_waiting = true;
             }
-
-            // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
-            // replica, the group waits for one of them. A drain is not urgent, so it also waits for an emptiest node.
-            let is_urgent = living < group.wanted;
-            let least_crowding = crowding(primary_zone, &self.loads, &staying, ideal);
-            let can_start = |node| {
-                let is_in_best_zone = crowding(primary_zone, &self.loads, &staying, node) == least_crowding;
-                let is_emptiest = self.loads[&node].replicas == self.loads[&ideal].replicas;
-                is_eligible(node) && !receiving.contains(&node) && is_in_best_zone && (is_urgent || is_emptiest)
-            };
-            let Some(node) = best_node(id, primary_zone, &self.loads, &staying, can_start) else {
-                continue;
-            };
-
-            // Record the start, so that the remaining groups of this step take it into account.
-            max_starts -= 1;
-            receiving.insert(node);
-            if let Some(load) = self.loads.get_mut(&node) {
-                load.replicas += 1;
-            }
-            self.add(id, node, Reason::Rebuild, effects);
         }
         without_node
+    }
+
+    /// Whether a node could take a replica of the group with this fit, if it were not busy.
+    fn is_eligible(&self, id: GroupId, node: NodeId, fit: Fit) -> bool {
+        let stays = self.cluster_state.is_alive(node) && !self.leaving.contains(&node);
+        let bytes = self.cluster_state.measured.bytes_of(id);
+        stays && !self.cluster_state.groups[&id].involves(node) && self.disks.of(node).fit(bytes) >= fit
+    }
+
+    /// Returns how well a new replica of the group can fit, or `None` if no node can take it. A tight fit suffices
+    /// only for a group that lacks a replica, and has no active learner.
+    fn best_possible_fit(&self, id: GroupId, is_urgent: bool) -> Option<Fit> {
+        let group = &self.cluster_state.groups[&id];
+        let staying: Vec<NodeId> = self.staying_replicas(id, group).collect();
+        let neighbours = Neighbours::new(None, &self.loads, &staying);
+        let has_node = |fit| {
+            self.loads
+                .iter()
+                .any(|(node, load)| !neighbours.share_machine_with(load) && self.is_eligible(id, *node, fit))
+        };
+
+        if has_node(Fit::Ample) {
+            return Some(Fit::Ample);
+        }
+        let may_be_tight = is_urgent && learners(self.cluster_state, group).all(|node| self.is_stalled(id, node));
+        (may_be_tight && has_node(Fit::Tight)).then_some(Fit::Tight)
+    }
+
+    /// Returns the node for a new replica, or `None` if the group should wait for a node that is busy.
+    fn choose_learner(&self, id: GroupId, fit: Fit, is_urgent: bool) -> Option<NodeId> {
+        let group = &self.cluster_state.groups[&id];
+        let staying: Vec<NodeId> = self.staying_replicas(id, group).collect();
+        let primary_zone = group.primary_zone.as_deref();
+        let ideal = best_node(id, primary_zone, &self.loads, &staying, |node| self.is_eligible(id, node, fit))?;
+        let ideal = &self.loads[&ideal];
+
+        // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
+        // replica, the group waits for one of them. A drain is not urgent, so it also waits for an emptiest node.
+        let neighbours = Neighbours::new(primary_zone, &self.loads, &staying);
+        best_node(id, primary_zone, &self.loads, &staying, |node| {
+            let load = &self.loads[&node];
+            let is_in_best_zone = neighbours.crowding(load) == neighbours.crowding(ideal);
+            let is_good_enough = is_in_best_zone && (is_urgent || load.is_as_empty_as(ideal));
+            is_good_enough && !self.receiving.contains(&node) && self.is_eligible(id, node, fit)
+        })
     }
 
     /// Returns the groups that need and can take another replica, with their numbers of live members, fewest first.
@@ -195,7 +254,7 @@ impl<'a> Turn<'a> {
         let mut groups = Vec::new();
         for (id, group) in &self.cluster_state.groups {
             let can_grow = group.configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX;
-            if self.needs_replica(group) && can_grow && !self.changed_groups.contains(id) {
+            if self.needs_replica(*id, group) && can_grow && !self.changed_groups.contains(id) {
                 groups.push((living_members(self.cluster_state, group).count(), *id));
             }
         }
@@ -204,9 +263,13 @@ impl<'a> Turn<'a> {
     }
 
     /// Replicas that stay in the group, including those on nodes that have had no lease for less than `rebuild_after`.
-    fn staying_replicas(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
-        let replicas = group.configuration.replicas.iter().copied();
+    fn staying_replicas(&self, id: GroupId, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+        let replicas = group.configuration.replicas.iter().copied().filter(move |node| !self.is_stalled(id, *node));
         replicas.filter(|node| !self.leaving.contains(node) || self.is_reached_by_primary(group, *node))
+    }
+
+    fn is_stalled(&self, group: GroupId, node: NodeId) -> bool {
+        self.stalled.contains(&Rebuild { group, node })
     }
 
     /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
@@ -224,7 +287,7 @@ impl<'a> Turn<'a> {
     ///
     /// Two kinds of groups need the new replica to elect a primary: one that too few replicas could found, and one
     /// whose only live member stays below `min_in_sync`.
-    fn needs_replica(&self, group: &GroupEntry) -> bool {
+    fn needs_replica(&self, id: GroupId, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
         let members: Vec<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();
 
@@ -239,15 +302,14 @@ impl<'a> Turn<'a> {
         let has_source = has_working_primary || members_have_all_writes || could_elect;
 
         // Replicas that share a machine count as one.
-        has_source && self.cluster_state.machines(self.staying_replicas(group)) < group.wanted
+        has_source && self.cluster_state.machines(self.staying_replicas(id, group)) < group.wanted
     }
 
-    /// Whether no group is under-replicated and this step changes no group.
+    /// Whether this step changes no group, and no node with replicas is away for less than `rebuild_after`. The return
+    /// of such a node would undo a transfer for balance.
     pub(crate) fn is_quiet(&self) -> bool {
-        let is_complete = |group: &GroupEntry| {
-            living_members(self.cluster_state, group).count() >= group.wanted.min(group.configuration.replicas.len())
-        };
-        self.changed_groups.is_empty() && self.cluster_state.groups.values().all(is_complete)
+        let is_awaited = |node: &NodeId| !self.cluster_state.is_alive(*node) && !self.leaving.contains(node);
+        self.changed_groups.is_empty() && !self.loads.iter().any(|(node, load)| load.replicas > 0 && is_awaited(node))
     }
 
     fn primaries_on(&self, node: NodeId) -> usize {

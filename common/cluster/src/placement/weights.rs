@@ -1,18 +1,20 @@
 //! How much a group weighs on its nodes, and whether shifting it to another node improves the balance.
 //!
-//! ```text
-//! replica = 1 + 4 * size / mean size + 4 * load / mean load
-//! primary = 1                        + 4 * load / mean load
-//! ```
+//! | weight of | space | load |
+//! | --- | --- | --- |
+//! | a replica | `1 + 4 * size / mean size` | `4 * load / mean load` |
+//! | a primary | | `1 + 4 * load / mean load` |
 //!
-//! An average replica thus weighs 9, and an empty, idle one 1. The code counts in thousandths.
+//! The code counts in thousandths. The two parts have separate totals, so that a node's low load does not excuse its
+//! full disk. Replicas are spread in proportion to the capacities of the nodes, and primaries equally.
 //!
-//! Every shift that [`Totals::gain`] accepts lowers the sum of the squares of the nodes' totals. With constant
-//! weights, balancing therefore ends and never returns to an earlier state.
+//! Every shift that [`Weight::gain`] accepts lowers the sum of `total² / capacity` over all nodes and both parts. With
+//! constant weights, balancing therefore ends and never returns to an earlier state.
 
 use crate::placement::cluster_state::{ClusterState, Usage};
+use crate::placement::disks::{Disks, counted_capacities};
 use fulcrum_types::{GroupId, Mono, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Weight of an empty, idle replica.
@@ -21,6 +23,10 @@ const UNIT: i64 = 1000;
 const MEAN_WEIGHT: u128 = 4000;
 /// Lower bound for the mean size, so that differences between small groups cause no changes.
 const MEAN_BYTES_MIN: u64 = 256 << 20;
+/// On small disks, that bound is the mean capacity divided by this number.
+const SMALL_GROUPS_PER_DISK: u128 = 64;
+/// A change of a capacity counts as noise up to this percentage. Logs and garbage take a varying part of a disk.
+const CAPACITY_NOISE: u64 = 10;
 /// Lower bound for the mean load, in requests per second.
 const MEAN_LOAD_MIN: u64 = 400;
 /// This many bytes of traffic count as one request.
@@ -35,9 +41,43 @@ const LOAD_RECOVERS_AFTER: Duration = Duration::from_secs(90);
 /// The weight of a replica or a primary role, or a sum of such weights.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Weight {
-    value: i64,
-    /// The part of `value` that may be noise. It provides the hysteresis.
-    noise: i64,
+    space: Part,
+    load: Part,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Part {
+    value: f64,
+    /// The share of `value` that may be noise. It provides the hysteresis.
+    noise: f64,
+}
+
+impl Part {
+    fn new(constant: i64, measured: i64, noise_percent: i64) -> Self {
+        Self { value: (constant + measured) as f64, noise: (measured * noise_percent / 100) as f64 }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.value += other.value;
+        self.noise += other.noise;
+    }
+}
+
+impl Weight {
+    /// How much the balance improves if this weight shifts between two nodes. `None` unless the improvement exceeds
+    /// the noise of `from` and half a unit.
+    pub(crate) fn gain(&self, from: &Total, to: &Total) -> Option<i64> {
+        let mut gain = 0.0;
+        let mut threshold = 0.0;
+        for (part, source, target) in
+            [(self.space, from.sum.space, to.sum.space), (self.load, from.sum.load, to.sum.load)]
+        {
+            let half = part.value / 2.0;
+            gain += part.value * ((source.value - half) * from.scale - (target.value + half) * to.scale);
+            threshold += part.value * ((source.noise - part.noise) * from.scale + (UNIT / 2) as f64);
+        }
+        (gain >= threshold).then_some(gain as i64)
+    }
 }
 
 /// The sustained size and load of each group: the lowest measurements of the last complete period of `rebalance_after`.
@@ -53,6 +93,10 @@ pub(crate) struct Weights {
     last_surplus: BTreeMap<GroupId, Mono>,
     /// The weights of each group's size and load.
     relative: BTreeMap<GroupId, RelativeUsage>,
+    /// The highest capacity of each node in the current period, in bytes.
+    highest_capacities: BTreeMap<NodeId, u64>,
+    /// The capacities without their noise.
+    capacities: BTreeMap<NodeId, u64>,
 }
 
 /// The size and load of a group, on a scale on which the mean of all groups is [`MEAN_WEIGHT`].
@@ -90,34 +134,67 @@ impl Weights {
             lowest.rate.bytes = lowest.rate.bytes.min(usage.rate.bytes);
         }
 
-        // End the period.
+        self.capacities.retain(|node, _| cluster_state.measured.disks.contains_key(node));
+        for (node, bytes) in Disks::reported(&cluster_state.measured).capacities() {
+            self.capacities.entry(node).or_insert(bytes);
+            let highest = self.highest_capacities.entry(node).or_default();
+            *highest = bytes.max(*highest);
+        }
+
         let period_start = *self.period_start.get_or_insert(now);
         if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
-            self.sustained = std::mem::take(&mut self.lowest);
-            self.relative = relative_to_mean(&self.sustained);
+            self.end_period();
         }
+    }
+
+    fn end_period(&mut self) {
+        for (node, bytes) in std::mem::take(&mut self.highest_capacities) {
+            if let Some(known) = self.capacities.get_mut(&node)
+                && known.abs_diff(bytes) > *known / 100 * CAPACITY_NOISE
+            {
+                *known = bytes;
+            }
+        }
+
+        let mut mean_bytes_min = u128::from(MEAN_BYTES_MIN);
+        if !self.capacities.is_empty() {
+            mean_bytes_min = (mean(self.capacities.values().copied()) / SMALL_GROUPS_PER_DISK).clamp(1, mean_bytes_min);
+        }
+        self.sustained = std::mem::take(&mut self.lowest);
+        self.relative = relative_to_mean(&self.sustained, mean_bytes_min);
     }
 
     /// The weight of one replica of the group.
     pub(crate) fn of_replica(&self, group: GroupId) -> Weight {
         let usage = self.relative.get(&group).copied().unwrap_or_default();
-        weight(usage.bytes, usage.load)
+        Weight { space: Part::new(UNIT, usage.bytes, BYTES_NOISE), load: Part::new(0, usage.load, LOAD_NOISE) }
     }
 
     /// The weight of the group's primary role. It moves no data, so only the load counts.
     pub(crate) fn of_primary(&self, group: GroupId) -> Weight {
-        weight(0, self.relative.get(&group).map_or(0, |usage| usage.load))
+        let load = self.relative.get(&group).map_or(0, |usage| usage.load);
+        Weight { space: Part::default(), load: Part::new(UNIT, load, LOAD_NOISE) }
+    }
+
+    /// Returns empty totals that compare `nodes` in proportion to their capacities.
+    pub(crate) fn totals_by_capacity(&self, cluster_state: &ClusterState, nodes: &BTreeSet<NodeId>) -> Totals {
+        let mut stored_bytes: u64 = 0;
+        for (id, usage) in &self.sustained {
+            let replicas = cluster_state.groups.get(id).map_or(0, |group| group.wanted as u64);
+            stored_bytes = stored_bytes.saturating_add(usage.bytes.saturating_mul(replicas));
+        }
+
+        let counted = counted_capacities(nodes.iter().copied(), &self.capacities, stored_bytes);
+        let mean_bytes = mean(counted.values().copied()) as f64;
+        let empty = |bytes: u64| Total { scale: mean_bytes / bytes as f64, ..Total::default() };
+        Totals(counted.into_iter().map(|(node, bytes)| (node, empty(bytes))).collect())
     }
 }
 
-fn weight(bytes: i64, load: i64) -> Weight {
-    Weight { value: UNIT + bytes + load, noise: (bytes * BYTES_NOISE + load * LOAD_NOISE) / 100 }
-}
-
 /// Compares the usage of each group with the mean of all groups.
-fn relative_to_mean(groups: &BTreeMap<GroupId, Usage>) -> BTreeMap<GroupId, RelativeUsage> {
-    let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(MEAN_BYTES_MIN.into());
+fn relative_to_mean(groups: &BTreeMap<GroupId, Usage>, mean_bytes_min: u128) -> BTreeMap<GroupId, RelativeUsage> {
+    let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(mean_bytes_min);
     let mean_load = mean(groups.values().map(load_of)).max(MEAN_LOAD_MIN.into());
     let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(0);
 
@@ -141,31 +218,32 @@ fn mean(values: impl ExactSizeIterator<Item = u64>) -> u128 {
     values.map(u128::from).sum::<u128>() / count
 }
 
-/// The sum of the weights on each node.
+/// The sum of the weights on a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Total {
+    sum: Weight,
+    /// The mean capacity divided by that of the node.
+    scale: f64,
+}
+
+impl Default for Total {
+    fn default() -> Self {
+        Self { sum: Weight::default(), scale: 1.0 }
+    }
+}
+
+/// The total of each node. By default, all nodes count as equal.
 #[derive(Debug, Default)]
-pub(crate) struct Totals(BTreeMap<NodeId, Weight>);
+pub(crate) struct Totals(BTreeMap<NodeId, Total>);
 
 impl Totals {
     pub(crate) fn add(&mut self, node: NodeId, weight: Weight) {
-        let total = self.0.entry(node).or_default();
-        total.value += weight.value;
-        total.noise += weight.noise;
+        let sum = &mut self.0.entry(node).or_default().sum;
+        sum.space.add(weight.space);
+        sum.load.add(weight.load);
     }
 
-    /// The node with the lowest total.
-    pub(crate) fn lightest(&self, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-        nodes.min_by_key(|node| self.0.get(node).map_or(0, |total| total.value))
-    }
-
-    /// How much the balance improves if `weight` shifts between two nodes. `None` unless `from`, without `weight` and
-    /// without its noise, still outweighs `to` by half a unit.
-    pub(crate) fn gain(&self, weight: Weight, from: NodeId, to: NodeId) -> Option<i64> {
-        let total = |node| self.0.get(&node).copied().unwrap_or_default();
-        let excess = total(from).value - weight.value - total(to).value;
-        let noise = total(from).noise - weight.noise;
-        if excess - noise < UNIT / 2 {
-            return None;
-        }
-        Some(excess.saturating_mul(weight.value))
+    pub(crate) fn of(&self, node: NodeId) -> Total {
+        self.0.get(&node).copied().unwrap_or_default()
     }
 }

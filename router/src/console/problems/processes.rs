@@ -51,6 +51,15 @@ fn stalled_disk(node: &Node) -> Problem {
     Problem::new("fsync-slow", Critical, what, "The node stops serving as a primary.")
 }
 
+/// A lack of space that placement cannot resolve.
+pub(super) fn disk_shortage(view: &View<'_>) -> Option<Problem> {
+    if !view.snapshot.needs_disks {
+        return None;
+    }
+    let effect = "Replicas that must move find no room. Start more nodes, or enlarge the disks.";
+    Some(Problem::new("needs-disks", Warning, "The cluster needs more disks.", effect).runbook("disk-almost-full"))
+}
+
 /// One problem for all disks that are almost full. The lab's nodes keep a few megabytes on the disk of a workstation,
 /// so the free share of that disk says nothing about them.
 pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {

@@ -157,6 +157,7 @@ fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
 fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     let mut snapshot = Recording::healthy().snapshot();
     snapshot.metadata_rollback = Some("restored".to_owned());
+    snapshot.needs_disks = true;
     let node = &mut snapshot.nodes[1].status;
     (node.disk_healthy, node.invalid_aborts) = (Some(false), 1);
     node.disk = Some(fulcrum_api::wire::v1::DiskSpace { free_bytes: 14, size_bytes: 100 });
@@ -167,8 +168,8 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     let outcomes = Outcomes { requests: 100, errors: [("deadline".to_owned(), 2)].into(), within_goal: 85 };
     traffic.outcomes.insert("orders".to_owned(), outcomes);
     let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
-    let warnings = "disk-almost-full request-errors latency-budget-burns certificate-expires connections-full \
-                    connections-refused calls-rejected";
+    let warnings = "needs-disks disk-almost-full request-errors latency-budget-burns certificate-expires \
+                    connections-full connections-refused calls-rejected";
     assert_eq!(ids(&snapshot).join(" "), format!("{critical} {warnings}"));
 }
 

@@ -15,10 +15,8 @@
 use super::Node;
 use super::hosted::HostedReplica;
 use super::snapshot_admission::ADMIT_TIGHT_AFTER;
+use fulcrum_cluster::space::{self, Fit};
 use fulcrum_types::{GroupId, Now};
-
-/// The headroom is the spare space divided by this number.
-const HEADROOM_DIVISOR: u64 = 4;
 
 /// The space for the copies of this node.
 #[derive(Default)]
@@ -45,8 +43,8 @@ impl CopyAdmission {
     fn admit(&mut self, copies: &[PendingCopy], spare_bytes: u64) -> usize {
         // The headroom grows again when the disk has more space than all copies need.
         let surplus_bytes = copies.iter().fold(spare_bytes, |left, copy| left.saturating_sub(copy.growth_bytes));
-        let headroom_bytes = self.headroom_bytes.get_or_insert(spare_bytes / HEADROOM_DIVISOR);
-        *headroom_bytes = (*headroom_bytes).max(surplus_bytes / HEADROOM_DIVISOR);
+        let headroom_bytes = self.headroom_bytes.get_or_insert(space::headroom_bytes(spare_bytes));
+        *headroom_bytes = (*headroom_bytes).max(space::headroom_bytes(surplus_bytes));
         let room_bytes = spare_bytes.saturating_sub(*headroom_bytes);
 
         self.reserved_bytes = 0;
@@ -104,11 +102,11 @@ impl Node {
         if self.snapshots.note_shortage(now.mono, spare_bytes) < ADMIT_TIGHT_AFTER {
             return;
         }
-        if copy.growth_bytes >= spare_bytes {
+        if Fit::of(copy.growth_bytes, spare_bytes) == Fit::None {
             return self.report_shortage(now.mono, copy.group, copy.growth_bytes);
         }
 
-        self.copies.headroom_bytes = Some((spare_bytes - copy.growth_bytes) / HEADROOM_DIVISOR);
+        self.copies.headroom_bytes = Some(space::headroom_bytes(spare_bytes - copy.growth_bytes));
         self.snapshots.end_shortage();
     }
 }

@@ -5,9 +5,8 @@
 //!
 //! | situation | the node |
 //! | --- | --- |
-//! | the running snapshots and the new one take half of the spare space | admits it |
-//! | none is running, and the new one takes three quarters | admits it |
-//! | otherwise, and the spare space has not grown for 3 s | asks the replica to delete its old state, if that helps |
+//! | the running snapshots and the new one have [ample room](Fit::Ample) | admits it |
+//! | none is running, and the spare space has not grown for 3 s | asks the replica to delete its old state, if that helps |
 //! | the same for 10 s | admits the snapshot if it fits at all, or reports that it waits |
 //! | the same, and a damaged replica would have room without its state | [rebuilds](super::damage) that replica |
 //! | an offer waits, and a running snapshot has received no new chunk for 15 s | abandons that snapshot |
@@ -18,6 +17,8 @@
 
 use super::Node;
 use crate::event::Observation;
+use fulcrum_cluster::placement::STALLED_AFTER;
+use fulcrum_cluster::space::Fit;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, TransferId};
 use fulcrum_storage::Fullness;
@@ -35,6 +36,11 @@ const PAUSE_AFTER_STALL: Duration = Duration::from_secs(15);
 const SHORTAGE_LIFETIME: Duration = Duration::from_secs(5);
 /// The node reports a shortage at most this often.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+const _: () = assert!(
+    2 * ADMIT_TIGHT_AFTER.as_millis() < STALLED_AFTER.as_millis(),
+    "a tight snapshot must begin before placement replaces its learner"
+);
 
 /// The snapshots that this node receives.
 #[derive(Default)]
@@ -140,11 +146,9 @@ impl Node {
         let bytes = abandoned.map_or(offer.bytes, |abandoned| abandoned.expected_bytes(offer.bytes));
         let spare_bytes = self.context.io.store.spare_bytes();
         let reserved_bytes = self.snapshots.reserved_bytes().saturating_add(self.copies.reserved_bytes());
-        let is_admitted = if self.snapshots.is_idle() && reserved_bytes == 0 {
-            bytes <= spare_bytes / 4 * 3 || self.resolve_shortage(now, from, group, message, bytes)
-        } else {
-            reserved_bytes.saturating_add(bytes) <= spare_bytes / 2
-        };
+        let has_room = Fit::of(reserved_bytes.saturating_add(bytes), spare_bytes) == Fit::Ample;
+        let is_alone = self.snapshots.is_idle() && reserved_bytes == 0;
+        let is_admitted = has_room || (is_alone && self.resolve_shortage(now, from, group, message, bytes));
         if !is_admitted {
             self.context.io.store.want_space();
             self.abandon_stalled_snapshots(now);
@@ -191,13 +195,13 @@ impl Node {
     fn resolve_shortage(&mut self, now: Now, from: NodeId, group: GroupId, message: &Message, bytes: u64) -> bool {
         let spare_bytes = self.context.io.store.spare_bytes();
         let waited = self.snapshots.note_shortage(now.mono, spare_bytes);
-        if waited >= ADMIT_TIGHT_AFTER && bytes <= spare_bytes {
+        if waited >= ADMIT_TIGHT_AFTER && Fit::of(bytes, spare_bytes) >= Fit::Tight {
             return true;
         }
 
         let old_bytes = self.context.io.store.state_bytes(group);
         let may_delete = !self.damaged.contains_key(&group) || self.has_intact_peer(now.mono, group);
-        let should_delete = may_delete && bytes <= spare_bytes.saturating_add(old_bytes);
+        let should_delete = may_delete && Fit::of(bytes, spare_bytes.saturating_add(old_bytes)) >= Fit::Tight;
         if waited >= DELETE_STATE_AFTER && should_delete {
             self.make_room(now, from, group, message.clone());
         }

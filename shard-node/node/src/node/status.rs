@@ -87,6 +87,19 @@ impl Node {
         }
     }
 
+    /// The free space above the reserve, in bytes. 0 while the disk is full.
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.context.io.store.spare_bytes()
+    }
+
+    /// The size of each replica's state on the disk, in bytes. It includes garbage.
+    #[must_use]
+    pub fn replica_bytes(&self) -> BTreeMap<GroupId, u64> {
+        let groups = self.replicas.keys().chain(self.stopped.keys());
+        groups.map(|group| (*group, self.context.io.store.state_bytes(*group))).collect()
+    }
+
     /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
     /// staleness bounds matter.
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {

@@ -18,6 +18,8 @@ fulcrum_server::declare_metrics! {
         rebuild_blocked: IntGauge =
             "1 while groups are under-replicated and cannot be rebuilt. The log gives the reason.",
         unbalanced: IntGauge = "1 while relocating replicas would even out the nodes or widen the spread over zones.",
+        needs_disks: IntGauge =
+            "1 while no relocation can bring a disk below 80 %, or no disk has room for a replica that must be replaced.",
         metadata_used_bytes: IntGauge = "Size of etcd's database, including its history.",
         metadata_quota_bytes: IntGauge = "Size at which etcd rejects writes.",
         rebuilds_done_total: IntCounterVec = "Rebuilt replicas that joined the in-sync set.",
@@ -40,6 +42,7 @@ impl PlacementMetrics {
             &self.draining_nodes,
             &self.rebuild_blocked,
             &self.unbalanced,
+            &self.needs_disks,
             &self.metadata_used_bytes,
             &self.metadata_quota_bytes,
         ];
@@ -58,6 +61,7 @@ impl PlacementMetrics {
         let draining = assessment.draining.values().filter(|left| left.replicas > 0);
         self.draining_nodes.set(gauge(draining.count()));
 
+        self.needs_disks.set(i64::from(!assessment.disk_shortage.is_empty()));
         self.rebuild_blocked.set(i64::from(placement.rebuild_blocked().is_some()));
         self.unbalanced.set(i64::from(placement.is_unbalanced()));
         let rebuilt = self.rebuilds_done_total.with_label_values(NO_LABELS);

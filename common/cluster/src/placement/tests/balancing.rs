@@ -2,8 +2,8 @@
 
 use super::KINDS;
 use super::world::World;
-use crate::placement::{Effect, Placement, Reason, Usage, assess};
-use fulcrum_types::{GroupId, NodeId, Rate, splitmix};
+use crate::placement::{DiskReport, Effect, Placement, Reason, Usage, assess};
+use fulcrum_types::{GroupId, Member, NodeId, Rate, splitmix};
 use std::time::Duration;
 
 const GIB: u64 = 1 << 30;
@@ -112,15 +112,11 @@ fn primaries_follow_a_lasting_load_but_not_a_burst() {
 
 #[test]
 fn replicas_stay_while_balancing_is_off_or_unsafe() {
-    let obstacles: [fn(&mut World); 5] = [
+    let obstacles: [fn(&mut World); 4] = [
         |world| world.cluster_state.settings.rebalance_after = Duration::ZERO,
         |world| world.cluster_state.settings.rebalance_interval = Duration::ZERO,
         |world| world.cluster_state.groups.values_mut().for_each(|g| g.moving = true),
-        |world| _ = world.cluster_state.measured.free_bytes.insert(NodeId(5), 0),
-        |world| {
-            world.cluster_state.settings.rebuild_after = Duration::from_secs(1000);
-            world.set_alive(1, false);
-        },
+        |world| _ = world.cluster_state.measured.disks.insert(NodeId(5), DiskReport::default()),
     ];
     for (at, obstruct) in obstacles.iter().enumerate() {
         for create in KINDS {
@@ -131,6 +127,54 @@ fn replicas_stay_while_balancing_is_off_or_unsafe() {
             assert_eq!((world.replicas_of(new), world.relocations), (0, 0), "obstacle {at}");
         }
     }
+}
+
+#[test]
+fn a_repair_does_not_wait_for_slow_relocations() {
+    for create in KINDS {
+        let mut world = create(6, 0, 16, 3);
+        world.catch_up = 1000;
+        world.set_alive(1, false);
+        world.add_node(None);
+        world.add_node(None);
+        world.run_for(29);
+        assert_eq!((world.relocations, world.rebuilds), (2, 0));
+        world.run_for(5);
+        assert_eq!((world.relocations, world.rebuilds), (2, 2));
+    }
+}
+
+#[test]
+fn a_dead_node_pauses_only_the_balancing_of_its_own_groups() {
+    for create in KINDS {
+        let mut world = create(6, 0, 16, 3);
+        world.cluster_state.settings.rebuild_after = Duration::from_secs(1000);
+        world.set_alive(1, false);
+        let new = world.add_node(None);
+
+        for effect in world.run_for(300) {
+            let (Effect::Place { group, .. } | Effect::HandOver { group, .. }) = effect;
+            assert!(!world.cluster_state.groups[&group].involves(NodeId(1)), "{effect:?}");
+        }
+        assert_eq!((world.replicas_of(1), world.replicas_of(new)), (8, 6));
+    }
+}
+
+#[test]
+fn a_group_that_is_lost_for_good_stops_no_balancing() {
+    let mut world = World::new(3, 0, 9, 3);
+    let lost = world.add_node(None);
+    let scratch = world.cluster_state.groups.get_mut(&GroupId(9)).unwrap();
+    scratch.wanted = 1;
+    scratch.placed = vec![NodeId(lost)];
+    scratch.configuration.replicas = vec![NodeId(lost)];
+    scratch.configuration.primary = Some(NodeId(lost));
+    scratch.configuration.in_sync = vec![Member::new(lost, 1)];
+    world.set_alive(lost, false);
+
+    let new = world.add_node(None);
+    world.run_for(200);
+    assert_eq!((world.replicas_of(new), world.led_by(new)), (6, 2));
 }
 
 #[test]

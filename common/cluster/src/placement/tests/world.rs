@@ -15,6 +15,8 @@ pub struct World {
     /// Whether `sync` groups replace a dead primary.
     pub elects: bool,
     learning: BTreeMap<(GroupId, NodeId), u64>,
+    /// The learners that receive no data.
+    pub paused: BTreeSet<(GroupId, NodeId)>,
     pub hand_overs: usize,
     pub rebuilds: usize,
     pub rebuilt: usize,
@@ -73,6 +75,7 @@ impl World {
             catch_up: 5,
             elects: true,
             learning: BTreeMap::new(),
+            paused: BTreeSet::new(),
             hand_overs: 0,
             rebuilds: 0,
             rebuilt: 0,
@@ -159,6 +162,7 @@ impl World {
 
     /// Simulates what the groups do without placement: failovers, and evicting and admitting replicas.
     fn replicate(&mut self) {
+        self.learning.retain(|learner, _| !self.paused.contains(learner));
         let alive: BTreeSet<NodeId> =
             self.cluster_state.nodes.iter().filter(|(_, n)| n.alive).map(|(id, _)| *id).collect();
         for (id, group) in &mut self.cluster_state.groups {
@@ -288,7 +292,8 @@ impl World {
             for node in replicas.iter().filter(|n| !before.contains(n)) {
                 let busy = self.cluster_state.groups.values().any(|g| {
                     let c = &g.configuration;
-                    c.replicas.contains(node) && !c.is_in_sync(*node)
+                    let has_source = c.in_sync.iter().any(|member| self.cluster_state.is_alive(member.node));
+                    has_source && c.replicas.contains(node) && !c.is_in_sync(*node)
                 });
                 assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
             }

@@ -6,7 +6,7 @@
 //!
 //! 1. **Abandoned:** a member of a leaderless group is on a lost node, which an operator is draining.
 //! 2. **Surplus:** the group has more than `wanted` replicas, and can spare one. This is how a rebuild normally ends.
-//! 3. **Blocking:** a lost learner takes up the place that a new replica needs.
+//! 3. **Blocking:** a lost or stalled learner takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
 use crate::placement::assessment::{learners, living_members};
@@ -24,6 +24,7 @@ struct RemovalRank {
     /// False for the only replica in the group's primary zone.
     keeps_primary_zone: bool,
     replicas_in_zone: usize,
+    is_overfull: bool,
     replicas_on_node: usize,
     node: NodeId,
 }
@@ -37,7 +38,7 @@ impl Turn<'_> {
             }
             let abandoned = self.abandoned_member(group);
             let removable = abandoned.or_else(|| self.surplus_replica(*id, group));
-            let Some(node) = removable.or_else(|| self.blocking_replica(group)) else {
+            let Some(node) = removable.or_else(|| self.blocking_replica(*id, group)) else {
                 continue;
             };
 
@@ -84,6 +85,7 @@ impl Turn<'_> {
                 is_learner: !configuration.is_in_sync(node),
                 keeps_primary_zone: replicas_in_zone > 1 || !self.cluster_state.is_in_primary_zone(group, node),
                 replicas_in_zone,
+                is_overfull: self.disks.of(node).is_overfull(),
                 replicas_on_node: self.loads.get(&node).map_or(0, |load| load.replicas),
                 node,
             }
@@ -144,13 +146,14 @@ impl Turn<'_> {
         members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
     }
 
-    /// Finds a lost replica outside the in-sync set, in a group that is too large to get the replacement that it needs.
-    fn blocking_replica(&self, group: &GroupEntry) -> Option<NodeId> {
+    /// Finds a lost or stalled replica outside the in-sync set, in a group that is too large to get a replacement.
+    fn blocking_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let configuration = &group.configuration;
-        if configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX || !self.needs_replica(group) {
+        if configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX || !self.needs_replica(id, group) {
             return None;
         }
         let mut replicas = configuration.replicas.iter().copied();
-        replicas.find(|node| self.lost.contains(node) && !configuration.is_in_sync(*node))
+        replicas
+            .find(|node| (self.lost.contains(node) || self.is_stalled(id, *node)) && !configuration.is_in_sync(*node))
     }
 }

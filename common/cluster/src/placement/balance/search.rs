@@ -1,0 +1,108 @@
+//! Finds the most useful relocation.
+//!
+//! A relocation needs ample room, a machine of its own, and a spread over zones that is at least as wide as before.
+//! It has one of three uses, in this order of priority:
+//!
+//! 1. It widens the spread over zones.
+//! 2. It relieves an overfull disk. Small replicas leave last, but they leave: a full disk would stop their writes.
+//! 3. It evens out the weights, and keeps its destination below the limit for overfull disks.
+//!
+//! No use undoes a higher one, so relocations end.
+
+use super::Shift;
+use crate::placement::choose::{Load, Neighbours};
+use crate::placement::cluster_state::GroupEntry;
+use crate::placement::disks::Disk;
+use crate::placement::turn::Turn;
+use crate::placement::weights::{Total, Totals, Weight};
+use crate::space::Fit;
+use fulcrum_types::{GroupId, NodeId};
+use std::cmp::Reverse;
+
+/// Orders relocations by their benefit. The fields are compared in this order, and a higher rank is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// How much wider the group is spread over zones.
+    zone_gain: usize,
+    /// Present if the replica leaves an overfull disk.
+    relief: Option<Relief>,
+    /// See [`Weight::gain`].
+    balance_gain: Option<i64>,
+    /// A backup is preferred, because it needs no transfer of the primary role.
+    moves_backup: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Relief {
+    /// Whether the destination will need no relief itself.
+    is_lasting: bool,
+    bytes: u64,
+}
+
+/// What the search needs to know about a node. It compares every replica with every node, so it looks that up once.
+struct Candidate<'a> {
+    node: NodeId,
+    load: &'a Load,
+    disk: Disk,
+    total: Total,
+}
+
+impl<'a> Candidate<'a> {
+    fn new(turn: &'a Turn, totals: &Totals, node: NodeId) -> Self {
+        Self { node, load: &turn.loads[&node], disk: turn.disks.of(node), total: totals.of(node) }
+    }
+}
+
+/// The best relocation among the groups that were considered so far.
+pub(super) struct Search<'a> {
+    turn: &'a Turn<'a>,
+    totals: &'a Totals,
+    targets: Vec<Candidate<'a>>,
+    best: Option<(Rank, Reverse<Shift>)>,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(turn: &'a Turn<'a>, totals: &'a Totals, targets: impl Iterator<Item = NodeId>) -> Self {
+        let targets = targets.map(|node| Candidate::new(turn, totals, node)).collect();
+        Self { turn, totals, targets, best: None }
+    }
+
+    pub(super) fn best(&self) -> Option<Shift> {
+        self.best.map(|(_, Reverse(shift))| shift)
+    }
+
+    /// Considers every relocation of a healthy group whose replicas have this weight.
+    pub(super) fn consider(&mut self, id: GroupId, group: &GroupEntry, weight: Weight) {
+        for from in &group.configuration.replicas {
+            self.consider_replica(id, group, weight, &Candidate::new(self.turn, self.totals, *from));
+        }
+    }
+
+    fn consider_replica(&mut self, id: GroupId, group: &GroupEntry, weight: Weight, from: &Candidate) {
+        let configuration = &group.configuration;
+        let bytes = self.turn.cluster_state.measured.relocated_bytes(id, from.node);
+        let others: Vec<NodeId> = configuration.replicas.iter().copied().filter(|node| *node != from.node).collect();
+        let neighbours = Neighbours::new(group.primary_zone.as_deref(), &self.turn.loads, &others);
+        let crowding = neighbours.crowding(from.load);
+        let is_well_placed = crowding == 0 && !from.disk.is_overfull();
+        let moves_backup = configuration.primary != Some(from.node);
+
+        for to in &self.targets {
+            // Most pairs end here, before the comparison of the names of zones and machines.
+            let balance_gain = weight.gain(&from.total, &to.total);
+            if (is_well_placed && balance_gain.is_none()) || to.disk.fit(bytes) < Fit::Ample {
+                continue;
+            }
+            let Some(zone_gain) = crowding.checked_sub(neighbours.crowding(to.load)) else { continue };
+
+            let is_lasting = to.disk.stays_below_limit(bytes);
+            let relief = to.disk.relieves(&from.disk, bytes).then_some(Relief { is_lasting, bytes });
+            let is_useful = zone_gain > 0 || relief.is_some() || (balance_gain.is_some() && is_lasting);
+            let rank = Rank { zone_gain, relief, balance_gain, moves_backup };
+            let found = Some((rank, Reverse(Shift { group: id, from: from.node, to: to.node })));
+            if is_useful && found > self.best && !group.involves(to.node) && !neighbours.share_machine_with(to.load) {
+                self.best = found;
+            }
+        }
+    }
+}
