@@ -26,17 +26,21 @@ struct SpaceChanges {
     by_group: BTreeMap<u64, Changes>,
     bytes: usize,
     len: usize,
+    /// Number of cleared ranges.
+    clears: usize,
 }
 
 impl SpaceChanges {
-    /// Changes the partition of a group, and keeps the totals `bytes` and `len` up to date.
+    /// Changes the partition of a group, and keeps the totals up to date.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
         let part = self.by_group.entry(group).or_default();
         self.bytes -= part.bytes();
         self.len -= part.len();
+        self.clears -= part.cleared().len();
         update(part);
         self.bytes += part.bytes();
         self.len += part.len();
+        self.clears += part.cleared().len();
     }
 
     /// Returns the partitions that can have keys from `start` to `end`. An empty `end` means no end.
@@ -122,7 +126,11 @@ impl Batch {
 
     /// Whether the batch clears state, as the drop of a replica and the installation of a snapshot do.
     pub(super) fn clears_state(&self) -> bool {
-        self.clears_within(Space::State, &[], &[]).next().is_some()
+        self.spaces[Space::State as usize].clears > 0
+    }
+
+    pub(super) fn has_clears(&self) -> bool {
+        self.spaces.iter().any(|parts| parts.clears > 0)
     }
 
     /// Returns a batch with only the clears of this one.

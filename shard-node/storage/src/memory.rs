@@ -428,7 +428,7 @@ impl Backend for MemoryBackend {
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.clears().next().is_some()
+        self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears()
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {

@@ -111,7 +111,7 @@ impl Maintenance {
 
     /// Applies the clears of `batches` to the manifest, without writing a table.
     fn clear_early(&mut self, batches: &[Arc<Batch>]) -> Result<(), StorageError> {
-        if batches.iter().all(|batch| batch.clears().next().is_none()) {
+        if !batches.iter().any(|batch| batch.has_clears()) {
             return Ok(());
         }
         self.edit(Claim::Freeing, |_, edit| {
