@@ -8,13 +8,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::os::fd::AsRawFd;
 use std::sync::OnceLock;
 
-/// Maximum number of descriptors in the reserve, which accepted connections cannot use.
-const RESERVE_MAX: u64 = 4096;
-/// Maximum number of table files that one storage engine keeps open.
-const TABLE_FILES_MAX: u64 = 900;
-/// Number of equal shares into which the reserved file descriptors are divided. One share is for everything except
-/// table files. Each other share is for the table files of one storage engine in the process.
-const SHARES: u64 = 4;
+/// The reserve, which accepted connections cannot use, has this many descriptors unless that exceeds half of the limit.
+const RESERVE_MIN: u64 = 4096;
+/// Maximum number of reserved descriptors for everything except table files.
+const OTHER_FILES_MAX: u64 = 2048;
 /// The soft limit to request if the hard limit is infinite. macOS has no hard limit and a soft limit of 256, but it can
 /// reject a soft limit above this value, its `OPEN_MAX`.
 const WITHOUT_HARD_LIMIT: u64 = 10_240;
@@ -50,7 +47,12 @@ fn highest_soft_limit(found: Rlimit) -> Option<u64> {
 }
 
 fn reserve(limit: u64) -> u64 {
-    (limit / 2).min(RESERVE_MAX)
+    (limit / 4).max(RESERVE_MIN).min(limit / 2)
+}
+
+fn table_files(limit: u64) -> u64 {
+    let reserve = reserve(limit);
+    reserve - (reserve / 4 * 3).min(OTHER_FILES_MAX)
 }
 
 /// Returns how many accepted connections the process has room for.
@@ -60,11 +62,10 @@ pub fn for_connections() -> u64 {
     limit - reserve(limit)
 }
 
-/// Returns how many table files one storage engine may keep open between reads.
+/// Returns how many table files the storage engines of the process together may keep open between reads.
 #[must_use]
 pub fn for_tables() -> usize {
-    let share = reserve(limit()) / SHARES;
-    usize::try_from(share.min(TABLE_FILES_MAX)).unwrap_or(usize::MAX)
+    usize::try_from(table_files(limit())).unwrap_or(usize::MAX)
 }
 
 /// Returns whether an accepted connection's file descriptor is outside the reserve.
@@ -95,8 +96,11 @@ mod tests {
 
     #[test]
     fn storage_reserves_at_most_half_of_the_open_files() {
-        assert_eq!(reserve(1024), 512);
-        assert_eq!(reserve(1_048_576), RESERVE_MAX);
-        assert!(for_tables() as u64 * SHARES <= reserve(limit()));
+        assert_eq!([1024, 16_096, 65_536].map(reserve), [512, 4096, 16_384]);
+    }
+
+    #[test]
+    fn the_number_of_open_table_files_follows_the_limit() {
+        assert_eq!([256, 1024, 20_000, 65_536].map(table_files), [32, 128, 2952, 14_336]);
     }
 }

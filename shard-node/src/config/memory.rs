@@ -47,19 +47,22 @@ impl MemoryShares {
     /// Divides `memory` into these shares:
     /// - 1/4 for the replicas themselves and their hot records.
     /// - 1/8 for the block cache. The event loop also reads from the cache of the operating system.
+    /// - Up to 1/16 more for the block cache and its filters, as far as [`CHECKPOINT_MAX`] leaves memory unused.
     /// - 1/8 for logs: 1/16 in the protocol cores, and 1/16 for the copy that waits for a checkpoint.
     /// - At most 1/3 for the changes of the running checkpoint and the next one. Each has up to twice
     ///   `checkpoint_bytes`.
     /// - At most 1/6 for changes that wait for a slow journal.
     pub(crate) fn of(memory: ByteSize) -> Self {
         let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
+        let checkpoint_bytes = (memory.0 / 12).min(CHECKPOINT_MAX);
+        let unused_by_changes = 4 * (memory.0 / 12 - checkpoint_bytes);
         Self {
             logs: bytes(memory.0 / 16),
             staged: bytes((memory.0 / 6).clamp(16 * MIB, 64 * MIB)),
             hot_records: bytes(memory.0 / 4),
             engine: DiskOptions {
-                cache_bytes: memory.0 / 8,
-                checkpoint_bytes: (memory.0 / 12).min(CHECKPOINT_MAX),
+                cache_bytes: memory.0 / 8 + unused_by_changes.min(memory.0 / 16),
+                checkpoint_bytes,
                 ..DiskOptions::default()
             },
             direct_calls: memory.max(REQUEST_MEMORY_MIN).min(ByteSize(512 * MIB)),
@@ -76,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_parts_together_stay_within_the_setting() {
-        for mib in [32, 128, 512, 16_384] {
+        for mib in [32, 128, 512, 1024, 16_384] {
             let memory = ByteSize(mib * MIB);
             let MemoryShares { logs, hot_records, engine, .. } = MemoryShares::of(memory);
             let changes = 2 * 2 * engine.checkpoint_bytes;

@@ -28,7 +28,7 @@ const RETRY_FULL_EVERY: Duration = Duration::from_millis(200);
 /// Memory limits of the disk backend, and when it frees disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// Block cache of all tables, in bytes.
+    /// Block cache of all tables, in bytes. Filters take up to three quarters of it.
     pub cache_bytes: u64,
     /// A checkpoint begins after this many bytes of changes. While a checkpoint runs, new writes are accepted up to
     /// twice this amount. The limit thus bounds memory, the size of the journal, and the work of a restart.

@@ -10,6 +10,8 @@
 //! [`StorageError::NotInMemory`]. A [`Pool`] of threads then repeats it, which fills the block cache for the retry.
 
 mod block;
+mod cache;
+mod descriptors;
 mod file;
 mod files;
 #[cfg(feature = "simulation")]

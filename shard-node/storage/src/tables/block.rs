@@ -21,9 +21,9 @@ const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 /// One byte of LZ4 stands for at most this many bytes.
 const LZ4_RATIO_MAX: usize = 255;
-/// With these two numbers, a Bloom filter wrongly reports about 1 % of the absent keys.
-const FILTER_BITS_PER_KEY: usize = 10;
-const FILTER_PROBES: u64 = 6;
+/// With these two numbers, a Bloom filter wrongly reports about 0.1 % of the absent keys. A lookup checks up to 24.
+const FILTER_BITS_PER_KEY: usize = 14;
+const FILTER_PROBES: u64 = 8;
 
 /// How a writer stores blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Encodes the value of an index record: the handle, and a Bloom filter of the block's keys if `hashes` has any.
+    /// Encodes the value of an index record: the handle, and a Bloom filter of the keys below it if `hashes` has any.
     pub(super) fn encode(self, hashes: &[u64]) -> Vec<u8> {
         let mut value = Vec::new();
         value.put_u64(self.offset);

@@ -8,31 +8,22 @@
 //! rebuilt.
 
 use super::block::{Block, Handle};
+use super::cache::{BlockCache, BlockKind};
+use super::descriptors::Descriptors;
 use super::file::{FileOffset, repair};
-use super::table::{BLOCK_BYTES, Table};
+use super::table::Table;
 use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::fetch;
 use crate::health::Counters;
 use crate::os::{File, OpenMode, os};
 use bytes::Bytes;
-use fulcrum_os::open_files;
 use parking_lot::Mutex;
-use quick_cache::Weighter;
-use quick_cache::sync::{Cache, DefaultLifecycle};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// Estimated memory of a cached block in addition to its bytes.
-const OVERHEAD_BYTES: u64 = 160;
-/// A block must fit into one shard of the cache, so the cache has few.
-const CACHE_SHARDS: usize = 2;
-/// The share of the cache for blocks that were read repeatedly. New blocks must stay in the rest until their request
-/// is tried again.
-const HOT_SHARE: f64 = 0.6;
 
 /// On whose behalf a block is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,20 +60,10 @@ impl Damage {
     }
 }
 
-#[derive(Clone)]
-struct BlockWeight;
-
-impl Weighter<FileOffset, Block> for BlockWeight {
-    fn weight(&self, _: &FileOffset, block: &Block) -> u64 {
-        block.size() as u64 + OVERHEAD_BYTES
-    }
-}
-
 /// The table files of a data directory. The directory stays locked while this value exists.
 pub(crate) struct TableFiles {
-    blocks: Cache<FileOffset, Block, BlockWeight, foldhash::fast::FixedState>,
-    /// The open files, by number.
-    open: Cache<u64, Arc<File>>,
+    blocks: BlockCache,
+    open: Descriptors,
     pub(crate) damage: Mutex<Damage>,
     pub(crate) counters: Counters,
     pub(crate) directory: Directory,
@@ -90,16 +71,9 @@ pub(crate) struct TableFiles {
 
 impl TableFiles {
     pub(crate) fn new(directory: Directory, cache_bytes: u64) -> Self {
-        let options = quick_cache::OptionsBuilder::new()
-            .weight_capacity(cache_bytes)
-            .estimated_items_capacity(cache_bytes as usize / BLOCK_BYTES)
-            .shards(CACHE_SHARDS)
-            .hot_allocation(HOT_SHARE)
-            .build()
-            .expect("the options have both capacities");
         Self {
-            blocks: Cache::with_options(options, BlockWeight, Default::default(), DefaultLifecycle::default()),
-            open: Cache::new(open_files::for_tables()),
+            blocks: BlockCache::new(cache_bytes),
+            open: Descriptors::new(),
             damage: Mutex::default(),
             counters: Counters::default(),
             directory,
@@ -112,16 +86,17 @@ impl TableFiles {
 
     /// Keeps a new file open, so that the event loop can read it from the page cache.
     pub(crate) fn keep_open(&self, number: u64, file: File) {
-        self.open.insert(number, Arc::new(file));
+        self.open.insert(number, file);
     }
 
     pub(crate) fn open(&self, number: u64) -> io::Result<Arc<File>> {
-        self.open.get_or_insert_with(&number, || os().open(&self.path(number), OpenMode::Read).map(Arc::new))
+        self.open.get_or_open(number, || os().open(&self.path(number), OpenMode::Read))
     }
 
     /// Deletes a file that no table uses. After a failure, the next start deletes it.
     pub(crate) fn delete(&self, number: u64) {
-        self.open.remove(&number);
+        self.open.close(number);
+        self.blocks.remove_filters(number);
         if let Err(error) = os().remove(&self.path(number))
             && error.kind() != ErrorKind::NotFound
         {
@@ -130,9 +105,15 @@ impl TableFiles {
     }
 
     /// Returns a block from the cache, or reads it.
-    pub(super) fn block(&self, table: &Table, handle: Handle, access: Access) -> Result<Block, StorageError> {
+    pub(super) fn block(
+        &self,
+        table: &Table,
+        handle: Handle,
+        kind: BlockKind,
+        access: Access,
+    ) -> Result<Block, StorageError> {
         let id = FileOffset { file: table.file, offset: handle.offset };
-        let cached = self.blocks.get(&id);
+        let cached = self.blocks.get(kind, id);
         if access == Access::Request {
             let counter = if cached.is_some() { &self.counters.cache_hits } else { &self.counters.cache_misses };
             counter.fetch_add(1, Ordering::Relaxed);
@@ -149,7 +130,7 @@ impl TableFiles {
         let block = Block::decode(stored).ok_or_else(|| self.report_unreadable(table, "a block is malformed"))?;
 
         if access != Access::Maintenance {
-            self.blocks.insert(id, block.clone());
+            self.blocks.insert(kind, id, block.clone());
         }
         Ok(block)
     }
@@ -169,7 +150,7 @@ impl TableFiles {
 
     /// Reads a block if the operating system has it in memory.
     fn read_page_cache(&self, file: u64, handle: Handle) -> Option<Vec<u8>> {
-        let file = self.open.get(&file)?;
+        let file = self.open.get(file)?;
         let mut stored = vec![0; handle.length as usize];
         let is_intact = file.read_cached_at(&mut stored, handle.offset) && handle.matches(&stored);
         is_intact.then_some(stored)

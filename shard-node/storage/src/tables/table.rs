@@ -1,7 +1,8 @@
 //! A table: records in key order, in blocks under a tree of index blocks.
 //!
-//! An index block has one record per child, with the child's last key and its [`Handle`]. The record of a data block
-//! also has a Bloom filter. All blocks pass through the cache, so a table needs no memory in proportion to its size.
+//! An index block has one record per child, with the child's last key and its [`Handle`]. Data blocks have level 0. A
+//! record at level 2 also has a Bloom filter of all keys below it. The levels from 2 up take about 2 bytes per key, so
+//! they can [stay in memory](super::cache). A lookup then reads two blocks if the table has the key, and else none.
 //!
 //! The writer puts each block after its children. A table of depth 2 thus looks like this in its file:
 //!
@@ -11,6 +12,7 @@
 //! ```
 
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
+use super::cache::BlockKind;
 use super::file::{FileOffset, FileWriter};
 use super::files::{Access, TableFiles};
 use crate::changes::group_of;
@@ -29,6 +31,10 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// An index block has at least this many children, even if their keys are long.
 const CHILDREN_MIN: usize = 8;
+/// The level of the index blocks that have filters.
+const FILTER_LEVEL: usize = 2;
+/// A filter ends at this many keys, so that small records do not make its block large.
+const FILTER_KEYS: usize = 1024;
 /// No writer comes near these limits. They keep sums of sizes from overflowing, and walks from running without end.
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const DEPTH_MAX: usize = 16;
@@ -43,7 +49,7 @@ pub(super) enum Lookup {
 }
 
 /// A table in a file.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {
     /// The number of the file.
     pub(crate) file: u64,
@@ -79,6 +85,12 @@ impl Table {
         GroupId(group_of(&self.keys.start))
     }
 
+    /// Returns a block of this level.
+    fn block(&self, files: &TableFiles, handle: Handle, level: usize, access: Access) -> Result<Block, StorageError> {
+        let kind = if level >= FILTER_LEVEL { BlockKind::Filter } else { BlockKind::Data };
+        files.block(self, handle, kind, access)
+    }
+
     /// Looks up a key. `hash` is its XXH3 hash, for the Bloom filters.
     pub(super) fn find(
         &self,
@@ -88,8 +100,8 @@ impl Table {
         access: Access,
     ) -> Result<Lookup, StorageError> {
         // Descend through the index to the only data block that can have the key.
-        let mut block = files.block(self, self.root, access)?;
-        for _ in 0..self.depth {
+        let mut block = self.block(files, self.root, self.depth, access)?;
+        for level in (0..self.depth).rev() {
             let position = block.seek(key);
             if position == block.len() {
                 return Ok(Lookup::Absent);
@@ -98,7 +110,7 @@ impl Table {
             if !may_hold(filter, hash) {
                 return Ok(Lookup::Absent);
             }
-            block = files.block(self, child, access)?;
+            block = self.block(files, child, level, access)?;
         }
 
         let position = block.seek(key);
@@ -127,8 +139,8 @@ impl Table {
     /// Size of the blocks before the first key that reads can see.
     pub(crate) fn skipped_bytes(&self, files: &TableFiles) -> Result<u64, StorageError> {
         let mut handle = self.root;
-        for _ in 0..self.depth {
-            let block = files.block(self, handle, Access::Maintenance)?;
+        for level in (1..=self.depth).rev() {
+            let block = self.block(files, handle, level, Access::Maintenance)?;
             let position = block.seek(&self.keys.start).min(block.len() - 1);
             (handle, _) = self.child(files, &block, position)?;
         }
@@ -137,16 +149,16 @@ impl Table {
 
     /// Returns a record of the block that lies `offset` bytes into the table.
     pub(crate) fn sample(&self, files: &TableFiles, offset: u64) -> Result<Record, StorageError> {
-        let mut block = files.block(self, self.root, Access::Maintenance)?;
+        let mut block = self.block(files, self.root, self.depth, Access::Maintenance)?;
 
         // Descend into the first child that ends beyond the offset.
-        for _ in 0..self.depth {
+        for level in (0..self.depth).rev() {
             let ends_before = |position| {
                 self.child(files, &block, position).is_ok_and(|(child, _)| child.end() <= self.start + offset)
             };
             let position = block.partition_point(ends_before).min(block.len() - 1);
             let (child, _) = self.child(files, &block, position)?;
-            block = files.block(self, child, Access::Maintenance)?;
+            block = self.block(files, child, level, Access::Maintenance)?;
         }
 
         // The hash spreads the samples over the bytes of a block. Small records must not hide a large one.
@@ -210,7 +222,7 @@ impl Cursor<'_> {
 
     /// Reads a block, and adds it to the path.
     fn enter(&mut self, handle: Handle) -> Result<(), StorageError> {
-        let block = self.files.block(self.table, handle, self.access)?;
+        let block = self.table.block(self.files, handle, self.table.depth - self.path.len(), self.access)?;
         let start = block.seek(&self.range.start);
         let mut end = block.seek(&self.range.end);
 
@@ -237,15 +249,17 @@ pub(crate) struct TableWriter<'a> {
     first_key: Option<Bytes>,
     /// The open block of each level, data first.
     levels: Vec<BlockBuilder>,
-    /// Hashes of the keys in the open data block.
+    /// Hashes of the keys that have no filter yet.
     hashes: Vec<u64>,
+    /// How many of them are below the open block of level 1. The others are in the last data block.
+    indexed_keys: usize,
 }
 
 impl<'a> TableWriter<'a> {
     pub(crate) fn new(file: &'a mut FileWriter, compression: Compression) -> Self {
         let start = file.length();
         let levels = vec![BlockBuilder::default()];
-        Self { file, start, compression, first_key: None, levels, hashes: Vec::new() }
+        Self { file, start, compression, first_key: None, levels, hashes: Vec::new(), indexed_keys: 0 }
     }
 
     /// Adds a record. Its key must be above all earlier keys.
@@ -267,18 +281,22 @@ impl<'a> TableWriter<'a> {
     fn close_block(&mut self, level: usize) -> io::Result<()> {
         let last_key = self.levels[level].last_key().to_vec();
         let handle = self.write_block(level)?;
-        let value = handle.encode(&self.hashes);
-        self.hashes.clear();
+        let filtered_keys = if level + 1 == FILTER_LEVEL { std::mem::take(&mut self.indexed_keys) } else { 0 };
+        let value = handle.encode(self.hashes.drain(..filtered_keys).as_slice());
 
         // The parent must exist and have room.
+        let is_filter_full = self.indexed_keys >= FILTER_KEYS;
         match self.levels.get(level + 1) {
             None => self.levels.push(BlockBuilder::default()),
-            Some(parent) if parent.size() >= BLOCK_BYTES && parent.len() >= CHILDREN_MIN => {
+            Some(parent) if is_filter_full || (parent.size() >= BLOCK_BYTES && parent.len() >= CHILDREN_MIN) => {
                 self.close_block(level + 1)?
             }
             Some(_) => {}
         }
         self.levels[level + 1].add(&last_key, Some(&value));
+        if level == 0 {
+            self.indexed_keys = self.hashes.len();
+        }
         Ok(())
     }
 
@@ -295,9 +313,9 @@ impl<'a> TableWriter<'a> {
         };
         let keys = KeyRange::new(first_key, successor(self.levels[0].last_key()));
 
-        // Closing a level can add another. The block of the top level is the root.
+        // Closing a level can add another. The block of the top level is the root. A table with an index has filters.
         let mut depth = 0;
-        while depth + 1 < self.levels.len() {
+        while depth + 1 < self.levels.len() || depth + 1 == FILTER_LEVEL {
             self.close_block(depth)?;
             depth += 1;
         }
