@@ -6,7 +6,7 @@
 //!   `always`.
 //! - `journal-0`, `journal-1`: the [journal](super::journal).
 //! - `synced`: the [watermark](super::watermark).
-//! - `checkpoint`: the [manifest](super::tables::Manifest) of the tables.
+//! - `checkpoint`, `manifest-*`: the [manifest](super::tables::Manifest) of the tables.
 //! - `tables`: the files of the [tables](super::tables).
 //! - `ballast`, `spare-inodes`: a part of the [reserve](super::reserve).
 //! - `damaged`: the files that a [salvage](super::salvage()) has set aside.
@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 11;
+pub(super) const FORMAT: u64 = 12;
 
 /// The unit in which a read fails.
 const PAGE_BYTES: usize = 4096;

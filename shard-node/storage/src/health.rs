@@ -25,7 +25,7 @@ pub enum Fullness {
 pub struct StorageCounts {
     /// Blocks for which the event loop has waited, because they were not in memory.
     pub blocking_reads: u64,
-    /// Table files in which a read or a scrub has found damage. A salvaged store counts as one.
+    /// Files in which a read or a scrub has found damage. A salvaged store counts as one.
     pub damaged_files: u64,
     /// Bytes that scrubs have checked.
     pub scrubbed_bytes: u64,

@@ -1,12 +1,12 @@
 //! The only thread that changes the tables. It writes checkpoints, merges runs, frees disk space and scrubs files.
 //!
-//! Each change is an [`Edit`]: at most one new file, and a new manifest. The order of the writes is the file, its
-//! folder, the manifest, and only then the deletion of unused files. A crash leaves the old or the new tables.
+//! Each change is an [`Edit`]: at most one new file, and a delta of the manifest. The order of the writes is the file,
+//! its folder, the manifest, and only then the deletion of unused files. A crash leaves the old or the new tables.
 //!
 //! An edit writes about as much as a checkpoint. A merge of any size therefore needs little free space, and delays a
 //! checkpoint only briefly.
 //!
-//! The *manifest* is the file that lists all tables. A table file passes through three states:
+//! The *manifest* lists all tables. A table file passes through three states:
 //!
 //! | state | meaning |
 //! | --- | --- |
@@ -29,7 +29,7 @@ use super::error::StorageError;
 use super::os::{Receiver, os, scaled};
 use super::pins::Pin;
 use super::reserve::Claim;
-use super::tables::{FileSummary, FileWriter, Manifest, TreeId, Trees};
+use super::tables::{FileSummary, FileWriter, Manifest, ManifestWriter, TreeId, Trees};
 use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
 use garbage::Growth;
@@ -62,7 +62,9 @@ pub(super) enum Job {
 /// The state of the thread.
 pub(super) struct Maintenance {
     engine: Arc<Engine>,
+    /// The stored manifest, and the merges that have begun since.
     manifest: Manifest,
+    writer: ManifestWriter,
     next_file: u64,
     /// The files of the live trees, by number.
     usage: BTreeMap<u64, FileUsage>,
@@ -81,6 +83,7 @@ pub(super) struct Maintenance {
     /// Whether the latest merge step takes the running merges in turn.
     is_step_in_turn: bool,
     scrub: Scrub,
+    manifest_scrubbed_at: Mono,
 }
 
 /// How much of a file the live trees need.
@@ -99,7 +102,8 @@ struct Edit {
 
 impl Maintenance {
     /// Publishes the tables of a manifest, and deletes the files of edits that a crash has interrupted.
-    pub(super) fn open(engine: Arc<Engine>, manifest: Manifest, deleter: Sender<UnusedFile>) -> io::Result<Self> {
+    pub(super) fn open(engine: Arc<Engine>, writer: ManifestWriter, deleter: Sender<UnusedFile>) -> io::Result<Self> {
+        let manifest = writer.stored().clone();
         let directory = engine.directory();
         os().create_folder(&directory.tables())?;
         // A crashed process may have replaced the manifest without a sync.
@@ -130,7 +134,9 @@ impl Maintenance {
             last_turn: None,
             is_step_in_turn: false,
             scrub: Scrub::new(now + engine.idle_after),
+            manifest_scrubbed_at: now,
             manifest: Manifest::default(),
+            writer,
             engine,
         };
         maintenance.publish(manifest);
@@ -182,6 +188,7 @@ impl Maintenance {
         self.tend_blocked_checkpoint()?;
         let now = os().now();
         self.scrub.step(&self.engine, &self.manifest, now);
+        self.scrub_manifest(now)?;
         self.reclaim_space(now)
     }
 
@@ -243,7 +250,7 @@ impl Maintenance {
 
     /// Runs `change` with the new file `number`, and makes the result durable. Returns the new manifest.
     fn write_edit(
-        &self,
+        &mut self,
         number: u64,
         claim: Claim,
         change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
@@ -273,7 +280,7 @@ impl Maintenance {
 
         // On a full disk, the manifest may use the reserve.
         loop {
-            match manifest.store(&files.directory) {
+            match self.writer.store(&files.directory, &manifest) {
                 Err(StorageError::Full { .. }) if reserve.release(Claim::Freeing, 0) => {}
                 result => return result.map(|()| manifest),
             }

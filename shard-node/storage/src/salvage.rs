@@ -18,7 +18,7 @@ use super::error::StorageError;
 use super::journal::{self, Journal};
 use super::os::os;
 use super::reserve::{BALLAST_FILE, SPARE_INODES_FOLDER};
-use super::tables::Manifest;
+use super::tables::{Manifest, ManifestWriter};
 use super::watermark;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -55,9 +55,9 @@ pub fn salvage(path: &Path, owner: &DataDirectoryOwner) -> Result<(), StorageErr
     directory.sync().map_err(failed)?;
 
     // Without a manifest, nothing of the store is usable.
-    let manifest = match Manifest::open(&directory) {
+    let manifest = match ManifestWriter::open(&directory) {
         Err(StorageError::CorruptStore { .. }) => return set_aside_store(&directory, &folder).map_err(failed),
-        manifest => manifest?,
+        writer => writer?.stored().clone(),
     };
 
     // Otherwise the journal is damaged. Cut it at the damage, and record that writes are lost.
@@ -70,7 +70,7 @@ pub fn salvage(path: &Path, owner: &DataDirectoryOwner) -> Result<(), StorageErr
 /// Moves all files of the store. The manifest and the tables go last, because they show that the store is corrupt.
 fn set_aside_store(directory: &Directory, folder: &Path) -> io::Result<()> {
     let journal = journal::FILES.into_iter().chain([watermark::NAME]).map(|name| directory.file(name));
-    for path in journal.chain([directory.tables(), Manifest::path(directory)]) {
+    for path in journal.chain(Manifest::log_paths(directory)).chain([directory.tables(), Manifest::path(directory)]) {
         if os().exists(&path) {
             move_into(folder, &path)?;
             directory.sync()?;

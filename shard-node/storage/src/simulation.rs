@@ -20,6 +20,8 @@ mod model;
 #[cfg(feature = "simulation")]
 mod node_disk;
 #[cfg(test)]
+pub(crate) mod scale;
+#[cfg(test)]
 mod search;
 #[cfg(test)]
 mod steady;

@@ -23,7 +23,7 @@ mod tree;
 pub(super) use block::Compression;
 pub(super) use file::{FileOffset, FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
-pub(super) use manifest::Manifest;
+pub(super) use manifest::{Manifest, ManifestWriter};
 pub(super) use table::{Table, TableWriter};
 pub(super) use tree::{Run, Tree, walk_runs};
 

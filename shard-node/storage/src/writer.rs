@@ -22,7 +22,7 @@ use super::journal::{Journal, Recovery};
 use super::maintenance::{self, Checkpoint, Maintenance};
 use super::os::{JoinHandle, Receiver, channel, os, scaled};
 use super::reserve::Claim;
-use super::tables::Manifest;
+use super::tables::ManifestWriter;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
@@ -172,9 +172,9 @@ fn recover(
     jobs: &Sender<maintenance::Job>,
 ) -> Result<(Maintenance, Journal, Resumed), StorageError> {
     let directory = engine.directory();
-    let manifest = Manifest::open(directory)?;
+    let manifest = ManifestWriter::open(directory)?;
     let Recovery { mut changes, earlier, has_dropped_tail, mut journal } =
-        Journal::recover(directory, manifest.through)?;
+        Journal::recover(directory, manifest.stored().through)?;
     engine.reserve.set_largest_journal(journal.largest_file_bytes());
     let mut tail_record = None;
     if has_dropped_tail {

@@ -2,17 +2,24 @@
 //! that no request reads, before a second fault in the same stripe makes it permanent.
 //!
 //! A *pass* reads the files that existed when it began. It thus ends even if new files appear faster than it reads.
+//! Their size sets its rate.
 
-use super::TICKS_UNTIL_IDLE;
+use super::{Maintenance, TICKS_UNTIL_IDLE, unless_full};
 use crate::engine::Engine;
+use crate::error::StorageError;
 use crate::os::{File, OpenMode, os, scaled};
+use crate::reserve::Claim;
 use crate::tables::{Manifest, TableFiles};
 use fulcrum_types::Mono;
 use std::io;
 use std::sync::atomic::Ordering;
 
-/// The scrub reads this many bytes per step, and takes a step every twentieth of `idle_after`: 4 MiB/s by default.
+/// The scrub reads this many bytes per step. It takes at least 20 steps per `idle_after`: 4 MiB/s by default.
 const STEP_BYTES: u64 = 2 * 1024 * 1024;
+/// It takes more steps if a pass would last more than this many times `idle_after`: 6 hours by default.
+const PASS_IDLE_PERIODS: u64 = 2_160;
+/// Maximum number of steps per `idle_after`: 32 MiB/s by default. Requests and merges need the disk too.
+const STEPS_PER_PERIOD_MAX: u64 = 160;
 /// After other work has delayed the scrub, it makes up for at most this many steps at once.
 const LATE_STEPS_MAX: u32 = 20;
 /// The pause between two passes, as a multiple of `idle_after`.
@@ -22,6 +29,8 @@ const PAUSE_IDLE_PERIODS: u32 = 6;
 pub(super) struct Scrub {
     start: Mono,
     next_step: Mono,
+    /// Number of steps per `idle_after`. `None` until the pass begins.
+    rate: Option<u32>,
     /// The highest number of a file in the pass. `None` until the pass begins.
     last_file: Option<u64>,
     /// The lowest number of a file that the pass has not finished.
@@ -40,7 +49,7 @@ struct PartialFile {
 impl Scrub {
     /// Creates a pass that begins at `start`.
     pub(super) fn new(start: Mono) -> Self {
-        Self { start, next_step: start, last_file: None, next_file: 0, partial: None }
+        Self { start, next_step: start, rate: None, last_file: None, next_file: 0, partial: None }
     }
 
     /// Takes the steps that are due.
@@ -49,7 +58,8 @@ impl Scrub {
             if now < self.next_step {
                 return;
             }
-            self.next_step = self.next_step + engine.idle_after / TICKS_UNTIL_IDLE;
+            let rate = *self.rate.get_or_insert_with(|| steps_per_idle_period(manifest));
+            self.next_step = self.next_step + engine.idle_after / rate;
             self.continue_pass(engine, manifest, now);
         }
         self.next_step = self.next_step.max(now);
@@ -105,5 +115,54 @@ impl Scrub {
         self.next_file = number;
         self.partial = Some(partial);
         Ok(None)
+    }
+}
+
+fn steps_per_idle_period(manifest: &Manifest) -> u32 {
+    let bytes: u64 = manifest.files.values().map(|file| file.bytes).sum();
+    let steps = bytes.div_ceil(scaled(STEP_BYTES) * PASS_IDLE_PERIODS);
+    steps.clamp(TICKS_UNTIL_IDLE.into(), STEPS_PER_PERIOD_MAX) as u32
+}
+
+impl Maintenance {
+    /// Checks the log of the manifest if that is due, and repairs it. Most edits leave its old bytes as they are.
+    pub(super) fn scrub_manifest(&mut self, now: Mono) -> Result<(), StorageError> {
+        if now.since(self.manifest_scrubbed_at) < self.engine.idle_after * PAUSE_IDLE_PERIODS {
+            return Ok(());
+        }
+        self.manifest_scrubbed_at = now;
+
+        if self.writer.find_damage(self.engine.directory()) {
+            tracing::warn!("found damage in a copy of the manifest; rewriting both copies");
+            self.engine.files.counters.damaged_files.fetch_add(1, Ordering::Relaxed);
+            unless_full(self.edit(Claim::Rewrite, |_, _| Ok(())).map(|()| true))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::{on_new_machine, scale::engine};
+    use crate::tables::FileSummary;
+
+    /// Returns the MiB that the scrub reads in 10 s, if the manifest lists this many GiB.
+    fn scrubbed_mib(gib: u64) -> u64 {
+        let engine = engine(0);
+        os().open(&engine.files.path(0), OpenMode::Create).unwrap().allocate(0, scaled(400 << 20)).unwrap();
+        let mut manifest = Manifest::default();
+        manifest.files.insert(0, FileSummary { bytes: scaled(gib << 30), checksum: 0, users: Default::default() });
+
+        let mut scrub = Scrub::new(Mono(1_000));
+        for tick in 1..=TICKS_UNTIL_IDLE {
+            scrub.step(&engine, &manifest, Mono(0) + engine.idle_after / TICKS_UNTIL_IDLE * tick);
+        }
+        engine.files.counters.read().scrubbed_bytes / scaled(1 << 20)
+    }
+
+    #[test]
+    fn the_rate_follows_the_size_of_the_data() {
+        assert_eq!([1, 200, 500, 4_000].map(|gib| on_new_machine(|| scrubbed_mib(gib))), [40, 96, 238, 320]);
     }
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(400);
 /// Each step writes its number to both groups, so that a recovered store tells which steps it holds.
-const JOURNALED_STEP_GROUP: u64 = 101;
-const DEFERRED_STEP_GROUP: u64 = 100;
+pub(super) const JOURNALED_STEP_GROUP: u64 = 101;
+pub(super) const DEFERRED_STEP_GROUP: u64 = 100;
 const RUNS_MAX: u64 = 24;
 
 pub(super) type Outcome<T = ()> = Result<T, StorageError>;

@@ -1,12 +1,12 @@
 //! The scenario with faults. It has three phases:
 //!
 //! 1. Up to 16 processes in turn write and read at random. They meet crashes, power losses, I/O errors, a full disk, and
-//!    damage that parity can repair.
+//!    damage that parity or a second copy can repair.
 //! 2. The faults end. The idle store must repair all damage and free its garbage.
 //! 3. Any file gets any damage. The store may report it, but must never return wrong data.
 
 use super::driver::{Driver, IDLE_AFTER, Outcome, check_walk, files_in, key, table_bytes};
-use super::file_system::PAGE_BYTES;
+use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
 use super::machine::{INJECTED, with_disk};
 use super::model::{Change, Records};
 use crate::*;
@@ -82,10 +82,11 @@ impl Scenario<'_> {
 
     fn inject_fault(&mut self) {
         let random = &mut self.driver.random;
-        match random.u32(..4) {
+        match random.u32(..5) {
             0 => with_disk(|disk| disk.crash_after(random.u64(1..50))),
             1 => with_disk(|disk| disk.fail_after(random.u64(1..50))),
             2 => with_disk(|disk| disk.fill(random.u64(..20_000), IDLE_AFTER / random.u32(1..5))),
+            3 => damage_manifest_log(random),
             _ => {
                 let mut intact = files_in("tables");
                 intact.retain(|file| !file.lock().is_damaged && !file.lock().bytes.is_empty());
@@ -184,4 +185,36 @@ impl Scenario<'_> {
             assert!(matches!(error, StorageError::CorruptStore { .. } | StorageError::Unreadable { .. }), "{error}");
         }
     }
+}
+
+fn manifest_logs() -> Vec<SharedInode> {
+    with_disk(|disk| {
+        let logs = disk.files.list(ROOT.as_ref()).filter(|(path, _)| path.to_string_lossy().contains("manifest-"));
+        logs.map(|(_, file)| file.clone()).collect()
+    })
+}
+
+/// Damages one copy, unless another is still damaged.
+fn damage_manifest_log(random: &mut fastrand::Rng) {
+    let logs = manifest_logs();
+    if logs.iter().all(|file| !file.lock().is_damaged)
+        && let Some(file) = random.choice(logs)
+    {
+        file.lock().damage(1 << random.u32(..12), random);
+    }
+}
+
+#[test]
+fn an_idle_store_repairs_the_log_of_its_manifest() {
+    super::Machine::new(0).enter();
+    let mut driver = Driver::new();
+    driver.start().unwrap();
+    (1..30).for_each(|group| driver.put(Space::State, key(group, 0), 10));
+    driver.close().unwrap();
+    driver.start().unwrap();
+
+    damage_manifest_log(&mut driver.random);
+    driver.idle(SETTLING_IDLE_PERIODS * IDLE_AFTER).unwrap();
+    assert_eq!(driver.store().counts().damaged_files, 1);
+    assert!(manifest_logs().iter().all(|file| !file.lock().is_damaged));
 }

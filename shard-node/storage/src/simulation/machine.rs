@@ -83,6 +83,8 @@ pub(super) struct Disk {
     operations: u64,
     /// The bytes that reads have asked for so far.
     pub(super) read_bytes: u64,
+    /// The bytes that writes have passed so far.
+    pub(super) written_bytes: u64,
     /// This operation fails.
     error_at: Option<u64>,
     /// From this operation on, the process is dead, so none has an effect.
@@ -273,6 +275,7 @@ impl OpenFile for SimulatedFile {
     /// On a full disk, writes as much as fits.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         operate(1, |disk| {
+            disk.written_bytes += bytes.len() as u64;
             let length = self.length()?.max(self.inode.lock().uncounted_bytes);
             let room = (length + disk.free_bytes()).saturating_sub(offset) as usize;
             let written = bytes[..room.min(bytes.len())].to_vec();

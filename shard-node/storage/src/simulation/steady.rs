@@ -3,10 +3,11 @@
 //! One group is never written again, so only the scrub reads it. One loses its large values, and then gets a trickle of
 //! small writes. The others are written at a steady rate, or as fast as the store allows.
 
-use super::driver::{Driver, IDLE_AFTER, files_in, key, table_bytes};
+use super::driver::{DEFERRED_STEP_GROUP, Driver, IDLE_AFTER, JOURNALED_STEP_GROUP, files_in, key, table_bytes};
 use super::model::Change;
 use crate::os::{os, scaled};
 use crate::{Durability, Space};
+use fulcrum_types::KeyRange;
 use std::time::Duration;
 
 // The groups are odd, so their writes pass through the journal and its backpressure.
@@ -122,6 +123,13 @@ fn the_counts_show_a_flood_and_its_end() {
     let busy = driver.store().counts();
     assert!(busy.write_stalls > 0 && busy.merge_debt_bytes > 0 && busy.most_runs > 5, "{busy:?}");
 
+    driver.idle(IDLE_AFTER).unwrap();
+
+    // Tiny trees do not settle, so their runs would hide those of the flooded tree.
+    for group in [SHRINKING_GROUP, DEFERRED_STEP_GROUP, JOURNALED_STEP_GROUP] {
+        driver.stage(Space::State, Change::Clear(KeyRange::new(key(group, 0), key(group, 1))));
+    }
+    driver.end_step(Durability::Written).unwrap();
     driver.idle(8 * IDLE_AFTER).unwrap();
     driver.check_all().unwrap();
     let idle = driver.store().counts();

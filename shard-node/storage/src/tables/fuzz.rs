@@ -1,10 +1,10 @@
 //! The entry points for fuzzing blocks and the manifest. Each begins behind the checksum, and uses what it has decoded.
 
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
+use super::manifest::{Delta, compress_delta};
 use super::{FileWriter, Manifest, TableWriter, Tree, TreeId};
 use crate::directory::{DataDirectoryOwner, Directory};
 use crate::reader::Record;
-use crate::record::add_checksum;
 use crate::reserve::{Claim, Reserve};
 use crate::simulation::on_new_machine;
 use crate::space::Space;
@@ -41,10 +41,10 @@ pub fn block_samples() -> Vec<Vec<u8>> {
     vec![sample(Compression::None), sample(Compression::Lz4)]
 }
 
-/// Reads `input` as a manifest, both before and after its compression. Returns whether one of them is valid.
+/// Reads `input` as the deltas of a manifest, and as one uncompressed delta. Returns whether one of them is valid.
 pub fn read_manifest(input: &[u8]) -> bool {
-    let compressed = [input, &lz4_flex::compress_prepend_size(input)].map(add_checksum);
-    let Some(manifest) = compressed.iter().find_map(Manifest::decode) else { return false };
+    let sequences = [input.to_vec(), compress_delta(input)].map(Bytes::from);
+    let Some(manifest) = sequences.into_iter().find_map(Manifest::decode) else { return false };
 
     for tree in manifest.pins.values().chain([&manifest.trees]).flat_map(|trees| trees.values()) {
         let merged_runs: usize = tree.merges().map(|output| tree.merge_inputs(output).len()).sum();
@@ -74,5 +74,7 @@ pub fn manifest_sample() -> Vec<u8> {
     let mut tree = Tree::default();
     table.iter().chain(&table).for_each(|table| tree.add(table.clone()));
     tree.begin_merge(0, 2);
-    codec::encode(&(1_u64, BTreeMap::from([(1_u64, summary)]), vec![(TreeId::of(Space::State, &key), tree)])).to_vec()
+    let trees = BTreeMap::from([(TreeId::of(Space::State, &key), Arc::new(tree))]);
+    let manifest = Manifest { through: 1, files: BTreeMap::from([(1, summary)]), trees, ..Manifest::default() };
+    codec::encode(&Delta::between(&Manifest::default(), &manifest)).to_vec()
 }

@@ -1,28 +1,40 @@
-//! The file `checkpoint`: which batches the tables hold, and which tables and files there are.
+//! The manifest: which batches the tables hold, and which tables and files there are.
 //!
-//! Replacing the file commits a checkpoint or a round of merges. It holds its content twice, because all replicas of
-//! the node depend on it.
+//! On disk, it is a sequence of LZ4-compressed [`Delta`]s. The *root*, in the file `checkpoint`, holds the newest ones,
+//! and the length and checksum of a [`DeltaLog`] with the others. Replacing the root commits an edit. Damage therefore
+//! never looks like an interrupted edit, and cannot roll the manifest back.
 //!
-//! Each copy is a checksummed, LZ4-compressed record with the fields of [`Manifest`] in order.
+//! When the sequence has doubled, a *rewrite* replaces it with one delta. The root and the log exist twice, because
+//! all replicas of the node depend on them.
 
+mod delta;
+mod log;
+
+pub(super) use delta::Delta;
+
+use super::Trees;
 use super::block::decompress;
 use super::file::FileSummary;
-use super::{Tree, TreeId, Trees};
 use crate::directory::Directory;
 use crate::error::StorageError;
-use crate::os::{OpenMode, os};
+use crate::os::{OpenMode, os, scaled};
 use crate::pins::PinId;
-use crate::record::{add_checksum, strip_checksum};
+use crate::record::{decode_record, encode_record};
 use bytes::Bytes;
 use fulcrum_types::codec;
+use log::DeltaLog;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 const NAME: &str = "checkpoint";
+/// The deltas of the root move to the log above this size. Most edits thus need no sync of the log.
+const ROOT_BYTES: u64 = 8 * 1024;
+/// The root of a simulation still holds a few deltas.
+const ROOT_BYTES_MIN: u64 = 256;
 
-/// The content of the file.
+/// The tables of a store at one moment.
 #[derive(Clone, Default)]
 pub(crate) struct Manifest {
     /// Number of the last batch whose changes are all in the tables.
@@ -30,19 +42,44 @@ pub(crate) struct Manifest {
     /// By number.
     pub(crate) files: BTreeMap<u64, FileSummary>,
     pub(crate) trees: Trees,
-    /// The trees of each pin. Merges do not change them. In the file, they follow the other fields.
+    /// The trees of each pin. Merges do not change them.
     pub(crate) pins: BTreeMap<PinId, Trees>,
 }
 
 impl Manifest {
+    /// The path of the root.
     pub(crate) fn path(directory: &Directory) -> PathBuf {
         directory.file(NAME)
     }
 
+    /// The paths that the log can have.
+    pub(crate) fn log_paths(directory: &Directory) -> impl Iterator<Item = PathBuf> {
+        log::FILES.into_iter().flatten().map(|name| directory.file(name))
+    }
+
+    /// Applies a sequence of deltas to the empty manifest. Returns `None` if it is malformed.
+    pub(super) fn decode(mut deltas: Bytes) -> Option<Self> {
+        let mut manifest = Self::default();
+        while !deltas.is_empty() {
+            let encoded = decompress(&codec::take_bytes(&mut deltas).ok()?)?;
+            codec::decode::<Delta>(&encoded).ok()?.apply(&mut manifest)?;
+        }
+        Some(manifest)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Root {
+    log: DeltaLog,
+    /// The deltas that follow the log.
+    deltas: Bytes,
+}
+
+impl Root {
     /// Reads the file, or creates it in a new data directory. The folder of the tables is created later, so a missing
     /// file beside that folder is damage.
-    pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
-        let path = Self::path(directory);
+    fn open(directory: &Directory) -> Result<Self, StorageError> {
+        let path = Manifest::path(directory);
         let bytes = match os().open(&path, OpenMode::Read) {
             Ok(file) => {
                 Bytes::from(directory.read_despite_bad_sectors(&file).map_err(|error| directory.io_error(error))?.bytes)
@@ -51,11 +88,7 @@ impl Manifest {
             Err(_) if os().exists(&directory.tables()) => {
                 return Err(directory.corrupt(&path, "the file is missing".into()));
             }
-            Err(_) => {
-                let empty = Self::default();
-                empty.store(directory)?;
-                return Ok(empty);
-            }
+            Err(_) => return Self::default().extend(directory, &[]),
         };
 
         // Each half of the file is one copy. The first valid one counts.
@@ -63,58 +96,92 @@ impl Manifest {
         let copies = [bytes.slice(..middle), bytes.slice(middle..)];
         copies
             .iter()
-            .find_map(Self::decode)
+            .find_map(|copy| decode_record(copy).ok())
             .ok_or_else(|| directory.corrupt(&path, "both copies of its content are invalid".into()))
     }
 
-    /// Decodes one copy of the content. Returns `None` if it is damaged.
-    pub(super) fn decode(record: &Bytes) -> Option<Self> {
-        let compressed = strip_checksum(record).ok()?;
-        let mut content = Bytes::from(decompress(&compressed)?);
-
-        let through = codec::take(&mut content).ok()?;
-        let files = codec::take(&mut content).ok()?;
-        let trees = take_trees(&mut content, &files)?;
-
-        let mut pins = BTreeMap::new();
-        while !content.is_empty() {
-            let id: PinId = codec::take(&mut content).ok()?;
-            pins.insert(id, take_trees(&mut content, &files)?);
-        }
-        Some(Self { through, files, trees, pins })
-    }
-
-    /// Replaces the file durably. After [`StorageError::Full`], the file is unchanged.
-    pub(crate) fn store(&self, directory: &Directory) -> Result<(), StorageError> {
-        let mut content = Vec::new();
-        codec::put(&mut content, &(self.through, &self.files, as_list(&self.trees)));
-        for (id, trees) in &self.pins {
-            codec::put(&mut content, &(id, as_list(trees)));
-        }
-        let record = add_checksum(&lz4_flex::compress_prepend_size(&content));
+    /// Durably replaces the file with this root and one more delta. Returns the new root.
+    fn extend(&self, directory: &Directory, delta: &[u8]) -> Result<Self, StorageError> {
+        let failed = |error| directory.io_error(error);
+        let deltas = [&self.deltas, delta].concat();
+        let root = if deltas.len() as u64 > scaled(ROOT_BYTES).max(ROOT_BYTES_MIN) {
+            Self { log: self.log.append(directory, &deltas).map_err(failed)?, deltas: Bytes::new() }
+        } else {
+            Self { log: self.log, deltas: deltas.into() }
+        };
 
         // A failed draft changes nothing. After a failed rename, the content of the file is unknown.
-        directory.write_draft(NAME, &record.repeat(2)).map_err(|error| directory.io_error(error))?;
-        directory.publish_draft(NAME).map_err(|error| directory.write_failed(error))
+        directory.write_draft(NAME, &encode_record(&root).repeat(2)).map_err(failed)?;
+        directory.publish_draft(NAME).map_err(|error| directory.write_failed(error))?;
+        Ok(root)
     }
 }
 
-/// Decodes a list of trees, and registers each table as a user of its file.
-fn take_trees(content: &mut Bytes, files: &BTreeMap<u64, FileSummary>) -> Option<Trees> {
-    let list: Vec<(TreeId, Tree)> = codec::take(content).ok()?;
-    let mut trees = Trees::new();
-    for (id, mut tree) in list {
-        if !tree.is_valid() {
-            return None;
-        }
-        for table in tree.tables_mut() {
-            table.users = files.get(&table.file)?.users.clone();
-        }
-        trees.insert(id, Arc::new(tree));
-    }
-    Some(trees)
+/// The manifest on disk.
+pub(crate) struct ManifestWriter {
+    stored: Manifest,
+    root: Root,
+    /// From this size of all deltas on, an edit is a rewrite. The first edit always is, which repairs a damaged copy.
+    rewrite_at_bytes: usize,
 }
 
-fn as_list(trees: &Trees) -> Vec<(&TreeId, &Tree)> {
-    trees.iter().map(|(id, tree)| (id, &**tree)).collect()
+impl ManifestWriter {
+    /// Reads the manifest, or creates it in a new data directory.
+    pub(crate) fn open(directory: &Directory) -> Result<Self, StorageError> {
+        let root = Root::open(directory)?;
+        let Some(copy) = root.log.copies(directory).find_map(Result::transpose) else {
+            let [path, _] = root.log.paths(directory);
+            return Err(directory.corrupt(&path, "the file and its copy are both invalid".into()));
+        };
+
+        let mut deltas = copy.map_err(|error| directory.io_error(error))?;
+        deltas.extend_from_slice(&root.deltas);
+        let stored = Manifest::decode(deltas.into())
+            .ok_or_else(|| directory.corrupt(&Manifest::path(directory), "its content is malformed".into()))?;
+        Ok(Self { stored, root, rewrite_at_bytes: 0 })
+    }
+
+    pub(crate) fn stored(&self) -> &Manifest {
+        &self.stored
+    }
+
+    /// Replaces the manifest durably. After [`StorageError::Full`], it is unchanged.
+    pub(crate) fn store(&mut self, directory: &Directory, manifest: &Manifest) -> Result<(), StorageError> {
+        if self.root.log.bytes() + self.root.deltas.len() >= self.rewrite_at_bytes {
+            self.rewrite(directory, manifest)?;
+        } else {
+            self.root = self.root.extend(directory, &encode_delta(&self.stored, manifest))?;
+        }
+        self.stored.clone_from(manifest);
+        Ok(())
+    }
+
+    fn rewrite(&mut self, directory: &Directory, manifest: &Manifest) -> Result<(), StorageError> {
+        let old_log = self.root.log;
+        let whole = encode_delta(&Manifest::default(), manifest);
+        self.root = Root { log: old_log.successor(), deltas: Bytes::new() }.extend(directory, &whole)?;
+        self.rewrite_at_bytes = 2 * whole.len();
+        old_log.delete(directory);
+        Ok(())
+    }
+
+    /// Reads both copies of the log. Returns whether one is damaged, in which case the next edit is a rewrite.
+    pub(crate) fn find_damage(&mut self, directory: &Directory) -> bool {
+        let is_damaged = self.root.log.copies(directory).any(|copy| !matches!(copy, Ok(Some(_))));
+        if is_damaged {
+            self.rewrite_at_bytes = 0;
+        }
+        is_damaged
+    }
+}
+
+fn encode_delta(old: &Manifest, new: &Manifest) -> Vec<u8> {
+    compress_delta(&codec::encode(&Delta::between(old, new)))
+}
+
+/// Turns an encoded delta into an element of the sequence.
+pub(super) fn compress_delta(encoded: &[u8]) -> Vec<u8> {
+    let mut element = Vec::new();
+    codec::put_bytes(&mut element, &lz4_flex::compress_prepend_size(encoded));
+    element
 }

@@ -62,13 +62,18 @@ impl Run {
 
     /// Removes the records of a range.
     fn clear(&mut self, range: &KeyRange) {
-        for table in std::mem::take(&mut self.tables) {
+        let first = self.tables.len() - self.tables_from(&range.start).len();
+        let overlapping = first..first + self.tables_within(range).len();
+
+        let mut parts = Vec::new();
+        for table in &self.tables[overlapping.clone()] {
             for keys in without(&table.keys, range) {
                 let mut part = table.clone();
                 part.keys = keys;
-                self.tables.push(part);
+                parts.push(part);
             }
         }
+        self.tables.splice(overlapping, parts);
     }
 
     /// Returns the tables from the first one that ends after `key`.
@@ -101,8 +106,9 @@ impl Tree {
         self.merges().all(has_inputs) && self.tables().all(Table::is_valid)
     }
 
-    pub(super) fn tables_mut(&mut self) -> impl Iterator<Item = &mut Table> {
-        self.runs.iter_mut().flat_map(|run| &mut run.tables)
+    /// The tables of each run, for the encoding of the manifest.
+    pub(super) fn tables_by_run(&mut self) -> impl Iterator<Item = &mut Vec<Table>> {
+        self.runs.iter_mut().map(|run| &mut run.tables)
     }
 
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Table> {
