@@ -19,6 +19,7 @@ mod history;
 mod io;
 mod pending_writes;
 mod run;
+mod staging;
 mod state_health;
 mod status;
 mod transfers;
@@ -119,6 +120,7 @@ pub(crate) struct ReplicatedLog {
     reverted_from: DataId,
     fsync: Fsync,
     pending: PendingWrites,
+    delayed_progress: Option<Box<staging::DelayedProgress>>,
     transfers: Transfers,
 
     last_status: CoreStatus,
@@ -176,6 +178,7 @@ impl ReplicatedLog {
             reverted_from,
             fsync: start.fsync,
             pending: PendingWrites::default(),
+            delayed_progress: None,
             failover: Failover::new(now.mono),
             contacts: VoterContacts::new(start.grace),
             has_heard_serving_primary: false,
@@ -260,6 +263,8 @@ impl ReplicatedLog {
                 return Ok(Some(LogEvent::Committed));
             }
 
+            self.follow_tables(io);
+
             // Pages for lagging peers have the lowest priority.
             let input = match self.inputs.pop_front() {
                 None => self.transfers.next_input(io, &*self.core, &self.store)?,
@@ -291,9 +296,9 @@ impl ReplicatedLog {
         self.unapplied.front().is_some_and(|entry| entry.position.index <= self.commit)
     }
 
-    /// Whether data for a lagging peer has waited, and [`ReplicatedLog::next_event`] would send it now.
+    /// Whether a message of a transfer has waited, and [`ReplicatedLog::next_event`] would send it now.
     pub(crate) fn has_due_transfer(&self, io: &NodeIo) -> bool {
-        self.transfers.is_due(io, &*self.core)
+        self.transfers.is_due(io, &*self.core) || self.has_news_of_tables(io)
     }
 
     /// Ends an iteration of the event loop. Each one reads only a few pages for lagging peers.

@@ -11,9 +11,10 @@ use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::machine::boot_id;
 use fulcrum_storage::{
-    Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, StorageError,
+    Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, Splits, StorageError,
     set_aside_folder,
 };
+use fulcrum_storage::{Generation, IncomingTables, StoredState};
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
 use std::io::{ErrorKind, Write};
@@ -252,6 +253,18 @@ impl<B: Backend> Backend for WatchedBackend<B> {
         self.backend.snapshot(group)
     }
 
+    fn stored_state(&self, group: GroupId) -> Option<StoredState> {
+        self.backend.stored_state(group)
+    }
+
+    fn receive_tables(&mut self, group: GroupId, generation: Generation) -> Option<IncomingTables> {
+        self.backend.receive_tables(group, generation)
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.backend.queued_bytes()
+    }
+
     fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
         self.backend.pin(id, newer);
     }
@@ -262,6 +275,14 @@ impl<B: Backend> Backend for WatchedBackend<B> {
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         self.backend.pins(group)
+    }
+
+    fn splits(&self) -> &dyn Splits {
+        self.backend.splits()
+    }
+
+    fn splits_mut(&mut self) -> &mut dyn Splits {
+        self.backend.splits_mut()
     }
 
     fn fullness(&self) -> Fullness {

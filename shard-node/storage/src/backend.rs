@@ -11,9 +11,12 @@
 use super::batch::Batch;
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
+use super::keys::Generation;
 use super::pins::PinId;
 use super::reader::Reader;
+use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
+use super::splits::Splits;
 use fulcrum_types::{GroupId, KeyRange};
 use std::fmt;
 use std::sync::Arc;
@@ -80,6 +83,22 @@ pub trait Backend: Reader + Send {
     /// state.
     fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send>;
 
+    /// Returns the tables of a group's state and the changes above them, if the backend has tables.
+    fn stored_state(&self, _: GroupId) -> Option<StoredState> {
+        None
+    }
+
+    /// Begins to store a large snapshot as tables. The next batch must clear its generation. After `None`, the records
+    /// of the snapshot arrive in batches.
+    fn receive_tables(&mut self, _: GroupId, _: Generation) -> Option<IncomingTables> {
+        None
+    }
+
+    /// Size of the parts of large snapshots that wait in memory.
+    fn queued_bytes(&self) -> usize {
+        0
+    }
+
     /// Keeps the current state of a group across restarts. `newer` has the changes above the backend, newest first.
     /// A backend may lose a pin, for example on a full disk. By default, it keeps none.
     fn pin(&mut self, _: PinId, _newer: Vec<Batch>) {}
@@ -87,10 +106,16 @@ pub trait Backend: Reader + Send {
     /// Releases one pin of a group, or all of them if `label` is `None`.
     fn unpin(&mut self, _: GroupId, _label: Option<&[u8]>) {}
 
-    /// Returns the pins of a group.
+    /// Returns the pins of a group. Unlike the other reads of a backend, they hide their foreign keys.
     fn pins(&self, _: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         Vec::new()
     }
+
+    /// The part of the backend that serves splits.
+    fn splits(&self) -> &dyn Splits;
+
+    /// Like [`Backend::splits`], for changes.
+    fn splits_mut(&mut self) -> &mut dyn Splits;
 
     /// How much room the disk has.
     fn fullness(&self) -> Fullness;

@@ -124,6 +124,11 @@ impl Batch {
         self.spaces[Space::State as usize].by_group.get(&group.0).map_or(0, |part| part.bytes() as u64)
     }
 
+    /// Whether the batch changes or clears some of a group's state.
+    pub(super) fn changes_state_of(&self, group: GroupId) -> bool {
+        self.spaces[Space::State as usize].by_group.get(&group.0).is_some_and(|part| part.len() > 0)
+    }
+
     /// Whether the batch clears state, as the drop of a replica and the installation of a snapshot do.
     pub(super) fn clears_state(&self) -> bool {
         self.spaces[Space::State as usize].clears > 0

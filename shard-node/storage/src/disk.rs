@@ -7,22 +7,32 @@
 //! **Read path.** A read checks, in this order: the last submitted batch, the changes since the last checkpoint began,
 //! the changes of a running checkpoint, and the tables. The event loop owns all of these, so a read needs no lock.
 
+mod snapshots;
+mod splits;
+
 use super::backend::{Backend, BatchId, Notifier};
 use super::batch::Batch;
 use super::directory::{DataDirectoryOwner, Directory};
 use super::engine::{DiskOptions, Engine};
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
+use super::kept_slots::SlotFilters;
+use super::keys::Generation;
 use super::layers::{get_through, records_through};
 use super::os::os;
 use super::pins::{Pin, PinId};
 use super::reader::{Reader, RecordIter};
 use super::salvage::set_aside_folder;
+use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
-use super::tables::Tables;
+use super::splits::Splits;
+use super::store::StoreSnapshot;
+use super::tables::{Table, Tables, TreeId};
 use super::writer::{Job, Resumed, StorageThreads};
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
+use snapshots::Snapshots;
+use splits::Forks;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,6 +48,7 @@ const URGENT_DIVISOR: u32 = 10;
 /// An open data directory.
 pub struct DiskBackend {
     engine: Arc<Engine>,
+    snapshots: Snapshots,
     threads: StorageThreads,
     /// The last submitted batch. It is merged into `recent` only after the writer thread has dropped its reference, so
     /// that the merge needs no copy.
@@ -52,6 +63,7 @@ pub struct DiskBackend {
     /// [`Batch::footprint`] of the store's deferred changes at the end of the last iteration.
     deferred_bytes: u64,
     schedule: CheckpointSchedule,
+    forks: Forks,
 }
 
 /// Decides when the next checkpoint begins: after enough bytes, or after enough time.
@@ -60,15 +72,23 @@ struct CheckpointSchedule {
     last_began: Mono,
     /// [`Batch::footprint`] of the batches since then.
     submitted_bytes: u64,
-    /// Whether state was cleared since then.
+    /// Whether state was cleared or has lost slots since then.
     has_cleared: bool,
+    /// Whether a fork waits for the next checkpoint.
+    is_requested: bool,
     /// How many of the [`IDLE_CHECKPOINTS`] are left.
     idle_checkpoints: u32,
 }
 
 impl CheckpointSchedule {
     fn new() -> Self {
-        Self { last_began: os().now(), submitted_bytes: 0, has_cleared: false, idle_checkpoints: 0 }
+        Self {
+            last_began: os().now(),
+            submitted_bytes: 0,
+            has_cleared: false,
+            is_requested: false,
+            idle_checkpoints: 0,
+        }
     }
 
     fn record_batch(&mut self, batch: &Batch) {
@@ -83,6 +103,7 @@ impl CheckpointSchedule {
         self.idle_checkpoints = self.idle_checkpoints.saturating_sub(1);
         self.submitted_bytes = 0;
         self.has_cleared = false;
+        self.is_requested = false;
         self.last_began = os().now();
     }
 
@@ -93,7 +114,7 @@ impl CheckpointSchedule {
 
     fn is_due(&self, engine: &Engine, deferred: &Batch) -> bool {
         let reserve = &engine.reserve;
-        if self.waiting_bytes(deferred) >= reserve.checkpoint_bytes() {
+        if self.is_requested || self.waiting_bytes(deferred) >= reserve.checkpoint_bytes() {
             return true;
         }
 
@@ -134,6 +155,7 @@ impl DiskBackend {
 
         let backend = DiskBackend {
             engine,
+            snapshots: Snapshots::default(),
             threads,
             last_batch: None,
             recent,
@@ -142,6 +164,7 @@ impl DiskBackend {
             tables,
             deferred_bytes: 0,
             schedule,
+            forks: Forks::default(),
         };
         Ok((backend, clean))
     }
@@ -184,11 +207,17 @@ impl Backend for DiskBackend {
 
         self.schedule.record_batch(&batch);
         self.threads.send(Job::Write { id, batch, sync });
+        self.start_forks_after_batch();
+        self.snapshots.note_batch();
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
         // The store asks regularly, so this is also where the backend picks up the results of maintenance.
+        self.adopt_fork_results();
+        self.snapshots.adopt_results(&self.engine);
         let is_finished = self.adopt_published_tables();
+        self.start_forks();
+        self.list_received_tables();
         self.deferred_bytes = deferred.footprint();
         if is_finished {
             return self.schedule.is_due(&self.engine, deferred);
@@ -221,7 +250,21 @@ impl Backend for DiskBackend {
             Some(group) => self.layers().map(|layer| layer.state_of(group)).collect(),
             None => self.layers().cloned().collect(),
         };
-        Box::new(DiskSnapshot { layers, tables: self.tables.snapshot(group) })
+        // The tables may already hold a running checkpoint. `layers` has all its changes too, and takes precedence.
+        Box::new(StoreSnapshot::new(layers, Box::new(self.tables.snapshot(group)), SlotFilters::default()))
+    }
+
+    fn stored_state(&self, group: GroupId) -> Option<StoredState> {
+        let layers = self.layers().map(|layer| Arc::new(layer.state_of(group))).collect();
+        Some(StoredState { layers, tables: self.tables.snapshot(Some(group)) })
+    }
+
+    fn receive_tables(&mut self, group: GroupId, generation: Generation) -> Option<IncomingTables> {
+        self.snapshots.begin(&self.engine, TreeId::of_generation(group, generation))
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.snapshots.queued_bytes()
     }
 
     fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
@@ -239,10 +282,19 @@ impl Backend for DiskBackend {
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         let open = |pin: &Pin| -> Box<dyn Reader + Send> {
             let layers = pin.layers.iter().map(|layer| Batch::clone(layer)).collect();
-            Box::new(DiskSnapshot { layers, tables: self.engine.tables(pin.trees.clone()) })
+            let filters = SlotFilters::of(&pin.trees, pin.layers.iter().map(|layer| &**layer));
+            Box::new(StoreSnapshot::new(layers, Box::new(self.engine.tables(pin.trees.clone())), filters))
         };
         let pins = self.engine.pins.lock();
         pins.iter().filter(|(id, _)| id.group == group).map(|(id, pin)| (id.clone(), open(pin))).collect()
+    }
+
+    fn splits(&self) -> &dyn Splits {
+        self
+    }
+
+    fn splits_mut(&mut self) -> &mut dyn Splits {
+        self
     }
 
     fn fullness(&self) -> Fullness {
@@ -262,18 +314,23 @@ impl Backend for DiskBackend {
     }
 
     fn state_bytes(&self, group: GroupId) -> u64 {
-        self.tables.state_bytes(group) + self.layers().map(|layer| layer.state_bytes(group)).sum::<u64>()
+        let on_disk = self.tables.state_bytes(group) + self.snapshots.written_bytes(group);
+        on_disk + self.layers().map(|layer| layer.state_bytes(group)).sum::<u64>()
     }
 
     fn take_damage(&mut self) -> Vec<StorageError> {
         let reports = std::mem::take(&mut self.engine.files.damage.lock().unreported);
 
         let mut errors = Vec::new();
-        for (table, report) in reports {
-            // The replica may have been rebuilt since the last checkpoint, or before the report.
-            let Some(space) = self.tables.space_of(table, &report.first_key) else { continue };
-            if !self.layers().any(|layer| layer.has_cleared(space, &report.first_key)) {
-                errors.push(report.error);
+        for (damaged, report) in reports {
+            // Several trees can list the table. A replica may have been rebuilt since the last checkpoint.
+            for (id, tree) in &self.tables.trees {
+                let is_cleared =
+                    |table: &Table| self.layers().any(|layer| layer.has_cleared(id.space, &table.keys.start));
+                if tree.tables().any(|table| table.id() == damaged && !is_cleared(table)) {
+                    let file = report.file.clone();
+                    errors.push(StorageError::Unreadable { group: id.group, file, reason: report.reason.clone() });
+                }
             }
         }
         errors
@@ -284,6 +341,7 @@ impl Backend for DiskBackend {
     }
 
     fn close(mut self: Box<Self>) -> Result<(), StorageError> {
+        self.snapshots = Snapshots::default();
         self.threads.close()
     }
 }
@@ -295,22 +353,5 @@ impl Reader for DiskBackend {
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         records_through(self.layers(), &self.tables, space, start, end, direction)
-    }
-}
-
-/// A snapshot of the disk backend. The tables may already contain the changes of a running checkpoint. Reads are still
-/// consistent, because `layers` contains all changes of that checkpoint and takes precedence over the tables.
-struct DiskSnapshot {
-    layers: Vec<Batch>,
-    tables: Tables,
-}
-
-impl Reader for DiskSnapshot {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get_through(self.layers.iter(), &self.tables, space, key)
-    }
-
-    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        records_through(self.layers.iter(), &self.tables, space, start, end, direction)
     }
 }

@@ -1,16 +1,17 @@
 //! What the event loop and the storage threads share.
 //!
 //! Three threads work for a data directory: the `writer` of the journal, `maintenance` of the tables, and the
-//! `deleter`. The [`Engine`] holds their progress and their first failure.
+//! `deleter`. A fourth receives large snapshots. The [`Engine`] holds their progress and their first failure.
 
 use super::directory::Directory;
 use super::error::StorageError;
 use super::fetch::Pool;
+use super::maintenance::ForkQueue;
 use super::os::os;
 use super::pace::{FULL_SPEED, Urgency};
 use super::pins::{Pin, PinId};
 use super::reserve::{Claim, Reserve};
-use super::tables::{TableFiles, Tables, Trees};
+use super::tables::{FileSummary, TableFiles, Tables, Trees};
 use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -63,6 +64,11 @@ pub(super) struct Engine {
     pub(super) published: Mutex<Option<Tables>>,
     /// The pins that the manifest should list.
     pub(super) pins: Mutex<BTreeMap<PinId, Pin>>,
+    pub(super) forks: ForkQueue,
+    /// The number of the next table file.
+    pub(super) next_file: AtomicU64,
+    /// The synced files of incoming snapshots. `maintenance` lists them, or deletes them once they are unused.
+    pub(super) received_files: Mutex<Vec<(u64, FileSummary)>>,
     /// Number of checkpoints that were finished since the start. Their tables are published.
     pub(super) checkpoints_finished: AtomicU64,
     /// Size of the table files that were written since the start.
@@ -88,6 +94,9 @@ impl Engine {
             idle_after: options.idle_after,
             is_temporary: options.is_temporary,
             published: Mutex::default(),
+            forks: ForkQueue::default(),
+            next_file: AtomicU64::default(),
+            received_files: Mutex::default(),
             pins: Mutex::default(),
             checkpoints_finished: AtomicU64::default(),
             written_bytes: AtomicU64::default(),

@@ -85,6 +85,9 @@ pub enum StorageError {
     /// A read within an attempt of a [`Fetch`](super::Fetch) needs the disk. The attempt discards its result.
     #[error("the data is not in memory")]
     NotInMemory,
+    /// A checkpoint or a merge has stopped for a fork. The engine repeats the work, and never returns this error.
+    #[error("a fork has interrupted the work on the tables; nothing was changed, and the work is repeated")]
+    Interrupted,
     /// A part of a table is damaged beyond what its parity restores. The other records of the replica are intact.
     #[error(
         "{file} is damaged ({reason}); the node repairs its replica of group {group} if a peer has an intact \

@@ -189,11 +189,24 @@ impl Pool {
         Arc::new(Self { queue: Mutex::default(), has_jobs: Condvar::new(), threads_max, wake })
     }
 
+    pub(super) fn wake_event_loop(&self) {
+        (self.wake)();
+    }
+
     /// Runs `read` for the last miss of the running attempt.
     pub(super) fn fetch(self: &Arc<Self>, read: impl FnOnce() + Send + 'static) {
         let Some(pending) = PendingRead::start() else { return };
-        let job = Job { pending, read: Box::new(read) };
+        self.submit(Job { pending, read: Box::new(read) });
+    }
 
+    /// Runs `read` outside an attempt. `fetch` is pending until it ends. The read is dropped if no thread can start.
+    pub(super) fn read_for(self: &Arc<Self>, fetch: &mut Fetch, read: impl FnOnce() + Send + 'static) {
+        let pending_reads = &fetch.misses.get_or_insert_default().pending_reads;
+        pending_reads.fetch_add(1, Ordering::Relaxed);
+        self.submit(Job { pending: PendingRead(Arc::downgrade(pending_reads)), read: Box::new(read) });
+    }
+
+    fn submit(self: &Arc<Self>, job: Job) {
         // The scheduler of a simulation cannot see a wait for the queue, so each read gets a thread of its own.
         #[cfg(any(test, feature = "simulation"))]
         if crate::simulation::is_active() {

@@ -116,6 +116,14 @@ impl Gaps {
         }
     }
 
+    /// Removes the gaps that have keys from `start` to `end`.
+    pub(super) fn invalidate_range(&mut self, start: &Bytes, end: &Bytes) {
+        self.invalidate(start);
+        while let Some((overlapping, _)) = self.by_start.range::<Bytes, _>(start..end).next() {
+            self.remove(&overlapping.clone());
+        }
+    }
+
     fn remove(&mut self, start: &Bytes) {
         if let Some(Gap { end, .. }) = self.by_start.remove(start) {
             self.bytes -= start.len() + end.len() + OVERHEAD_BYTES;
@@ -131,10 +139,7 @@ impl Gaps {
         }
 
         // The gaps must stay disjoint.
-        self.invalidate(&start);
-        while let Some((overlapping, _)) = self.by_start.range::<Bytes, _>(&start..&end).next() {
-            self.remove(&overlapping.clone());
-        }
+        self.invalidate_range(&start, &end);
 
         self.bytes += start.len() + end.len() + OVERHEAD_BYTES;
         self.by_start.insert(start, Gap { end, hidden });

@@ -20,7 +20,7 @@ use super::keys::{Generation, MetaField, generation_range, group_range, meta_key
 use super::log::{LoadedLog, Log, LogBase};
 use super::reader::Reader;
 use super::record::{decode_record, encode_record};
-use super::snapshot::Staging;
+use super::snapshot::{Staging, StagingProgress};
 use super::space::Space;
 use super::store::Store;
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
@@ -120,6 +120,16 @@ impl GroupStore {
             has_interrupted_snapshot: first_staged.is_some(),
         };
         Ok(OpenedGroup { storage, hard_state, base, log: entries, evicted })
+    }
+
+    /// Stages the records of a new group whose log is empty after `base`. Its state comes from [`Store::fork`].
+    ///
+    /// [`GroupStore::open`] needs a state that is applied through `base`. If a crash has lost the fork, it returns
+    /// [`StorageError::Corrupt`].
+    pub fn create(store: &mut Store, group: GroupId, base: LogBase, hard_state: &HardState) {
+        store.put(Space::Meta, meta_key(group, MetaField::LogBase), encode_record(&base));
+        store.put(Space::Meta, meta_key(group, MetaField::HardState), encode_record(hard_state));
+        store.put(Space::Meta, meta_key(group, MetaField::AppliedThrough), encode_record(&base.position.index));
     }
 
     /// Reads only the hard state. Returns `None` if it is missing or damaged.
@@ -303,13 +313,19 @@ impl GroupStore {
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
         if chunk.number == 0 {
-            self.clear_leftovers(store);
-            self.staging = Some(Staging::new(transfer, self.generation.next()));
+            self.has_interrupted_snapshot = false;
+            self.staging = Some(Staging::begin(store, self.group, self.generation.next(), transfer));
         }
         match &mut self.staging {
-            Some(staging) => staging.add(store, self.group, transfer, chunk),
+            Some(staging) => staging.add(store, transfer, chunk),
             None => Err(StorageError::BadSnapshot { group: self.group, reason: "its first part is missing".into() }),
         }
+    }
+
+    /// How far the disk has come with the incoming snapshot. Its last part needs [`StagingProgress::Ready`].
+    #[must_use]
+    pub fn staging_progress(&self) -> StagingProgress {
+        self.staging.as_ref().map_or(StagingProgress::Ready, Staging::progress)
     }
 
     /// Whether parts of a snapshot are stored that is not installed.

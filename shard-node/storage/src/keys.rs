@@ -33,6 +33,9 @@ impl Generation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum StateKind {
+    /// See [`KeptSlots`](crate::KeptSlots). Absent until the first split. It sorts first, so the receiver of a snapshot
+    /// knows that its new tables have no foreign keys.
+    KeptSlots = 0,
     /// Progress of the state machine.
     Applied = 1,
     /// Key -> value or tombstone.
@@ -83,7 +86,8 @@ pub enum StateKind {
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 17] = [
+    pub const ALL: [StateKind; 18] = [
+        StateKind::KeptSlots,
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -107,6 +111,18 @@ impl StateKind {
     #[must_use]
     pub fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == tag)
+    }
+
+    /// Returns the user key within the whole key of a state record, if records of its kind belong to a slot.
+    #[must_use]
+    pub fn user_key(key: &[u8]) -> Option<&[u8]> {
+        /// Each such kind, and the number of bytes between its prefix and the user key.
+        const OFFSETS: &[(StateKind, usize)] =
+            &[(StateKind::Value, 0), (StateKind::LargeValue, 0), (StateKind::Object, 0), (StateKind::Due, 8)];
+
+        let tag = *key.get(GENERATION_END)?;
+        let (_, offset) = OFFSETS.iter().find(|(kind, _)| *kind as u8 == tag)?;
+        key.get(STATE_PREFIX + offset..)
     }
 }
 

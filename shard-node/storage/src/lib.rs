@@ -25,6 +25,9 @@
 //! `maintenance` merges their tables, and walks jump over long runs of them (`gaps`). `deleter` frees unused files
 //! in small steps. `reserve` keeps a part of the disk free.
 //!
+//! **Splits.** [`Store::fork`] gives a new group the state of another without a copy. [`Store::retain_slots`] then
+//! removes the keys that a group no longer owns.
+//!
 //! **Reads** within an attempt of a [`Fetch`] never wait for the disk.
 //!
 //! **Damage.** A torn tail holds only unsynced data and is truncated. The `journal` module explains how to tell it from
@@ -59,6 +62,7 @@ mod group;
 mod health;
 mod history;
 mod journal;
+mod kept_slots;
 mod keys;
 mod layers;
 mod log;
@@ -76,6 +80,7 @@ mod salvage;
 mod simulation;
 mod snapshot;
 mod space;
+mod splits;
 mod store;
 mod tables;
 #[cfg(test)]
@@ -98,6 +103,7 @@ pub use fetch::Fetch;
 pub use group::{GroupStore, KeptRecords, OpenedGroup};
 pub use health::{DiskSpace, Fullness, StorageCounts};
 pub use history::AnnotatedEntry;
+pub use kept_slots::{KeptSlots, SlotFilters};
 pub use keys::{Generation, StateKind, state_key, state_range};
 pub use keys::{STATE_PREFIX, StatePrefix, generation_range, group_range, state_prefix};
 pub use log::LogBase;
@@ -107,8 +113,9 @@ pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use salvage::{salvage, set_aside_folder};
 #[cfg(feature = "simulation")]
 pub use simulation::SimulatedDisk;
-pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
+pub use snapshot::{IncomingTables, SNAPSHOT_PART_BYTES, SnapshotSource, StagingProgress, StoredState};
 pub use space::Space;
+pub use splits::{Fork, ForkProgress, Splits};
 pub use store::{SEEK_WORK, Store, StoreSnapshot};
 
 /// The entry points of the fuzz targets in `tests/fuzz`.

@@ -6,21 +6,26 @@
 //! An edit writes about as much as a checkpoint. A merge of any size therefore needs little free space, and delays a
 //! checkpoint only briefly.
 //!
-//! The *manifest* lists all tables. A table file passes through three states:
+//! The *manifest* lists all tables. A table file passes through these states:
 //!
 //! | state | meaning |
 //! | --- | --- |
+//! | received | it belongs to an incoming snapshot that is not complete |
 //! | listed | a tree or a pin in the manifest has a table in it |
 //! | obsolete | the manifest no longer lists it, but a snapshot or a running read may use it |
 //! | unused | nothing refers to it, and it waits for the deleter thread |
 
 mod blocked;
 mod checkpoint;
+mod fork;
 mod garbage;
 mod merge;
+mod rewrite;
 mod scrub;
 
 pub(super) use blocked::Checkpoint;
+pub(super) use checkpoint::{NoRecords, apply_clears};
+pub(super) use fork::{ForkJob, ForkQueue, ForkResult};
 
 use super::batch::Batch;
 use super::deleter::UnusedFile;
@@ -28,14 +33,14 @@ use super::engine::Engine;
 use super::error::StorageError;
 use super::os::{Receiver, os, scaled};
 use super::pins::Pin;
-use super::reserve::Claim;
-use super::tables::{FileSummary, FileWriter, Manifest, ManifestWriter, TreeId, Trees};
+use super::reserve::{Claim, Reserve};
+use super::tables::{FileOffset, FileSummary, FileWriter, Manifest, ManifestWriter, TreeId, Trees};
 use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
 use garbage::Growth;
 use merge::MergeId;
 use scrub::Scrub;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -55,6 +60,8 @@ pub(super) enum Job {
     Checkpoint(Checkpoint),
     /// Announces the clears of a synced batch that follows the last checkpoint.
     Clear(Batch),
+    /// Announces that the [`ForkQueue`] has a new fork.
+    Forks,
     /// Drops values that the event loop no longer needs. That would block the loop for tens of milliseconds.
     Free(Box<dyn Send>),
 }
@@ -65,7 +72,6 @@ pub(super) struct Maintenance {
     /// The stored manifest, and the merges that have begun since.
     manifest: Manifest,
     writer: ManifestWriter,
-    next_file: u64,
     /// The files of the live trees, by number.
     usage: BTreeMap<u64, FileUsage>,
     /// Files that only snapshots and running reads still use, with their numbers.
@@ -74,6 +80,10 @@ pub(super) struct Maintenance {
     /// The trees that have changed since their garbage was last estimated while they were idle.
     growth: BTreeMap<TreeId, Growth>,
     blocked: Option<BlockedCheckpoint>,
+    /// The tables that several live trees list.
+    shared_tables: BTreeSet<FileOffset>,
+    /// Whether a fork may interrupt the running edit.
+    is_interruptible: bool,
     /// Whether the disk was full at the last step.
     was_full: bool,
     /// Whether a tree may need a merge.
@@ -122,13 +132,16 @@ impl Maintenance {
         engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
         let now = os().now();
         *engine.files.counters.scrubbed_at.lock() = now;
+        let next_file = unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1);
+        engine.next_file.store(next_file, Ordering::Relaxed);
         let mut maintenance = Self {
-            next_file: unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1),
             usage: BTreeMap::new(),
             obsolete: Vec::new(),
             deleter,
             growth: manifest.trees.iter().map(|(id, tree)| (*id, Growth::new(now, tree.bytes()))).collect(),
             blocked: None,
+            shared_tables: BTreeSet::new(),
+            is_interruptible: true,
             was_full: false,
             may_merge: true,
             last_turn: None,
@@ -164,6 +177,8 @@ impl Maintenance {
                     });
                 }
                 Ok(Job::Clear(clears)) => self.note_clears(Arc::new(clears)),
+                // `guard` records an error, and the next batch reports it.
+                Ok(Job::Forks) => drop(engine.guard(|| self.store_forks())),
                 Ok(Job::Free(unused)) => drop(unused),
                 Err(RecvTimeoutError::Timeout) => {
                     // `guard` records an error, and the next batch reports it.
@@ -194,7 +209,7 @@ impl Maintenance {
 
     /// Takes one step of each kind of work that frees disk space. Returns whether more may be due.
     fn reclaim_space(&mut self, now: Mono) -> Result<bool, StorageError> {
-        let has_rewritten = unless_full(self.rewrite_sparse_files(now))?;
+        let has_rewritten = self.rewrite_step(now)?;
         let has_more_to_sample = self.begin_garbage_merges(now)?;
         let has_merged = unless_full(self.merge_step())?;
         if has_rewritten || has_more_to_sample || has_merged {
@@ -208,8 +223,19 @@ impl Maintenance {
         Ok(false)
     }
 
+    /// Rewrites sparse files, and tables with foreign keys. Returns whether it has made progress.
+    fn rewrite_step(&mut self, now: Mono) -> Result<bool, StorageError> {
+        // Dropping foreign keys makes more files sparse, so a short disk frees those first.
+        let has_rewritten = unless_full(self.rewrite_sparse_files(now))?;
+        if has_rewritten && self.engine.reserve.is_short() {
+            return Ok(true);
+        }
+        Ok(unless_full(self.drop_foreign_keys())? || has_rewritten)
+    }
+
     /// Deletes the files that have lost their last reader, restores the ballast, and measures the available space.
     fn delete_obsolete(&mut self) {
+        self.obsolete.extend(self.engine.received_files.lock().extract_if(.., |(_, file)| file.is_unused()));
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
             discard(&self.engine, &self.deleter, number);
         }
@@ -217,25 +243,24 @@ impl Maintenance {
     }
 
     fn step_bytes(&self) -> u64 {
-        let bytes = self.engine.reserve.checkpoint_bytes().min(STEP_BYTES_MAX);
-        if self.engine.reserve.is_full() { bytes } else { bytes.max(scaled(STEP_BYTES_MIN)) }
+        step_bytes(&self.engine.reserve)
     }
 
-    /// Runs `change` and commits the result. After [`StorageError::Full`], nothing has changed.
+    /// Runs `change` and commits the result. After [`StorageError::Full`], nothing has changed. After
+    /// [`StorageError::Interrupted`], only the forks were written.
     fn edit(
         &mut self,
         claim: Claim,
         change: impl FnOnce(&Self, &mut Edit) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // Each edit gets a new file number, even if it fails.
-        let number = self.next_file;
-        self.next_file += 1;
+        let number = self.engine.next_file.fetch_add(1, Ordering::Relaxed);
         let result = self.write_edit(number, claim, change);
 
         // Delete the new file only if no manifest can list it.
         let is_file_unused = match &result {
             Ok(manifest) => !manifest.files.contains_key(&number),
-            Err(StorageError::Full { .. }) => true,
+            Err(StorageError::Full { .. } | StorageError::Interrupted) => true,
             // The new manifest may have reached the disk.
             Err(_) => false,
         };
@@ -244,6 +269,9 @@ impl Maintenance {
         }
         self.engine.reserve.restore_ballast();
 
+        if matches!(result, Err(StorageError::Interrupted)) {
+            self.store_forks()?;
+        }
         self.publish(result?);
         Ok(())
     }
@@ -267,6 +295,7 @@ impl Maintenance {
         manifest.trees.retain(|_, tree| tree.tables().next().is_some());
         let used = used_bytes(manifest.pins.values().chain([&manifest.trees]));
         manifest.files.extend(self.obsolete.iter().cloned());
+        manifest.files.extend(self.engine.received_files.lock().iter().cloned());
         manifest.files.retain(|file, _| used.contains_key(file));
 
         // The file and its name must be durable before the manifest lists it.
@@ -289,6 +318,9 @@ impl Maintenance {
 
     /// Makes a manifest that is durable the current one.
     fn publish(&mut self, manifest: Manifest) {
+        self.engine.received_files.lock().retain(|(number, _)| !manifest.files.contains_key(number));
+        self.update_shared_tables(&manifest.trees);
+
         // Recompute how much of each file the live trees use.
         let now = os().now();
         let old_usage = std::mem::take(&mut self.usage);
@@ -316,6 +348,12 @@ impl Maintenance {
     }
 }
 
+/// The bytes that one edit merges or copies.
+pub(super) fn step_bytes(reserve: &Reserve) -> u64 {
+    let bytes = reserve.checkpoint_bytes().min(STEP_BYTES_MAX);
+    if reserve.is_full() { bytes } else { bytes.max(scaled(STEP_BYTES_MIN)) }
+}
+
 /// Passes an unused file to the deleter. On a full disk, deletes it at once, so that the ballast can take its space.
 fn discard(engine: &Engine, deleter: &Sender<UnusedFile>, number: u64) {
     if engine.reserve.is_full() {
@@ -336,19 +374,24 @@ fn file_numbers(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Returns the size of the tables in each file.
+/// Returns the size of the tables in each file. A table counts once, however often it is listed.
 fn used_bytes<'a>(trees: impl IntoIterator<Item = &'a Trees>) -> BTreeMap<u64, u64> {
+    let tables = trees.into_iter().flat_map(Trees::values).flat_map(|tree| tree.tables());
+    let sizes: BTreeMap<FileOffset, u64> = tables.map(|table| (table.id(), table.bytes())).collect();
+
     let mut used = BTreeMap::new();
-    for table in trees.into_iter().flat_map(Trees::values).flat_map(|tree| tree.tables()) {
-        *used.entry(table.file).or_default() += table.bytes();
+    for (table, bytes) in sizes {
+        *used.entry(table.file).or_default() += bytes;
     }
     used
 }
 
 /// Treats a step that has found no space as one without progress. It has changed nothing, and a later one tries again.
+/// An interrupted step counts as progress, so that it is repeated at once.
 fn unless_full(has_progressed: Result<bool, StorageError>) -> Result<bool, StorageError> {
     match has_progressed {
         Err(StorageError::Full { .. }) => Ok(false),
+        Err(StorageError::Interrupted) => Ok(true),
         other => other,
     }
 }

@@ -10,20 +10,25 @@
 //! | written | `spaces`, with the old values in `undo_log` | it may survive |
 //! | synced | `spaces` only | it survives |
 
+mod splits;
+
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
 use super::changes::group_of;
 use super::error::StorageError;
 use super::fetch::{self, PendingRead};
 use super::health::Fullness;
+use super::kept_slots::KeptSlots;
 use super::keys::group_range;
 use super::log::record_of;
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
+use super::splits::Splits;
 use super::tables::FileOffset;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};
+use splits::MemoryFork;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -61,6 +66,8 @@ struct Disk {
     /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
     held_reads: Option<Vec<PendingRead>>,
     blocking_reads: u64,
+    /// The forks since the disk was opened, by child.
+    forks: BTreeMap<GroupId, MemoryFork>,
     unreadable: Vec<UnreadableKey>,
 }
 
@@ -126,11 +133,13 @@ impl MemoryDisk {
         disk.incarnation += 1;
         disk.is_dirty = true;
         disk.queue.clear();
+        disk.forks.clear();
         for unreadable in &mut disk.unreadable {
             unreadable.is_found = Arc::default();
             unreadable.is_reported = false;
         }
-        (MemoryBackend { disk: self.clone(), incarnation: disk.incarnation, notifier, batches: 0 }, clean)
+        let incarnation = disk.incarnation;
+        (MemoryBackend { disk: self.clone(), incarnation, notifier, batches: 0, expects_foreign_keys: false }, clean)
     }
 
     /// Returns the oldest batch that waits to be completed, and whether it needs a sync.
@@ -281,6 +290,7 @@ impl Disk {
             Some(error) => Err(error),
             None => {
                 self.write(&submitted.batches);
+                self.complete_forks(submitted.id);
                 if submitted.sync {
                     self.undo_log.clear();
                 }
@@ -304,6 +314,7 @@ impl Disk {
                 self.unreadable.retain(|unreadable| unreadable.space != space || !range.contains(&unreadable.key));
             }
 
+            let mut narrowed = Vec::new();
             for (space, key, change) in batch.changes() {
                 let map = Arc::make_mut(&mut self.spaces[space as usize]);
                 let key = Bytes::from(key);
@@ -311,7 +322,13 @@ impl Disk {
                     Some(value) => map.insert(key.clone(), Bytes::copy_from_slice(value)),
                     None => map.remove(&key),
                 };
+                if let (Space::State, Some(value)) = (space, change) {
+                    narrowed.extend(KeptSlots::from_record(&key, value).map(|kept| (key.clone(), kept)));
+                }
                 undo.push(Undo { space, key, old });
+            }
+            for (key, kept) in narrowed {
+                undo.extend(self.drop_foreign_keys(&key, &kept));
             }
         }
         self.undo_log.push(undo);
@@ -388,6 +405,8 @@ pub struct MemoryBackend {
     notifier: Notifier,
     /// Number of submitted batches.
     batches: u64,
+    /// Whether a state has lost slots since the last checkpoint.
+    expects_foreign_keys: bool,
 }
 
 impl Reader for MemoryBackend {
@@ -416,6 +435,7 @@ impl Backend for MemoryBackend {
         }
 
         self.batches += 1;
+        disk.attach_forks(id);
         let submitted = QueuedBatch { id, batches: vec![batch], sync };
         if !disk.immediate {
             disk.queue.push_back(submitted);
@@ -428,10 +448,11 @@ impl Backend for MemoryBackend {
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears()
+        self.expects_foreign_keys || (self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears())
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
+        self.expects_foreign_keys = false;
         let mut disk = self.disk.lock();
         if disk.incarnation != self.incarnation || disk.failure.is_some() {
             return;
@@ -448,6 +469,14 @@ impl Backend for MemoryBackend {
         if is_synced {
             disk.undo_log.clear();
         }
+    }
+
+    fn splits(&self) -> &dyn Splits {
+        self
+    }
+
+    fn splits_mut(&mut self) -> &mut dyn Splits {
+        self
     }
 
     fn fullness(&self) -> Fullness {

@@ -59,9 +59,14 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
+    /// Like [`Pacer::pace`], without a pause.
+    pub(super) fn note_progress(&self) {
+        self.urgency.has_progressed.store(true, Ordering::Relaxed);
+    }
+
     /// Pauses if the current slice is over. Call it after each record, and hold no lock.
     pub(super) fn pace(&mut self) {
-        self.urgency.has_progressed.store(true, Ordering::Relaxed);
+        self.note_progress();
         let percent = self.urgency.percent.load(Ordering::Relaxed);
         if percent == FULL_SPEED || os().now().since(self.slice_began) < SLICE {
             return;

@@ -10,6 +10,7 @@
 //! | stops | when the available space falls to |
 //! | --- | --- |
 //! | requests that add data | the reserve |
+//! | the tables of a snapshot | the working space |
 //! | deletes | 2/3 of the working space |
 //! | checkpoints | 1/3 |
 //! | merges | 1/4 |
@@ -66,6 +67,7 @@ const SLACK_BYTES: u64 = 128 * 1024;
 /// A kind of write. Its value is the number of shares of the working space that it must leave.
 #[derive(Clone, Copy)]
 pub(super) enum Claim {
+    Snapshot = 24,
     Checkpoint = 8,
     Merge = 6,
     Rewrite = 2,

@@ -24,6 +24,10 @@ pub(crate) mod scale;
 #[cfg(test)]
 mod search;
 #[cfg(test)]
+mod snapshots;
+#[cfg(test)]
+mod splits;
+#[cfg(test)]
 mod steady;
 mod threads;
 

@@ -15,19 +15,26 @@
 //! Reads have two side effects. They add their cost to a counter of *work*, which lets callers bound their time on the
 //! event loop. They also remember long ranges of deleted or hidden records as [`Gaps`], which later walks skip.
 
+mod splits;
+
 use super::backend::{Backend, BatchId, Durability};
 use super::batch::Batch;
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
-use super::keys::StatePrefix;
+use super::kept_slots::SlotFilters;
+use super::keys::{StatePrefix, generation_range};
 use super::layers::{get_through, records_through};
+use super::maintenance::NoRecords;
 use super::pins::PinId;
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
+use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
+use super::tables::TreeId;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The work of starting a walk. A small record counts 1.
@@ -69,6 +76,10 @@ pub struct Store {
     /// Number of records added to loss certificates since the store was opened.
     certificate_writes: u64,
 
+    filters: SlotFilters,
+    /// The child of each fork, and the batch that must be synced before the fork.
+    forks: BTreeMap<GroupId, BatchId>,
+
     /// Ranges of the state that hold only deleted records.
     deleted_gaps: RefCell<Gaps>,
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
@@ -87,6 +98,8 @@ impl Store {
     #[must_use]
     pub fn new(backend: Box<dyn Backend>) -> Self {
         Store {
+            filters: backend.splits().slot_filters(),
+            forks: BTreeMap::new(),
             backend,
             deferred: Batch::default(),
             is_deferring: false,
@@ -172,10 +185,11 @@ impl Store {
         &self.encode_buffer[key_length..]
     }
 
-    /// Counts the work of a put, and removes the gaps that contain its key.
+    /// Counts the work of a put, removes the gaps that contain its key, and follows a change of the kept slots.
     fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {
         self.add_work(1 + value.len() / BYTES_PER_WORK);
         if space == Space::State {
+            self.filters.note_put(key, value);
             self.deleted_gaps.get_mut().invalidate(key);
             self.hidden_gaps.get_mut().invalidate(key);
         }
@@ -207,6 +221,7 @@ impl Store {
     fn walk_all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         self.note_access(&start[..start.len().min(super::STATE_PREFIX)], AccessKind::Read);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
+        let records = self.filters.hide(records, space, start, end);
         self.add_work(SEEK_WORK);
         Box::new(records.inspect(|record| self.add_work(record.as_ref().map_or(0, Record::work))))
     }
@@ -242,6 +257,11 @@ impl Store {
 
     /// Removes all keys of a range within one group. The cost does not depend on the records on disk.
     pub fn clear(&mut self, space: Space, range: KeyRange) {
+        if space == Space::State {
+            self.filters.note_clear(&range);
+            self.cancel_fork_within(&range);
+        }
+
         if self.is_deferring {
             self.backend.forget(space, &range);
             self.deferred.clear(space, range);
@@ -324,11 +344,12 @@ impl Store {
         self.in_flight.take_if(|in_flight| in_flight.id == id);
     }
 
-    /// Bytes that wait for the journal. Callers reject requests when this number grows too large, which happens if the
+    /// Bytes that wait for the disk. Callers reject requests when this number grows too large, which happens if the
     /// disk stalls.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
-        self.open.bytes() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.batch.bytes())
+        let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.batch.bytes());
+        self.open.bytes() + in_flight + self.backend.queued_bytes()
     }
 
     /// How much room the disk has.
@@ -348,10 +369,14 @@ impl Store {
         self.backend.want_space();
     }
 
-    /// Like [`Backend::state_bytes`], with the changes that the backend does not have yet.
+    /// Like [`Backend::state_bytes`], with the changes that the backend does not have yet, and without foreign keys.
     #[must_use]
     pub fn state_bytes(&self, group: GroupId) -> u64 {
-        self.backend.state_bytes(group) + self.deferred.state_bytes(group) + self.open.state_bytes(group)
+        self.backend.state_bytes(group).saturating_sub(self.foreign_bytes(group)) + self.unsubmitted_bytes(group)
+    }
+
+    fn unsubmitted_bytes(&self, group: GroupId) -> u64 {
+        self.deferred.state_bytes(group) + self.open.state_bytes(group)
     }
 
     /// See [`Backend::take_damage`].
@@ -370,7 +395,30 @@ impl Store {
     #[must_use]
     pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
         let layers = self.layers().map(|layer| layer.state_of(group)).collect();
-        StoreSnapshot { layers, backend: self.backend.snapshot(Some(group)) }
+        StoreSnapshot {
+            layers,
+            backend: self.backend.snapshot(Some(group)),
+            filters: self.filters.copy_of_group(group),
+        }
+    }
+
+    /// Like [`Backend::stored_state`], with the changes that the backend does not have yet.
+    pub(super) fn stored_state(&self, group: GroupId) -> Option<StoredState> {
+        let mut stored = self.backend.stored_state(group)?;
+        stored.layers.splice(..0, self.layers().map(|layer| Arc::new(layer.state_of(group))));
+        Some(stored)
+    }
+
+    /// See [`Backend::receive_tables`].
+    pub(super) fn receive_tables(&mut self, state: TreeId) -> Option<IncomingTables> {
+        self.backend.receive_tables(state.group, state.generation())
+    }
+
+    /// Removes the gaps of a state whose records appear without a put.
+    pub(super) fn note_new_tables(&mut self, state: TreeId) {
+        let range = generation_range(state.group, state.generation());
+        self.deleted_gaps.get_mut().invalidate_range(&range.start, &range.end);
+        self.hidden_gaps.get_mut().invalidate_range(&range.start, &range.end);
     }
 
     /// Like [`Store::snapshot_of`]. Until [`Store::unpin`], [`Store::pins`] returns the snapshot even after a restart.
@@ -389,13 +437,13 @@ impl Store {
     #[must_use]
     pub fn pins(&self, group: GroupId) -> Vec<(PinId, StoreSnapshot)> {
         let pins = self.backend.pins(group).into_iter();
-        pins.map(|(id, backend)| (id, StoreSnapshot { layers: Vec::new(), backend })).collect()
+        pins.map(|(id, backend)| (id, StoreSnapshot::new(Vec::new(), backend, SlotFilters::default()))).collect()
     }
 
     /// Returns a view of all groups that later changes do not affect.
     #[cfg(test)]
     pub(super) fn snapshot(&self) -> StoreSnapshot {
-        StoreSnapshot { layers: self.layers().cloned().collect(), backend: self.backend.snapshot(None) }
+        StoreSnapshot::new(self.layers().cloned().collect(), self.backend.snapshot(None), self.filters.clone())
     }
 
     /// Returns the keys that were accessed since the last call, and whether each access was a write. A walk counts with
@@ -428,6 +476,11 @@ impl Store {
 impl Reader for Store {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.note_access(key, AccessKind::Read);
+        if self.filters.hides(space, key) {
+            self.add_work(1);
+            return Ok(None);
+        }
+
         let value = get_through(self.layers(), &*self.backend, space, key)?;
         self.add_work(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
         Ok(value)
@@ -448,14 +501,30 @@ pub struct StoreSnapshot {
     /// Newest first.
     layers: Vec<Batch>,
     backend: Box<dyn Reader + Send>,
+    filters: SlotFilters,
+}
+
+impl StoreSnapshot {
+    pub(super) fn new(layers: Vec<Batch>, backend: Box<dyn Reader + Send>, filters: SlotFilters) -> Self {
+        Self { layers, backend, filters }
+    }
+
+    /// Releases the backend, so that reads see only the changes above it.
+    pub(super) fn keep_only_layers(&mut self) {
+        self.backend = Box::new(NoRecords);
+    }
 }
 
 impl Reader for StoreSnapshot {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if self.filters.hides(space, key) {
+            return Ok(None);
+        }
         get_through(self.layers.iter(), &*self.backend, space, key)
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        records_through(self.layers.iter(), &*self.backend, space, start, end, direction)
+        let records = records_through(self.layers.iter(), &*self.backend, space, start, end, direction);
+        self.filters.hide(records, space, start, end)
     }
 }

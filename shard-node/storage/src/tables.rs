@@ -24,13 +24,13 @@ pub(super) use block::Compression;
 pub(super) use file::{FileOffset, FileSummary, FileWriter};
 pub(super) use files::{Access, TableFiles};
 pub(super) use manifest::{Manifest, ManifestWriter};
-pub(super) use table::{Table, TableWriter};
+pub(super) use table::{BlockCursor, ReceivedBlock, Table, TablePiece, TableWriter};
 pub(super) use tree::{Run, Tree, walk_runs};
 
 use super::changes::group_of;
 use super::error::StorageError;
 use super::fetch::Pool;
-use super::keys::{GENERATION_END, GROUP_BYTES};
+use super::keys::{GENERATION_END, GROUP_BYTES, Generation, StateKind, StatePrefix, state_prefix};
 use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
@@ -66,8 +66,26 @@ impl TreeId {
         Self { space, group: GroupId(group_of(key)), generation: u32::from_be_bytes(generation) }
     }
 
+    pub(super) fn of_generation(group: GroupId, generation: Generation) -> Self {
+        Self { space: Space::State, group, generation: generation.0 }
+    }
+
+    pub(super) fn generation(self) -> Generation {
+        Generation(self.generation)
+    }
+
+    /// The key of the record with the kept slots of this state.
+    pub(super) fn kept_slots_key(self) -> StatePrefix {
+        state_prefix(self.group, self.generation(), StateKind::KeptSlots)
+    }
+
+    /// Returns a key of another state with the group and the generation of this one.
+    pub(super) fn adopt_key(self, key: &[u8]) -> Bytes {
+        [&self.kept_slots_key()[..GENERATION_END], key.get(GENERATION_END..).unwrap_or_default()].concat().into()
+    }
+
     /// Returns the ids of all generations of a group's state.
-    fn of_state(group: GroupId) -> RangeInclusive<Self> {
+    pub(super) fn of_state(group: GroupId) -> RangeInclusive<Self> {
         let id = |generation| Self { space: Space::State, group, generation };
         id(0)..=id(u32::MAX)
     }
@@ -103,14 +121,6 @@ impl Tables {
     /// Size of the tables of one group's state, in bytes.
     pub(super) fn state_bytes(&self, group: GroupId) -> u64 {
         self.trees.range(TreeId::of_state(group)).map(|(_, tree)| tree.bytes()).sum()
-    }
-
-    /// Returns the space of the table with this id and this key, if a tree still uses the table.
-    pub(super) fn space_of(&self, table: FileOffset, key: &[u8]) -> Option<Space> {
-        Space::ALL.into_iter().find(|space| {
-            let tree = self.trees.get(&TreeId::of(*space, key));
-            tree.is_some_and(|tree| tree.tables().any(|used| used.id() == table))
-        })
     }
 
     /// Returns the records of one tree. If the walk misses a block, the pool loads the blocks from there on.

@@ -9,4 +9,5 @@ pub(crate) mod files;
 mod full;
 mod mirror;
 mod reclaim;
+mod splits;
 mod tables;

@@ -19,7 +19,7 @@ use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::journal::{Journal, Recovery};
-use super::maintenance::{self, Checkpoint, Maintenance};
+use super::maintenance::{self, Checkpoint, ForkJob, Maintenance};
 use super::os::{JoinHandle, Receiver, channel, os, scaled};
 use super::reserve::Claim;
 use super::tables::ManifestWriter;
@@ -39,6 +39,8 @@ pub(super) enum Job {
     Write { id: BatchId, batch: Arc<Batch>, sync: bool },
     /// Writes all changes since the previous checkpoint to the tables. See [`Checkpoint::new`].
     Checkpoint { deferred: Arc<Batch>, journaled: Vec<Arc<Batch>> },
+    /// Passes a fork to the maintenance thread, after the batches before it.
+    Fork(ForkJob),
 }
 
 /// The recovered changes that are not in the tables. There are none unless their checkpoint had to wait.
@@ -241,6 +243,7 @@ impl JournalWriter {
                     notifier(done);
                 }
                 Job::Checkpoint { deferred, journaled } => self.begin_checkpoint(deferred, journaled),
+                Job::Fork(fork) => self.queue_fork(fork),
             }
         }
         self.journal
@@ -319,6 +322,14 @@ impl JournalWriter {
         engine.checkpoint_urgency.clear();
         let checkpoint = Checkpoint::new(deferred, journaled, self.journal.last());
         self.send_to_maintenance(maintenance::Job::Checkpoint(checkpoint));
+    }
+
+    fn queue_fork(&self, fork: ForkJob) {
+        // After a failure, the batch with the child's other records may be missing.
+        if self.engine.health().is_ok() {
+            self.engine.forks.push(fork);
+            self.send_to_maintenance(maintenance::Job::Forks);
+        }
     }
 
     fn send_to_maintenance(&self, job: maintenance::Job) {

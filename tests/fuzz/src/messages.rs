@@ -41,6 +41,8 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
     samples.extend(golden_bytes(LEADERLESS, "Body").map(|body| [&[4], &header[..], &body].concat()));
     samples.extend(golden_bytes(RECORDS, "Objects ").map(|object| [vec![5], object].concat()));
     samples.push(b"\x06\x02\x03key\x05value".to_vec());
+    // A tombstone, and a block with one record.
+    samples.push(b"\x06\xfd\x02\x03key\xfe\x0f\x02\0\x01\x02kv\0\0\0\0\x01\0\0\0\0".to_vec());
     samples
 }
 

@@ -4,6 +4,7 @@
 //! stages the writes in the store, and turns messages and calls into outputs of the node. Effects that concern clients
 //! become [`LogEvent`]s for the key-value service.
 
+use super::staging::DelayedProgress;
 use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog, StateHealth};
 use crate::event::{Observation, Output};
 use fulcrum_replication::ordered::Body;
@@ -11,10 +12,6 @@ use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
 use fulcrum_storage::{BatchId, Durability, GroupStore};
 use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
 use std::collections::VecDeque;
-
-/// While more bytes wait for the journal, a replica confirms a part of a snapshot only after the journal has taken it.
-/// The windows of the senders thus see the queue of the journal, in which the writes of clients wait too.
-const STAGED_BYTES: usize = 256 * 1024;
 
 impl ReplicatedLog {
     /// Runs one effect. Returns an event if the service has to act on it.
@@ -62,12 +59,7 @@ impl ReplicatedLog {
             Effect::SnapshotWanted { to, transfer } => self.transfers.begin(io, &self.store, to, transfer),
             Effect::SnapshotNext { to, transfer, .. } => self.transfers.want_part(to, transfer),
             Effect::SnapshotDone { to, transfer } => self.transfers.end(io, to, transfer),
-            Effect::SnapshotStage { transfer, chunk } => {
-                self.store.stage_snapshot(&mut io.store, transfer, &chunk)?;
-                if io.store.pending_bytes() > STAGED_BYTES {
-                    self.pending.await_part(io.store.require(Durability::Written));
-                }
-            }
+            Effect::SnapshotStage { transfer, chunk } => self.stage_part(io, transfer, &chunk)?,
         }
         Ok(None)
     }
@@ -93,7 +85,12 @@ impl ReplicatedLog {
     }
 
     /// Sends a message, or holds it back until the write `after` is durable.
-    fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
+    pub(super) fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
+        if matches!(message.body, Body::SnapshotProgress { .. }) && self.awaits_tables(io) {
+            self.delayed_progress = Some(Box::new(DelayedProgress { to, message, after }));
+            return;
+        }
+
         let awaited_write = after.filter(|write| self.pending.is_pending(*write));
         match awaited_write {
             Some(write) => self.pending.hold(write, to, message),

@@ -5,7 +5,7 @@
 //! and [`Transfers::next_input`] delivers one when all of this holds:
 //!
 //! - The disk is not still loading its records.
-//! - The peer has accepted the offer, if the snapshot has one.
+//! - The peer has accepted the offer, if the snapshot has one. Before the last part, it has stored all tables.
 //! - The pages that the peer has not confirmed leave room in the transfer's share of the node's memory.
 //! - The replica has read no other page in this iteration of the event loop.
 //!
@@ -27,6 +27,8 @@ pub(super) struct Transfers {
     is_counted: bool,
     /// Whether the replica has read its one page of this iteration of the event loop.
     has_read_page: bool,
+    /// Whether the last snapshot has ended at its offer. The peer may lack the disk space for garbage.
+    was_offer_refused: bool,
 }
 
 /// A snapshot that this replica sends to one peer.
@@ -48,12 +50,20 @@ struct LogReader {
 
 impl Transfers {
     pub(super) fn new(group: GroupId) -> Self {
-        Self { group, snapshots: BTreeMap::new(), readers: BTreeMap::new(), is_counted: false, has_read_page: false }
+        Self {
+            group,
+            snapshots: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            is_counted: false,
+            has_read_page: false,
+            was_offer_refused: false,
+        }
     }
 
     /// Begins a snapshot.
     pub(super) fn begin(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId, transfer: TransferId) {
-        let source = SnapshotSource::new(&io.store, self.group, store.generation());
+        let open = if self.was_offer_refused { SnapshotSource::without_garbage } else { SnapshotSource::new };
+        let source = open(&io.store, self.group, store.generation());
         self.snapshots.insert((to, transfer), OutgoingSnapshot { source, wanted_parts: 1, is_offered: false });
         self.is_counted = false;
         io.observe(Observation::SnapshotStarted { group: self.group, to, transfer });
@@ -68,7 +78,8 @@ impl Transfers {
 
     /// Ends a transfer and releases its store snapshot.
     pub(super) fn end(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) {
-        if self.snapshots.remove(&(to, transfer)).is_some() {
+        if let Some(snapshot) = self.snapshots.remove(&(to, transfer)) {
+            self.was_offer_refused = snapshot.is_offered;
             io.observe(Observation::SnapshotEnded { group: self.group, to, transfer });
         }
     }
@@ -195,7 +206,7 @@ impl Transfers {
         snapshot.wanted_parts -= 1;
         snapshot.source.part_bytes = page_bytes;
         let Some(chunk) = snapshot.source.next_part()? else {
-            // The core asks for no part after the last one, so the first part waits for the disk.
+            // The core asks for no part after the last one, so this part waits for the disk.
             snapshot.wanted_parts += 1;
             return Ok(None);
         };
@@ -217,8 +228,8 @@ impl Transfers {
 
 impl OutgoingSnapshot {
     fn is_due(&self, core: &dyn Replica, to: NodeId) -> bool {
-        let awaits_admission = self.is_offered && core.unconfirmed_bytes(to) > 0;
-        self.wanted_parts > 0 && !awaits_admission && !self.source.is_reading()
+        let awaits_peer = (self.is_offered || self.source.awaits_receiver()) && core.unconfirmed_bytes(to) > 0;
+        self.wanted_parts > 0 && !awaits_peer && !self.source.is_reading()
     }
 }
 

@@ -21,7 +21,7 @@ use fulcrum_cluster::placement::STALLED_AFTER;
 use fulcrum_cluster::space::Fit;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, TransferId};
-use fulcrum_storage::Fullness;
+use fulcrum_storage::{Fullness, StagingProgress};
 use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -126,9 +126,14 @@ impl SnapshotAdmission {
 }
 
 impl Node {
-    /// Decides whether a message may reach its replica. Only an offer can be refused.
+    /// Decides whether a message may reach its replica. Only an offer or an early last part can be refused.
     pub(super) fn admit_snapshot(&mut self, now: Now, from: NodeId, group: GroupId, message: &Message) -> bool {
         let Body::Snapshot { transfer, chunk, .. } = &message.body else { return true };
+        let progress = self.replicas.get(&group).map(|replica| replica.storage().staging_progress());
+        if chunk.number > 0 && chunk.last.is_some() && progress == Some(StagingProgress::Syncing) {
+            return false;
+        }
+
         // A new snapshot takes the place of the running one.
         if let Some(running) = self.snapshots.running.get_mut(&group) {
             running.note_chunk(now.mono, *transfer, chunk.number);

@@ -10,11 +10,11 @@ use super::garbage::Growth;
 use super::{Edit, Maintenance, unless_full};
 use crate::batch::Batch;
 use crate::error::StorageError;
+use crate::kept_slots::KeptSlots;
 use crate::layers::records_through;
 use crate::os::os;
 use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
-use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ impl Maintenance {
 
         // One edit holds the clears, the new tables and the number of the last batch.
         let mut changed_trees = Vec::new();
-        self.edit(Claim::Checkpoint, |this, edit| {
+        self.edit_between_forks(|this, edit| {
             edit.manifest.through = through;
             let trees = &mut edit.manifest.trees;
             changed_trees = apply_clears(trees, changes);
@@ -80,10 +80,12 @@ impl Maintenance {
             return Ok(false);
         }
 
+        // Shared runs can be merged only after their rewrite.
+        let has_rewritten = !self.shared_tables.is_empty() && self.rewrite_step(os().now())?;
         let has_merged = unless_full(self.merge_step())?;
         self.delete_obsolete();
         self.scrub.step(&self.engine, &self.manifest, os().now());
-        Ok(has_merged)
+        Ok(has_rewritten || has_merged)
     }
 
     /// Makes the manifest list exactly the pins that the event loop wants.
@@ -94,7 +96,7 @@ impl Maintenance {
         }
 
         let wanted = self.engine.pins.lock().clone();
-        let result = self.edit(Claim::Checkpoint, |this, edit| this.write_pins(wanted, edit));
+        let result = self.edit_between_forks(|this, edit| this.write_pins(wanted.clone(), edit));
         self.free_layers_of_stored_pins();
 
         match result {
@@ -128,7 +130,7 @@ impl Maintenance {
     }
 
     /// Adds a table to each tree of `space` that has changes. Returns these trees.
-    fn write_space(
+    pub(super) fn write_space(
         &self,
         trees: &mut Trees,
         file: &mut FileWriter,
@@ -145,18 +147,26 @@ impl Maintenance {
         // The keys of a tree are consecutive, so each round writes the table of one tree.
         while let Some(first) = records.peek() {
             let id = TreeId::of(space, &first.key);
-            // A merge soon rewrites most tables, so compressing them would waste CPU time. Sorted data such as a snapshot
-            // stays as it is, and must not take more space than at its sender.
+            // A merge soon rewrites most tables, so compressing them would waste CPU time. Sorted data such as a small
+            // snapshot stays as it is, and must not take more space than at its sender.
             let is_sorted =
                 space == Space::State && trees.get(&id).is_some_and(|tree| tree.is_sorted_before(&first.key));
-            let mut table = TableWriter::new(file, if is_sorted { Compression::Lz4 } else { Compression::None });
+            let compression = if is_sorted { Compression::Lz4 } else { Compression::None };
+
+            // The kept slots are the first record of a state.
+            let tree = Arc::make_mut(trees.entry(id).or_default());
+            if let (Space::State, Some(value)) = (space, &first.value) {
+                tree.kept = KeptSlots::from_record(&first.key, value).or(tree.kept);
+            }
+
+            let mut table = TableWriter::new(&mut *file, compression, space, tree.kept);
             while let Some(record) = records.next_if(|record: &Record| TreeId::of(space, &record.key) == id) {
-                pacer.pace();
+                self.pace(&mut pacer)?;
                 table.add(&record).map_err(|error| directory.io_error(error))?;
             }
 
             if let Some(table) = table.finish().map_err(|error| directory.io_error(error))? {
-                Arc::make_mut(trees.entry(id).or_default()).add(table);
+                tree.add(table);
             }
             changed_trees.push(id);
         }
@@ -165,11 +175,13 @@ impl Maintenance {
 }
 
 /// Removes the cleared ranges from the tables. Returns the trees that they concern.
-pub(super) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
+pub(crate) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<TreeId> {
     let mut changed_trees = Vec::new();
     for (space, range) in changes.iter().flat_map(|batch| batch.clears()) {
         for (id, tree) in trees.range_mut(TreeId::within(space, &range.start, &range.end)) {
-            Arc::make_mut(tree).clear(range);
+            let tree = Arc::make_mut(tree);
+            tree.clear(range);
+            tree.kept.take_if(|_| range.contains(&id.kept_slots_key()));
             changed_trees.push(*id);
         }
     }
@@ -177,7 +189,7 @@ pub(super) fn apply_clears(trees: &mut Trees, changes: &[Arc<Batch>]) -> Vec<Tre
 }
 
 /// An empty bottom layer. A walk above it returns only the changes.
-struct NoRecords;
+pub(crate) struct NoRecords;
 
 impl Reader for NoRecords {
     fn get(&self, _: Space, _: &[u8]) -> Result<Option<Bytes>, StorageError> {

@@ -8,13 +8,14 @@
 //! The [`Thresholds`] tolerate much garbage in recent data, less in settled data, and very little on a full disk. An
 //! exhausted disk rejects deletes until it has more room, so it tolerates almost none.
 
-use super::merge::{Tombstones, begin_merge};
+use super::merge::begin_merge;
+use super::rewrite::Rewrite;
 use super::{FileUsage, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::os::scaled;
 use crate::reserve::Claim;
 use crate::space::Space;
-use crate::tables::{Compression, FileWriter, Run, Table, TableWriter, Tree, TreeId};
+use crate::tables::{Run, Tree, TreeId};
 use fulcrum_types::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -81,6 +82,8 @@ impl Maintenance {
     pub(super) fn begin_garbage_merges(&mut self, now: Mono) -> Result<bool, StorageError> {
         let due = self.take_due_for_sampling(now);
         for DueTree { id, merge_percent, is_idle } in &due {
+            // The samples of many trees take too long for a waiting fork.
+            self.store_forks()?;
             let Some(tree) = self.manifest.trees.get(id) else { continue };
             // Only a merge of all runs drops the garbage.
             if self.first_mergeable_run(tree) > 0 {
@@ -240,21 +243,8 @@ impl Maintenance {
         if files_to_rewrite.is_empty() {
             return Ok(false);
         }
-        if self.engine.reserve.is_short() {
-            self.engine.merge_urgency.raise();
-        }
-
-        let is_moved = |table: &Table| files_to_rewrite.contains(&table.file);
-        let result = self.edit(Claim::Rewrite, |this, edit| {
-            for tree in edit.manifest.trees.values_mut().filter(|tree| tree.tables().any(is_moved)) {
-                Arc::make_mut(tree).rewrite_tables(|table| {
-                    if is_moved(&table) { this.rewrite(table, &mut edit.file) } else { Ok(Some(table)) }
-                })?;
-            }
-            Ok(())
-        });
-        self.engine.merge_urgency.clear();
-        result.map(|()| true)
+        let rewrites = Rewrite::plan(&self.manifest.trees, |table| files_to_rewrite.contains(&table.file));
+        self.rewrite_tables(Claim::Rewrite, &rewrites)
     }
 
     /// Chooses the files that one edit rewrites. Those that need the least space come first.
@@ -303,16 +293,5 @@ impl Maintenance {
             }
         }
         Ok(merged)
-    }
-
-    /// Returns a copy of a table, or the table itself if it is unreadable. Returns `None` if clears have left no
-    /// record.
-    fn rewrite(&self, old: Table, file: &mut FileWriter) -> Result<Option<Table>, StorageError> {
-        let run = Run::new(old.clone());
-        let mut table = TableWriter::new(file, Compression::Lz4);
-        match unless_damaged(self.copy_records(&[run], &mut table, Tombstones::Keep, u64::MAX))? {
-            Some(_) => table.finish().map_err(|error| self.engine.directory().io_error(error)),
-            None => Ok(Some(old)),
-        }
     }
 }

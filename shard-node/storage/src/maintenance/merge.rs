@@ -68,7 +68,12 @@ pub(super) fn begin_merge(tree: &mut Tree, first: usize) {
 impl Maintenance {
     /// Whether a tree has so many runs that merges must come before the next checkpoint.
     pub(super) fn merges_lag(&self) -> bool {
-        self.manifest.trees.iter().any(|(id, tree)| tree.depth() >= RUNS_MAX && self.has_merge_work(*id, tree))
+        let mut deep_trees = self.manifest.trees.iter().filter(|(_, tree)| tree.depth() >= RUNS_MAX);
+        deep_trees.any(|(id, tree)| self.has_merge_work(*id, tree) || self.has_shared_tables(tree.runs()))
+    }
+
+    fn has_shared_tables(&self, runs: &[Run]) -> bool {
+        runs.iter().flat_map(|run| &run.tables).any(|table| self.shared_tables.contains(&table.id()))
     }
 
     /// How many steps the running merges should take before the next checkpoint.
@@ -124,7 +129,7 @@ impl Maintenance {
             }
 
             let Some(output) = tree.merges().next() else { continue };
-            let read_bytes = self.continue_merge(tree, output, &mut edit.file)?;
+            let read_bytes = self.continue_merge(id.space, tree, output, &mut edit.file)?;
             if read_bytes >= budget {
                 break;
             }
@@ -148,7 +153,7 @@ impl Maintenance {
         for merge in merges {
             *last_turn = Some(merge);
             let Some(tree) = edit.manifest.trees.get_mut(&merge.tree) else { continue };
-            read_bytes += self.continue_merge(Arc::make_mut(tree), merge.output.0, &mut edit.file)?;
+            read_bytes += self.continue_merge(merge.tree.space, Arc::make_mut(tree), merge.output.0, &mut edit.file)?;
             if read_bytes >= self.step_bytes() {
                 break;
             }
@@ -182,7 +187,9 @@ impl Maintenance {
     /// Returns the position of the oldest run that a new merge may include.
     pub(super) fn first_mergeable_run(&self, tree: &Tree) -> usize {
         let damage = self.engine.files.damage.lock();
-        tree.first_mergeable_run(|table| damage.tables.contains(&table.id()))
+        tree.first_mergeable_run(|table| {
+            damage.tables.contains(&table.id()) || self.shared_tables.contains(&table.id())
+        })
     }
 
     /// Returns the oldest run that is due to be merged with all newer runs.
@@ -219,10 +226,22 @@ impl Maintenance {
     }
 
     /// Continues the merge into the run at `output`. Returns about how many bytes it has read.
-    fn continue_merge(&self, tree: &mut Tree, output: usize, file: &mut FileWriter) -> Result<u64, StorageError> {
+    fn continue_merge(
+        &self,
+        space: Space,
+        tree: &mut Tree,
+        output: usize,
+        file: &mut FileWriter,
+    ) -> Result<u64, StorageError> {
+        // After a fork, the merge would free none of its inputs.
+        if self.has_shared_tables(tree.merge_inputs(output)) {
+            tree.abandon_merge(output);
+            return Ok(0);
+        }
+
         // A tombstone is needed only while an older run can have its key.
         let tombstones = if output > 0 { Tombstones::Keep } else { Tombstones::Drop };
-        let mut writer = TableWriter::new(file, Compression::Lz4);
+        let mut writer = TableWriter::new(file, Compression::Lz4, space, tree.kept);
         let copied = self.copy_records(tree.merge_inputs(output), &mut writer, tombstones, self.step_bytes());
         let Some(progress) = unless_damaged(copied)? else {
             // Give up the merge. The inputs keep the keys that it has not moved.
@@ -247,7 +266,7 @@ impl Maintenance {
     pub(super) fn copy_records(
         &self,
         runs: &[Run],
-        table: &mut TableWriter<'_>,
+        table: &mut TableWriter<&mut FileWriter>,
         tombstones: Tombstones,
         limit_bytes: u64,
     ) -> Result<CopyProgress, StorageError> {
@@ -256,7 +275,7 @@ impl Maintenance {
         let all_keys = KeyRange::default();
         for record in walk_runs(runs, &self.engine.files, &all_keys, Direction::Forward, Access::Maintenance) {
             let record = record?;
-            pacer.pace();
+            self.pace(&mut pacer)?;
             if record.value.is_some() || tombstones == Tombstones::Keep {
                 table.add(&record).map_err(|error| self.engine.directory().io_error(error))?;
             }

@@ -4,13 +4,15 @@
 
 use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
 use super::machine::with_disk;
-use super::model::{Change, Model, Progress, Records};
+use super::model::{Change, Model, Progress, Records, kept_slots};
 use crate::os::{Receiver, channel, os};
 use crate::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_types::{Direction, GroupId, KeyRange, Mono, NodeId};
+use fulcrum_cluster::Partitioning;
+use fulcrum_types::{Direction, GroupId, KeyRange, Mono, NodeId, SlotSet};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +31,10 @@ pub(super) struct Driver {
     pub(super) model: Model,
     /// How long a batch may take after the last report of throttling.
     pub(super) silence_max: Option<Duration>,
+    /// Whether a test has shared tables for longer than a node would. Their runs cannot be merged meanwhile.
+    pub(super) has_unmergeable_runs: bool,
+    /// The state of each fork whose end the driver has not seen, by the value of the child's record in `Space::Meta`.
+    unfinished_forks: BTreeMap<Bytes, (u64, Records)>,
     store: Option<Store>,
     completions: Receiver<BatchDone>,
     /// When the last batch was submitted, or the engine last reported that it throttles.
@@ -59,6 +65,8 @@ impl Driver {
             options,
             model: Model::default(),
             silence_max: None,
+            has_unmergeable_runs: false,
+            unfinished_forks: BTreeMap::new(),
             store: None,
             completions: channel().1,
             last_activity: Arc::default(),
@@ -103,7 +111,55 @@ impl Driver {
         self.model.restart(found);
         self.written = found.journaled;
         self.durable = found;
+        self.find_surviving_forks()?;
         self.check_all()
+    }
+
+    /// Adds the unfinished forks to the model that have left any record. Only those with their marker may have.
+    fn find_surviving_forks(&mut self) -> Outcome {
+        while let Some((marker, (child, state))) = self.unfinished_forks.clone().pop_first() {
+            let range = group_range(GroupId(child));
+            let has_state = self.store().range(Space::State, &range.start, &range.end).next().transpose()?.is_some();
+            if has_state && self.fork_marker(child) == Some(&marker) {
+                self.model.add_fork(state);
+            }
+            self.unfinished_forks.remove(&marker);
+        }
+        Ok(())
+    }
+
+    fn fork_marker(&self, child: u64) -> Option<&Bytes> {
+        self.model.records(Space::Meta).get(&key(child, u32::MAX))
+    }
+
+    /// Begins a fork, and stages a marker as the child's record in `Space::Meta`.
+    pub(super) fn fork(&mut self, parent: u64, child: u64) {
+        let marker = Bytes::from(self.random.u64(..).to_string());
+        self.unfinished_forks.insert(marker.clone(), (child, self.model.forked_state(parent, child)));
+        self.store().fork(GroupId(parent), Generation(0), GroupId(child));
+        self.stage(Space::Meta, Change::Put(key(child, u32::MAX), marker));
+    }
+
+    /// Returns the progress of a fork, and tells the model about its end.
+    pub(super) fn poll_fork(&mut self, child: u64) -> ForkProgress {
+        let progress = self.store().fork_progress(GroupId(child));
+        let marker = self.fork_marker(child).cloned().expect("the fork must have begun");
+        if progress != ForkProgress::Pending
+            && let Some((_, state)) = self.unfinished_forks.remove(&marker)
+            && progress == ForkProgress::Durable
+        {
+            self.model.add_fork(state);
+        }
+        progress
+    }
+
+    /// Returns the changes that give each group half of the parent's slots.
+    pub(super) fn halves(&self, parent: u64, child: u64) -> [Change; 2] {
+        let all = kept_slots(self.model.records(Space::State), parent).map_or(SlotSet::ALL, |kept| kept.slots);
+        let half: SlotSet = all.iter().step_by(2).collect();
+        [(parent, half), (child, all - half)].map(|(group, slots)| {
+            Change::Retain(GroupId(group), Box::new(KeptSlots { partitioning: Partitioning::HashTag, slots }))
+        })
     }
 
     fn stored_step(&mut self, group: u64) -> Outcome<u64> {
@@ -139,6 +195,8 @@ impl Driver {
             Change::Put(key, value) => store.put(space, key, value),
             Change::Delete(key) => store.delete(space, key),
             Change::Clear(range) => store.clear(space, range),
+            Change::Retain(group, kept) => store.retain_slots(group, Generation(0), *kept),
+            Change::Remove(group) => store.clear(space, group_range(group)),
         };
         if is_deferred { self.store().deferring(apply) } else { apply(self.store()) }
     }
@@ -190,7 +248,10 @@ impl Driver {
 
         // On a full disk, checkpoints go ahead without merges.
         let runs = self.store().counts().most_runs;
-        assert!(runs <= RUNS_MAX || with_disk(|disk| disk.was_ever_full()), "a tree has {runs} runs");
+        assert!(
+            runs <= RUNS_MAX || self.has_unmergeable_runs || with_disk(|disk| disk.was_ever_full()),
+            "a tree has {runs} runs"
+        );
         Ok(())
     }
 

@@ -4,13 +4,17 @@
 //!    damage that parity or a second copy can repair.
 //! 2. The faults end. The idle store must repair all damage and free its garbage.
 //! 3. Any file gets any damage. The store may report it, but must never return wrong data.
+//!
+//! The scenario `splits` adds forks, their cancellation, and kept slots to the first phase.
 
 use super::driver::{Driver, IDLE_AFTER, Outcome, check_walk, files_in, key, table_bytes};
 use super::file_system::{PAGE_BYTES, ROOT, SharedInode};
 use super::machine::{INJECTED, with_disk};
-use super::model::{Change, Records};
+use super::model::{Change, Records, kept_slots};
+use crate::os::os;
 use crate::*;
-use fulcrum_types::{Direction, GroupId, KeyRange};
+use fulcrum_cluster::Partitioning;
+use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
 use std::collections::BTreeMap;
 
 /// An idle store has this many times `idle_after` to repair and free its files.
@@ -26,14 +30,29 @@ struct Scenario<'a> {
     value_bits: u32,
     /// The state at each pin. A crash may lose a new pin, or bring a released one back.
     pins: BTreeMap<PinId, Records>,
+    has_splits: bool,
+    /// The child of the pending fork. Nothing may access it.
+    child: Option<u64>,
 }
 
 pub(super) fn run(driver: &mut Driver) {
+    play(driver, false);
+}
+
+pub(super) fn run_with_splits(driver: &mut Driver) {
+    // A crash can lose the kept slots, and no log repeats them here.
+    driver.has_unmergeable_runs = true;
+    play(driver, true);
+}
+
+fn play(driver: &mut Driver, has_splits: bool) {
     let mut scenario = Scenario {
-        groups: driver.random.u64(1..5),
+        groups: driver.random.u64(1..5) + u64::from(has_splits),
         keys: 1 << driver.random.u32(3..10),
         value_bits: driver.random.u32(7..15),
         pins: BTreeMap::new(),
+        has_splits,
+        child: None,
         driver,
     };
 
@@ -45,6 +64,7 @@ pub(super) fn run(driver: &mut Driver) {
             Err(StorageError::Full { .. }) => assert!(with_disk(|disk| disk.was_ever_full())),
             Err(error) => assert!(error.to_string().contains(INJECTED), "no fault explains this error: {error}"),
         }
+        scenario.child = None;
         if scenario.driver.random.u32(..3) == 0 { scenario.driver.kill() } else { scenario.driver.lose_power() }
     }
 
@@ -70,6 +90,7 @@ impl Scenario<'_> {
                 60..80 => self.read()?,
                 80..83 => self.replace_pin()?,
                 83..87 => self.inject_fault(),
+                87..95 if self.has_splits => self.split()?,
                 _ => {}
             }
         }
@@ -78,6 +99,77 @@ impl Scenario<'_> {
             self.driver.close()?;
         }
         Ok(())
+    }
+
+    /// Replaces one group by a fork of another, and divides the slots between them.
+    fn split(&mut self) -> Outcome {
+        let parent = self.driver.random.u64(1..=self.groups);
+        let child = (parent + self.driver.random.u64(..self.groups - 1)) % self.groups + 1;
+        self.child = Some(child);
+        self.remove(child)?;
+        if self.driver.random.bool() {
+            // The removal reaches the tables, so the fork needs no checkpoint.
+            self.driver.idle(IDLE_AFTER / 2)?;
+            self.write()?;
+        }
+        if self.driver.random.u32(..4) == 0 {
+            self.inject_fault();
+        }
+
+        let [for_parent, for_child] = self.driver.halves(parent, child);
+        self.driver.fork(parent, child);
+        self.driver.stage(Space::State, for_parent);
+        let is_durable = self.await_fork(child)?;
+        self.child = None;
+        if !is_durable {
+            return self.remove(child);
+        }
+
+        self.driver.check_range(Space::State, &group_range(GroupId(child)))?;
+        self.driver.stage(Space::State, for_child);
+        self.write()
+    }
+
+    /// Writes until the fork has ended, or gives up early. Returns whether the fork is durable.
+    fn await_fork(&mut self, child: u64) -> Outcome<bool> {
+        let deadline = os().now() + 30 * IDLE_AFTER;
+        let rounds = if self.driver.random.u32(..4) == 0 { self.driver.random.u32(..6) } else { u32::MAX };
+        for round in 0..rounds {
+            self.write()?;
+            self.driver.idle(IDLE_AFTER / 200 * round)?;
+            match self.driver.poll_fork(child) {
+                ForkProgress::Pending => assert!(os().now() < deadline, "a fork does not end"),
+                ForkProgress::Durable => return Ok(true),
+                ForkProgress::Failed => {
+                    assert!(with_disk(|disk| disk.was_ever_full()), "a fork has failed on a disk with room");
+                    break;
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    fn remove(&mut self, group: u64) -> Outcome {
+        for space in Space::ALL {
+            self.driver.stage(space, Change::Remove(GroupId(group)));
+        }
+        self.driver.end_step(Durability::Synced)
+    }
+
+    /// Makes the slots of all groups disjoint, as a node does when it repeats the splits in its logs.
+    fn finish_splits(&mut self) -> Outcome {
+        let mut free = SlotSet::ALL;
+        let slots_of =
+            |group| kept_slots(self.driver.model.records(Space::State), group).map_or(free, |kept| kept.slots);
+        let mut groups = Vec::from_iter((1..=self.groups).map(|group| (GroupId(group), slots_of(group))));
+        groups.sort_by_key(|(_, slots)| slots.len());
+
+        for (group, slots) in groups {
+            let kept = KeptSlots { partitioning: Partitioning::HashTag, slots: slots & free };
+            self.driver.stage(Space::State, Change::Retain(group, Box::new(kept)));
+            free = free - slots;
+        }
+        self.driver.end_step(Durability::Synced)
     }
 
     fn inject_fault(&mut self) {
@@ -101,7 +193,8 @@ impl Scenario<'_> {
     fn random_range(&mut self) -> (Space, KeyRange) {
         let random = &mut self.driver.random;
         let space = if random.u32(..3) > 0 { Space::State } else { random.choice(Space::ALL).unwrap() };
-        let group = random.u64(1..=self.groups);
+        let drawn = random.u64(1..=self.groups);
+        let group = if Some(drawn) == self.child { drawn % self.groups + 1 } else { drawn };
         let first = random.u32(..self.keys);
         (space, KeyRange::new(key(group, first), key(group, random.u32(first + 1..=self.keys))))
     }
@@ -155,17 +248,21 @@ impl Scenario<'_> {
         for group in 1..=self.groups {
             self.check_and_release_pins(GroupId(group))?;
         }
+        if self.has_splits {
+            self.finish_splits()?;
+        }
 
         let limit = 2 * self.driver.model.live_bytes() + SLACK_BYTES;
         for _ in 0..SETTLING_IDLE_PERIODS {
             self.driver.idle(IDLE_AFTER)?;
             let has_damage = files_in("tables").iter().any(|file| file.lock().is_damaged);
-            if !has_damage && table_bytes() <= limit {
+            let has_foreign_keys = (1..=self.groups).any(|group| self.driver.store().has_foreign_keys(GroupId(group)));
+            if !has_damage && !has_foreign_keys && table_bytes() <= limit {
                 return self.driver.check_all();
             }
         }
         assert!(table_bytes() <= limit, "idle tables take {} bytes, and the limit is {limit}", table_bytes());
-        panic!("a damaged file was not rewritten");
+        panic!("a file with damage or foreign keys was not rewritten");
     }
 
     fn damage_any_file(&mut self) {

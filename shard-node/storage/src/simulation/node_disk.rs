@@ -12,6 +12,7 @@ use crate::*;
 use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_types::{Direction, GroupId, KeyRange, NodeId};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +71,7 @@ impl SimulatedDisk {
     /// Returns the backend of a node that starts. Dropping it kills the process, and [`Self::recover`] must follow.
     pub fn open(&mut self, mirror: MemoryBackend) -> Box<dyn Backend> {
         let process = self.recovered.take().expect("the disk must be recovered before a start");
-        Box::new(MirroredBackend { process, mirror })
+        Box::new(MirroredBackend { process, mirror, receiving: BTreeSet::new() })
     }
 
     /// Lets the storage threads work.
@@ -155,11 +156,37 @@ impl Drop for Process {
 struct MirroredBackend {
     process: Process,
     mirror: MemoryBackend,
+    /// The snapshots that bypass the journal, until their last part.
+    receiving: BTreeSet<(GroupId, Generation)>,
+}
+
+impl MirroredBackend {
+    /// Returns a batch for the mirror, with the tables of the snapshots that `batch` completes.
+    fn with_received_tables(&mut self, batch: &Arc<Batch>) -> Arc<Batch> {
+        let is_complete = |&(group, generation): &(GroupId, Generation)| {
+            batch.change(Space::State, &state_prefix(group, generation, StateKind::Applied)).flatten().is_some()
+        };
+        let mut received = Batch::default();
+        for (group, generation) in self.receiving.extract_if(.., is_complete) {
+            let keys = generation_range(group, generation);
+            for record in self.process.enter().range(Space::State, &keys.start, &keys.end) {
+                let (key, value) = record.expect("the tables of a new snapshot are readable");
+                received.set(Space::State, key, Some(value));
+            }
+        }
+
+        if received.is_empty() {
+            return batch.clone();
+        }
+        received.absorb(Batch::clone(batch));
+        Arc::new(received)
+    }
 }
 
 impl Backend for MirroredBackend {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        self.mirror.submit(id, batch.clone(), sync);
+        let mirrored = self.with_received_tables(&batch);
+        self.mirror.submit(id, mirrored, sync);
         self.process.enter_mut().submit(id, batch, sync);
     }
 
@@ -180,6 +207,15 @@ impl Backend for MirroredBackend {
         self.process.share(self.process.enter().snapshot(group))
     }
 
+    fn receive_tables(&mut self, group: GroupId, generation: Generation) -> Option<IncomingTables> {
+        self.receiving.insert((group, generation));
+        self.process.enter_mut().receive_tables(group, generation)
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.process.enter().queued_bytes()
+    }
+
     fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
         self.process.enter_mut().pin(id, newer);
     }
@@ -191,6 +227,14 @@ impl Backend for MirroredBackend {
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         let pins = self.process.enter().pins(group).into_iter();
         pins.map(|(id, snapshot)| (id, self.process.share(snapshot))).collect()
+    }
+
+    fn splits(&self) -> &dyn Splits {
+        self
+    }
+
+    fn splits_mut(&mut self) -> &mut dyn Splits {
+        self
     }
 
     fn fullness(&self) -> Fullness {
@@ -221,6 +265,41 @@ impl Backend for MirroredBackend {
         self.process.machine.enter();
         self.process.backend.take().map_or(Ok(()), |backend| Box::new(backend).close())?;
         Box::new(self.mirror).close()
+    }
+}
+
+impl Splits for MirroredBackend {
+    fn slot_filters(&self) -> SlotFilters {
+        self.process.enter().slot_filters()
+    }
+
+    fn expect_foreign_keys(&mut self) {
+        self.process.enter_mut().expect_foreign_keys();
+    }
+
+    fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64 {
+        self.process.enter().foreign_bytes(group, generation, kept)
+    }
+
+    fn prepare_fork(&mut self, parent: GroupId, newer_bytes: u64) -> bool {
+        self.process.enter_mut().prepare_fork(parent, newer_bytes)
+    }
+
+    fn fork(&mut self, fork: Fork) {
+        self.mirror.fork(fork.clone());
+        self.process.enter_mut().fork(fork);
+    }
+
+    fn fork_progress(&self, child: GroupId) -> ForkProgress {
+        match self.mirror.fork_progress(child) {
+            ForkProgress::Durable => self.process.enter().fork_progress(child),
+            other => other,
+        }
+    }
+
+    fn cancel_fork(&mut self, child: GroupId) {
+        self.mirror.cancel_fork(child);
+        self.process.enter_mut().cancel_fork(child);
     }
 }
 

@@ -37,7 +37,7 @@ fn add_file(engine: &Engine, manifest: &mut Manifest, keys: &[Bytes]) -> Table {
     os().create_folder(&engine.directory().tables()).unwrap();
     let mut file =
         FileWriter::create(&engine.files.path(number), number, engine.reserve.clone(), Claim::Merge).unwrap();
-    let mut writer = TableWriter::new(&mut file, Compression::Lz4);
+    let mut writer = TableWriter::new(&mut file, Compression::Lz4, Space::State, None);
     for key in keys {
         writer.add(&Record::new(key.clone(), Some(Bytes::from_static(&[7; 480])))).unwrap();
     }

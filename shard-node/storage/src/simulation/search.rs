@@ -5,7 +5,7 @@
 
 use super::driver::Driver;
 use super::machine::{Machine, os};
-use super::{faults, full_disk, steady};
+use super::{faults, full_disk, snapshots, steady};
 use fulcrum_test_support::Rng;
 use fulcrum_types::Mono;
 use std::ops::Range;
@@ -18,6 +18,8 @@ enum Scenario {
     FullDisk,
     Overwrites,
     Flood,
+    Splits,
+    Snapshots,
 }
 
 impl Scenario {
@@ -27,6 +29,8 @@ impl Scenario {
             0 => Self::Overwrites,
             1 => Self::Flood,
             2..22 => Self::FullDisk,
+            22..72 => Self::Splits,
+            72..92 => Self::Snapshots,
             _ => Self::Faults,
         }
     }
@@ -35,6 +39,8 @@ impl Scenario {
     fn run(self, seed: u64) -> Option<Mono> {
         let play = match self {
             Self::Faults => faults::run,
+            Self::Splits => faults::run_with_splits,
+            Self::Snapshots => snapshots::run,
             Self::FullDisk => full_disk::run,
             Self::Overwrites => steady::run_overwrites,
             Self::Flood => steady::run_flood,
@@ -50,9 +56,16 @@ impl Scenario {
     }
 }
 
-const SHORT_SEARCH: [(Scenario, Range<u64>); 2] = [(Scenario::FullDisk, 3..4), (Scenario::Faults, 4..12)];
-const LONG_SEARCH: [(Scenario, Range<u64>); 4] =
-    [(Scenario::Overwrites, 0..1), (Scenario::Flood, 1..2), (Scenario::FullDisk, 3..7), (Scenario::Faults, 2..40)];
+const SHORT_SEARCH: [(Scenario, Range<u64>); 4] =
+    [(Scenario::FullDisk, 3..4), (Scenario::Faults, 4..12), (Scenario::Splits, 0..4), (Scenario::Snapshots, 0..4)];
+const LONG_SEARCH: [(Scenario, Range<u64>); 6] = [
+    (Scenario::Overwrites, 0..1),
+    (Scenario::Flood, 1..2),
+    (Scenario::FullDisk, 3..7),
+    (Scenario::Faults, 2..40),
+    (Scenario::Splits, 0..20),
+    (Scenario::Snapshots, 0..20),
+];
 /// The seeds that have found bugs.
 const REGRESSIONS: [(Scenario, u64); 2] = [(Scenario::FullDisk, 7_913), (Scenario::FullDisk, 23_443)];
 
@@ -118,7 +131,7 @@ fn each_planted_bug_is_found() {
     let mut survivors = Vec::new();
     for bug in planted::ALL.iter().filter(|bug| bug.part == "storage") {
         let scenario = bug.with.map_or(Scenario::Faults, |name| name.parse().expect("unknown scenario"));
-        let seed_count = if scenario == Scenario::Faults { 1_000 } else { 20 };
+        let seed_count = if matches!(scenario, Scenario::Faults | Scenario::Splits) { 1_000 } else { 20 };
         let mut seeds = bug.seed.into_iter().chain(selected_seeds().unwrap_or(0..seed_count));
 
         let active = planted::activate(bug.name);

@@ -33,7 +33,7 @@ pub(crate) enum Compression {
     Lz4,
 }
 
-/// The place of a block in its file. The reference holds the checksum, so a misplaced block is detected too.
+/// The place of a block in its table or its file. It holds the checksum, so a misplaced block is detected too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Handle {
     pub(super) offset: u64,

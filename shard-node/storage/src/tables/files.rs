@@ -49,8 +49,8 @@ pub(crate) struct Damage {
 
 /// An unreadable table.
 pub(crate) struct DamageReport {
-    pub(crate) first_key: Bytes,
-    pub(crate) error: StorageError,
+    pub(crate) file: String,
+    pub(crate) reason: String,
 }
 
 impl Damage {
@@ -112,6 +112,7 @@ impl TableFiles {
         kind: BlockKind,
         access: Access,
     ) -> Result<Block, StorageError> {
+        let handle = table.locate(handle);
         let id = FileOffset { file: table.file, offset: handle.offset };
         let cached = self.blocks.get(kind, id);
         if access == Access::Request {
@@ -156,6 +157,24 @@ impl TableFiles {
         is_intact.then_some(stored)
     }
 
+    /// Returns consecutive data blocks as they are stored. Intact blocks need only one read together.
+    pub(super) fn read_adjacent(&self, table: &Table, blocks: &[Handle]) -> Result<Vec<Bytes>, StorageError> {
+        let (Some(&first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(Vec::new()) };
+        let mut all = vec![0; last.end().saturating_sub(first.offset) as usize];
+        fetch::note_read(all.len());
+        let result = self.open(table.file).and_then(|file| file.read_exact_at(&mut all, table.locate(first).offset));
+        // After an error, the reads of the single blocks repair or report it.
+        let all = if result.is_ok() { Bytes::from(all) } else { Bytes::new() };
+
+        let intact = |block: Handle| {
+            let start = block.offset.checked_sub(first.offset)? as usize;
+            let stored = all.get(start..)?.get(..block.length as usize)?;
+            block.matches(stored).then(|| all.slice_ref(stored))
+        };
+        let read_alone = |block: Handle| self.read(table, table.locate(block)).map(Bytes::from);
+        blocks.iter().map(|block| intact(*block).map_or_else(|| read_alone(*block), Ok)).collect()
+    }
+
     /// Reads a block from the disk. If it is damaged, restores it from the parity.
     fn read(&self, table: &Table, handle: Handle) -> Result<Vec<u8>, StorageError> {
         let file = self.open(table.file).map_err(|error| match error.kind() {
@@ -193,13 +212,11 @@ impl TableFiles {
     /// Records that a table cannot be read, and returns the error.
     pub(super) fn report_unreadable(&self, table: &Table, reason: &str) -> StorageError {
         let file = self.path(table.file).display().to_string();
-        let error = StorageError::Unreadable { group: table.group(), file, reason: reason.to_owned() };
+        let error = StorageError::Unreadable { group: table.group(), file: file.clone(), reason: reason.to_owned() };
 
         let mut damage = self.damage.lock();
         if damage.tables.insert(table.id()) {
-            damage
-                .unreported
-                .insert(table.id(), DamageReport { first_key: table.keys.start.clone(), error: error.clone() });
+            damage.unreported.insert(table.id(), DamageReport { file, reason: reason.to_owned() });
         }
         error
     }

@@ -64,7 +64,7 @@ pub fn manifest_sample() -> Vec<u8> {
         let (directory, _) = Directory::open("/data".as_ref(), &owner).map_err(std::io::Error::other)?;
         let reserve = Arc::new(Reserve::new(&directory, 0));
         let mut file = FileWriter::create(&directory.file("1"), 1, reserve, Claim::Checkpoint)?;
-        let mut writer = TableWriter::new(&mut file, Compression::None);
+        let mut writer = TableWriter::new(&mut file, Compression::None, Space::State, None);
         writer.add(&Record::new(key.clone(), None))?;
         Ok((writer.finish()?, file.finish()?.1))
     })

@@ -10,18 +10,30 @@
 //! | data | data | ... | index | data | ... | index | root |
 //! ^ Table::start                                   ^ Table::root
 //! ```
+//!
+//! The blocks depend neither on their place nor on their owner, so several trees can list one table. Offsets count from
+//! the start of the table, and the keys of a state omit their group and generation.
 
+mod transfer;
+
+pub(crate) use transfer::{BlockCursor, ReceivedBlock, TablePiece};
+
+use super::TreeId;
 use super::block::{Block, BlockBuilder, Compression, Handle, may_hold};
 use super::cache::BlockKind;
 use super::file::{FileOffset, FileWriter};
 use super::files::{Access, TableFiles};
 use crate::changes::group_of;
 use crate::error::StorageError;
+use crate::kept_slots::KeptSlots;
+use crate::keys::GENERATION_END;
 use crate::reader::Record;
-use bytes::Bytes;
+use crate::space::Space;
+use bytes::{Bytes, BytesMut};
 use fulcrum_types::range::successor;
-use fulcrum_types::{Direction, GroupId, KeyRange};
+use fulcrum_types::{Direction, GroupId, KeyRange, SLOTS};
 use serde::{Deserialize, Serialize};
+use std::borrow::BorrowMut;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,6 +50,8 @@ const FILTER_KEYS: usize = 1024;
 /// No writer comes near these limits. They keep sums of sizes from overflowing, and walks from running without end.
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const DEPTH_MAX: usize = 16;
+/// A walk allocates this many bytes at once for the whole keys of its records.
+const KEY_BUFFER_BYTES: usize = 1024;
 
 /// The result of looking up a key.
 pub(super) enum Lookup {
@@ -60,6 +74,10 @@ pub(crate) struct Table {
     root: Handle,
     /// Number of index blocks between the root and a record, including the root.
     depth: usize,
+    /// The blocks omit this many bytes at the start of each key. Both bounds of `keys` begin with these bytes.
+    prefix_bytes: usize,
+    /// Number of slots that the writer has kept. States only lose slots, so one with fewer has foreign keys here.
+    slots: u16,
     /// See [`FileSummary::users`](super::file::FileSummary::users).
     #[serde(skip)]
     pub(super) users: Arc<()>,
@@ -73,12 +91,50 @@ impl Table {
 
     /// Whether the offsets and the depth of a decoded table are possible.
     pub(super) fn is_valid(&self) -> bool {
-        self.start <= self.root.offset && self.root.end() <= FILE_BYTES_MAX && self.depth <= DEPTH_MAX
+        let has_prefix =
+            self.keys.start.get(..self.prefix_bytes).is_some_and(|prefix| self.keys.end.starts_with(prefix));
+        has_prefix && self.start.max(self.root.end()) <= FILE_BYTES_MAX && self.depth <= DEPTH_MAX
+    }
+
+    /// Returns the table as the tree `owner` lists it.
+    pub(crate) fn listed_by(mut self, owner: TreeId) -> Self {
+        if self.prefix_bytes > 0 {
+            self.keys = KeyRange::new(owner.adopt_key(&self.keys.start), owner.adopt_key(&self.keys.end));
+        }
+        self
+    }
+
+    /// Estimates the size of the records that are foreign to a state with this many slots. It is 0 only without any.
+    pub(crate) fn foreign_bytes(&self, kept_slots: usize) -> u64 {
+        let slots = u64::from(self.slots);
+        (self.bytes() * slots.saturating_sub(kept_slots as u64)).div_ceil(slots.max(1))
+    }
+
+    /// Returns the place of a block in the file.
+    pub(super) fn locate(&self, block: Handle) -> Handle {
+        Handle { offset: block.offset.saturating_add(self.start), ..block }
+    }
+
+    /// Returns a key within the bounds of the table as the blocks store it.
+    fn stored_key<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+        &key[self.prefix_bytes..]
+    }
+
+    /// Returns a record of a data block. `buffer` provides the memory for its whole key.
+    fn record(&self, block: &Block, position: usize, buffer: &mut BytesMut) -> Record {
+        let stored = block.key(position);
+        let length = self.prefix_bytes + stored.len();
+        if buffer.capacity() < length {
+            buffer.reserve(length.max(KEY_BUFFER_BYTES));
+        }
+        buffer.extend_from_slice(&self.keys.start[..self.prefix_bytes]);
+        buffer.extend_from_slice(stored);
+        Record::new(buffer.split().freeze(), block.value(position).map(|value| block.share(value)))
     }
 
     /// Size on disk, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.root.end() - self.start
+        self.root.end()
     }
 
     pub(super) fn group(&self) -> GroupId {
@@ -91,14 +147,11 @@ impl Table {
         files.block(self, handle, kind, access)
     }
 
-    /// Looks up a key. `hash` is its XXH3 hash, for the Bloom filters.
-    pub(super) fn find(
-        &self,
-        files: &TableFiles,
-        key: &[u8],
-        hash: u64,
-        access: Access,
-    ) -> Result<Lookup, StorageError> {
+    /// Looks up a key within the bounds of the table.
+    pub(super) fn find(&self, files: &TableFiles, key: &[u8], access: Access) -> Result<Lookup, StorageError> {
+        let key = self.stored_key(key);
+        let hash = xxh3_64(key);
+
         // Descend through the index to the only data block that can have the key.
         let mut block = self.block(files, self.root, self.depth, access)?;
         for level in (0..self.depth).rev() {
@@ -141,10 +194,10 @@ impl Table {
         let mut handle = self.root;
         for level in (1..=self.depth).rev() {
             let block = self.block(files, handle, level, Access::Maintenance)?;
-            let position = block.seek(&self.keys.start).min(block.len() - 1);
+            let position = block.seek(self.stored_key(&self.keys.start)).min(block.len() - 1);
             (handle, _) = self.child(files, &block, position)?;
         }
-        Ok(handle.offset.saturating_sub(self.start))
+        Ok(handle.offset)
     }
 
     /// Returns a record of the block that lies `offset` bytes into the table.
@@ -153,9 +206,8 @@ impl Table {
 
         // Descend into the first child that ends beyond the offset.
         for level in (0..self.depth).rev() {
-            let ends_before = |position| {
-                self.child(files, &block, position).is_ok_and(|(child, _)| child.end() <= self.start + offset)
-            };
+            let ends_before =
+                |position| self.child(files, &block, position).is_ok_and(|(child, _)| child.end() <= offset);
             let position = block.partition_point(ends_before).min(block.len() - 1);
             let (child, _) = self.child(files, &block, position)?;
             block = self.block(files, child, level, Access::Maintenance)?;
@@ -163,7 +215,7 @@ impl Table {
 
         // The hash spreads the samples over the bytes of a block. Small records must not hide a large one.
         let position = block.position_at(xxh3_64(&offset.to_be_bytes()) as usize);
-        Ok(record(&block, position))
+        Ok(self.record(&block, position, &mut BytesMut::new()))
     }
 
     /// Returns the records of a range, including tombstones.
@@ -176,7 +228,8 @@ impl Table {
     ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
         let range = range.intersect(self.keys.clone());
         let next_block = if range.is_empty() { None } else { Some(self.root) };
-        let mut cursor = Cursor { table: self, files, range, direction, access, next_block, path: Vec::new() };
+        let keys = BytesMut::new();
+        let mut cursor = Cursor { table: self, files, range, direction, access, next_block, path: Vec::new(), keys };
         std::iter::from_fn(move || cursor.next_record().transpose())
     }
 }
@@ -192,6 +245,8 @@ struct Cursor<'a> {
     next_block: Option<Handle>,
     /// The blocks from the root down, each with the positions that are left.
     path: Vec<(Block, Range<usize>)>,
+    /// Memory for the keys of the next records.
+    keys: BytesMut,
 }
 
 impl Cursor<'_> {
@@ -213,7 +268,7 @@ impl Cursor<'_> {
 
             // In a data block, the position is a record. In an index block, it is the child to enter next.
             if is_data {
-                return Ok(Some(record(block, position)));
+                return Ok(Some(self.table.record(block, position, &mut self.keys)));
             }
             let (child, _) = self.table.child(self.files, block, position)?;
             self.next_block = Some(child);
@@ -223,8 +278,8 @@ impl Cursor<'_> {
     /// Reads a block, and adds it to the path.
     fn enter(&mut self, handle: Handle) -> Result<(), StorageError> {
         let block = self.table.block(self.files, handle, self.table.depth - self.path.len(), self.access)?;
-        let start = block.seek(&self.range.start);
-        let mut end = block.seek(&self.range.end);
+        let start = block.seek(self.table.stored_key(&self.range.start));
+        let mut end = block.seek(self.table.stored_key(&self.range.end));
 
         // The first child that ends beyond the range can still begin within it.
         let is_index = self.path.len() < self.table.depth;
@@ -237,16 +292,16 @@ impl Cursor<'_> {
     }
 }
 
-fn record(block: &Block, position: usize) -> Record {
-    Record::new(block.share(block.key(position)), block.value(position).map(|value| block.share(value)))
-}
-
-/// Writes one table to the end of a file.
-pub(crate) struct TableWriter<'a> {
-    file: &'a mut FileWriter,
+/// Writes one table to the end of a file, which it owns or borrows.
+pub(crate) struct TableWriter<F> {
+    file: F,
     start: u64,
     compression: Compression,
+    space: Space,
+    kept: Option<KeptSlots>,
     first_key: Option<Bytes>,
+    /// See [`Table::prefix_bytes`].
+    prefix_bytes: usize,
     /// The open block of each level, data first.
     levels: Vec<BlockBuilder>,
     /// Hashes of the keys that have no filter yet.
@@ -255,16 +310,33 @@ pub(crate) struct TableWriter<'a> {
     indexed_keys: usize,
 }
 
-impl<'a> TableWriter<'a> {
-    pub(crate) fn new(file: &'a mut FileWriter, compression: Compression) -> Self {
-        let start = file.length();
+impl<F: BorrowMut<FileWriter>> TableWriter<F> {
+    /// Begins a table for a tree of `space`. It leaves out the keys that are foreign to `kept`.
+    pub(crate) fn new(file: F, compression: Compression, space: Space, kept: Option<KeptSlots>) -> Self {
+        let start = file.borrow().length();
         let levels = vec![BlockBuilder::default()];
-        Self { file, start, compression, first_key: None, levels, hashes: Vec::new(), indexed_keys: 0 }
+        Self {
+            file,
+            start,
+            compression,
+            space,
+            kept,
+            first_key: None,
+            prefix_bytes: 0,
+            levels,
+            hashes: Vec::new(),
+            indexed_keys: 0,
+        }
     }
 
     /// Adds a record. Its key must be above all earlier keys.
     pub(crate) fn add(&mut self, record: &Record) -> io::Result<()> {
-        self.first_key.get_or_insert_with(|| Bytes::copy_from_slice(&record.key));
+        if self.kept.as_ref().is_some_and(|kept| kept.is_foreign(&record.key)) {
+            return Ok(());
+        }
+        if self.first_key.is_none() {
+            self.begin(&record.key);
+        }
 
         let open = &self.levels[0];
         let needs_own_block = open.len() > 0 && record.bytes() >= BLOCK_BYTES;
@@ -272,15 +344,30 @@ impl<'a> TableWriter<'a> {
             self.close_block(0)?;
         }
 
-        self.hashes.push(xxh3_64(&record.key));
-        self.levels[0].add(&record.key, record.value.as_deref());
+        let key = &record.key[self.prefix_bytes..];
+        self.hashes.push(xxh3_64(key));
+        self.levels[0].add(key, record.value.as_deref());
         Ok(())
     }
 
-    /// Writes the open block of a level, and adds it to the level above.
+    fn begin(&mut self, first_key: &[u8]) {
+        self.first_key = Some(Bytes::copy_from_slice(first_key));
+        let has_prefix = self.space == Space::State && first_key.len() >= GENERATION_END;
+        self.prefix_bytes = if has_prefix { GENERATION_END } else { 0 };
+    }
+
+    /// Writes the open block of a level, unless it is empty, and adds it to the level above.
     fn close_block(&mut self, level: usize) -> io::Result<()> {
+        if self.levels[level].len() == 0 {
+            return Ok(());
+        }
         let last_key = self.levels[level].last_key().to_vec();
         let handle = self.write_block(level)?;
+        self.index_block(level, &last_key, handle)
+    }
+
+    /// Adds a written block of a level to the level above.
+    fn index_block(&mut self, level: usize, last_key: &[u8], handle: Handle) -> io::Result<()> {
         let filtered_keys = if level + 1 == FILTER_LEVEL { std::mem::take(&mut self.indexed_keys) } else { 0 };
         let value = handle.encode(self.hashes.drain(..filtered_keys).as_slice());
 
@@ -293,7 +380,7 @@ impl<'a> TableWriter<'a> {
             }
             Some(_) => {}
         }
-        self.levels[level + 1].add(&last_key, Some(&value));
+        self.levels[level + 1].add(last_key, Some(&value));
         if level == 0 {
             self.indexed_keys = self.hashes.len();
         }
@@ -303,15 +390,19 @@ impl<'a> TableWriter<'a> {
     /// Writes the open block of a level. Index blocks are never compressed.
     fn write_block(&mut self, level: usize) -> io::Result<Handle> {
         let compression = if level == 0 { self.compression } else { Compression::None };
-        self.levels[level].finish(compression, |block| self.file.append(block))
+        let in_file = self.levels[level].finish(compression, |block| self.file.borrow_mut().append(block))?;
+        Ok(Handle { offset: in_file.offset - self.start, ..in_file })
     }
 
     /// Writes the open blocks. Returns `None` if the table has no record.
-    pub(crate) fn finish(mut self) -> io::Result<Option<Table>> {
+    pub(crate) fn finish(&mut self) -> io::Result<Option<Table>> {
         let Some(first_key) = self.first_key.take() else {
             return Ok(None);
         };
-        let keys = KeyRange::new(first_key, successor(self.levels[0].last_key()));
+        // After a received block, only the index has the last key.
+        let lowest_open = &self.levels[usize::from(self.levels[0].len() == 0)];
+        let last_key = [&first_key[..self.prefix_bytes], lowest_open.last_key()].concat();
+        let keys = KeyRange::new(first_key, successor(&last_key));
 
         // Closing a level can add another. The block of the top level is the root. A table with an index has filters.
         let mut depth = 0;
@@ -321,6 +412,15 @@ impl<'a> TableWriter<'a> {
         }
         let root = self.write_block(depth)?;
 
-        Ok(Some(Table { file: self.file.number, keys, start: self.start, root, depth, users: self.file.users.clone() }))
+        Ok(Some(Table {
+            file: self.file.borrow().number,
+            keys,
+            start: self.start,
+            root,
+            depth,
+            prefix_bytes: self.prefix_bytes,
+            slots: self.kept.map_or(SLOTS, |kept| kept.slots.len() as u16),
+            users: self.file.borrow().users.clone(),
+        }))
     }
 }

@@ -17,15 +17,16 @@
 //! The output stores only the number of its inputs, so these runs must stay together. For that reason, only the methods
 //! of [`Tree`] can add or remove runs.
 
+use super::TreeId;
 use super::files::{Access, TableFiles};
 use super::table::{Lookup, Table};
 use crate::error::StorageError;
+use crate::kept_slots::KeptSlots;
 use crate::keys::without;
 use crate::os::scaled;
 use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
 use fulcrum_types::{Direction, KeyRange};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
 /// A smaller table never extends a run. A run would otherwise collect many tiny tables that no merge combines.
 const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
@@ -35,6 +36,8 @@ const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
 pub(crate) struct Tree {
     /// Oldest first.
     runs: Vec<Run>,
+    /// A copy of the record with the kept slots, as the tables hold it.
+    pub(crate) kept: Option<KeptSlots>,
 }
 
 /// Tables with disjoint keys, in key order.
@@ -140,6 +143,14 @@ impl Tree {
         }
     }
 
+    /// Like [`Tree::add`] for a tree without merges. A table of any size can extend the newest run.
+    pub(crate) fn append(&mut self, table: Table) {
+        match self.runs.last_mut().filter(|newest| newest.precedes(&table)) {
+            Some(newest) => newest.tables.push(table),
+            None => self.add(table),
+        }
+    }
+
     /// Whether the tree is one run that ends before `key`. A table from that key on probably needs no merge.
     pub(crate) fn is_sorted_before(&self, key: &[u8]) -> bool {
         matches!(&self.runs[..], [run] if run.tables_from(key).is_empty())
@@ -153,25 +164,41 @@ impl Tree {
         self.remove_empty_runs();
     }
 
-    /// Replaces each table with the result of `rewrite`. `None` removes the table. An error leaves the tree incomplete.
-    pub(crate) fn rewrite_tables(
-        &mut self,
-        mut rewrite: impl FnMut(Table) -> Result<Option<Table>, StorageError>,
-    ) -> Result<(), StorageError> {
+    /// Replaces each table with the result of `replace`. `None` removes the table.
+    pub(crate) fn replace_tables(&mut self, mut replace: impl FnMut(Table) -> Option<Table>) {
         for run in &mut self.runs {
-            for table in std::mem::take(&mut run.tables) {
-                run.tables.extend(rewrite(table)?);
-            }
+            run.tables = std::mem::take(&mut run.tables).into_iter().filter_map(&mut replace).collect();
         }
         self.remove_empty_runs();
-        Ok(())
     }
 
-    /// Returns the position from which no run takes part in a merge or has a damaged table.
-    pub(crate) fn first_mergeable_run(&self, is_damaged: impl Fn(&Table) -> bool) -> usize {
+    /// Returns a tree for `child` that lists the same tables, and has no merges.
+    pub(crate) fn fork(&self, child: TreeId) -> Self {
+        let mut fork = self.clone();
+        for output in self.merges() {
+            fork.abandon_merge(output);
+        }
+        fork.replace_tables(|table| Some(table.listed_by(child)));
+        fork
+    }
+
+    /// Estimates the size of the records that are foreign to `kept`. It is 0 only without any.
+    pub(crate) fn foreign_bytes(&self, kept: &KeptSlots) -> u64 {
+        let kept_slots = kept.slots.len();
+        self.tables().map(|table| table.foreign_bytes(kept_slots)).sum()
+    }
+
+    /// The tables that can have foreign keys.
+    pub(crate) fn tables_with_foreign_keys(&self) -> impl Iterator<Item = &Table> {
+        let kept_slots = self.kept.iter().map(|kept| kept.slots.len());
+        kept_slots.flat_map(|slots| self.tables().filter(move |table| table.foreign_bytes(slots) > 0))
+    }
+
+    /// Returns the position from which no run takes part in a merge or has an excluded table.
+    pub(crate) fn first_mergeable_run(&self, is_excluded: impl Fn(&Table) -> bool) -> usize {
         let mut first = 0;
         for (position, run) in self.runs.iter().enumerate() {
-            if run.is_merge_output() || run.tables.iter().any(&is_damaged) {
+            if run.is_merge_output() || run.tables.iter().any(&is_excluded) {
                 first = first.max(position + run.inputs + 1);
             }
         }
@@ -209,6 +236,13 @@ impl Tree {
         self.runs.extract_if(output..=output + inputs, |run| run.tables.is_empty()).for_each(drop);
     }
 
+    /// Ends a merge early without adding a run. The output ends before its inputs begin, so one input joins it.
+    pub(crate) fn abandon_merge(&mut self, output: usize) {
+        let oldest_input = std::mem::take(&mut self.runs[output + 1].tables);
+        self.runs[output].tables.extend(oldest_input);
+        self.end_merge(output);
+    }
+
     /// Removes the empty runs. During a merge they stay, because [`Run::inputs`] counts them.
     fn remove_empty_runs(&mut self) {
         if !self.is_merging() {
@@ -230,13 +264,12 @@ impl Tree {
 
 /// Returns the newest record of a key.
 pub(super) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access) -> Result<Lookup, StorageError> {
-    let hash = xxh3_64(key);
     for run in runs.iter().rev() {
         let Some(table) = run.tables_from(key).first() else { continue };
         if key < &table.keys.start[..] {
             continue;
         }
-        match table.find(files, key, hash, access)? {
+        match table.find(files, key, access)? {
             Lookup::Absent => {}
             record => return Ok(record),
         }

@@ -123,6 +123,14 @@ impl Backend for Mirror {
         self.memory.checkpoint(deferred);
     }
 
+    fn splits(&self) -> &dyn Splits {
+        &self.disk
+    }
+
+    fn splits_mut(&mut self) -> &mut dyn Splits {
+        &mut self.disk
+    }
+
     fn fullness(&self) -> Fullness {
         self.disk.fullness()
     }

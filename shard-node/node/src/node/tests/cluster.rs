@@ -25,7 +25,7 @@ use crate::node::{Boot, Node, NodeSettings, ScrubSettings};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_replication::CasOutcome;
 use fulcrum_replication::ordered::Body;
-use fulcrum_storage::{BatchDone, MemoryDisk, Store};
+use fulcrum_storage::{BatchDone, MemoryDisk, SimulatedDisk, Store};
 use fulcrum_types::*;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -37,6 +37,8 @@ struct World {
     scrub: ScrubSettings,
     nodes: BTreeMap<NodeId, Node>,
     disks: BTreeMap<NodeId, MemoryDisk>,
+    /// The nodes that run the real engine. Their entry in `disks` is its mirror.
+    engines: BTreeMap<NodeId, SimulatedDisk>,
     boots: u64,
     configuration: GroupConfiguration,
     inbox: VecDeque<(NodeId, Event)>,
@@ -79,6 +81,7 @@ impl World {
             scrub: ScrubSettings::default(),
             nodes: BTreeMap::new(),
             disks: nodes.clone().map(|n| (n, MemoryDisk::new())).collect(),
+            engines: BTreeMap::new(),
             boots: 0,
             configuration,
             inbox: VecDeque::new(),
@@ -110,7 +113,10 @@ impl World {
             drawn
         };
         let boot = Boot { id: BootId(self.boots), clean };
-        let store = Store::new(Box::new(backend));
+        let store = match self.engines.get_mut(&id) {
+            Some(engine) => Store::new(engine.open(backend)),
+            None => Store::new(Box::new(backend)),
+        };
         let settings = NodeSettings { scrub: self.scrub, ..NodeSettings::new(id) };
         let node = Node::open(settings, store, boot, entropy, at(self.ms)).unwrap();
         self.nodes.insert(id, node);
@@ -142,6 +148,7 @@ impl World {
                 while self.stalled != Some(id)
                     && let Some(done) = self.disks[&id].complete()
                 {
+                    let done = self.engines.get(&id).map_or(done, SimulatedDisk::await_batch);
                     self.iterate(id, Event::BatchDone(done));
                 }
             }
@@ -206,6 +213,7 @@ impl World {
     fn pass(&mut self, ms: u64) {
         for _ in 0..ms.div_ceil(20) {
             self.ms += 20;
+            self.engines.values().for_each(|engine| engine.run_for(Duration::from_millis(20)));
             for id in self.nodes.keys().copied().collect::<Vec<_>>() {
                 self.inbox.push_back((id, Event::Tick { disk_healthy: true }));
             }

@@ -102,6 +102,44 @@ fn the_writes_during_a_rebuild_wait_on_disk_and_need_no_second_snapshot() {
 }
 
 #[test]
+fn a_learner_installs_received_tables_and_starts_over_after_malformed_parts() {
+    for (mode, mut malformed_parts, snapshots) in [(Mode::Sync, 0, 1), (Mode::Raft, 30, 2)] {
+        let mut rebuild = Rebuild::new(mode);
+        let world = &mut rebuild.world;
+        world.engines.insert(rebuild.learner, SimulatedDisk::new(1, &MemoryDisk::new()).unwrap());
+        world.wire = Some(Vec::new());
+        world.start(rebuild.learner);
+
+        // Parts with the same keys make too many runs. The sender starts over after 60 s.
+        let mut repeated = None;
+        let mut last_parts = 0;
+        for _ in 0..4_000 {
+            for (to, mut event) in world.wire.replace(Vec::new()).unwrap() {
+                if let Event::Peer { message, .. } = &mut event
+                    && let Body::Snapshot { chunk, .. } = &mut message.body
+                {
+                    last_parts += usize::from(chunk.last.is_some());
+                    if chunk.number > 1 && malformed_parts > 0 {
+                        malformed_parts -= 1;
+                        chunk.data = repeated.get_or_insert(chunk.data.clone()).clone();
+                    }
+                    // The second snapshot stays intact.
+                    if chunk.number == 0 && repeated.is_some() {
+                        malformed_parts = 0;
+                    }
+                }
+                world.inbox.push_back((to, event));
+            }
+            world.pass(20);
+        }
+
+        assert_eq!(world.checksums(), [world.checksums()[0]; 3], "{mode}");
+        assert!(world.disks[&rebuild.learner].dump(Space::State).len() > KEYS, "{mode}: the mirror lacks the tables");
+        assert_eq!((world.in_sync().len(), last_parts, rebuild.snapshots()), (3, 1, snapshots), "{mode}");
+    }
+}
+
+#[test]
 fn the_start_of_a_snapshot_does_not_wait_for_the_disk() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     let disk = rebuild.world.disks[&rebuild.writer].clone();
