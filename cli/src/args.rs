@@ -303,9 +303,6 @@ pub enum Command {
     /// Show nodes and groups: epochs, primaries, in-sync sets, lag
     #[command(after_help = "Example:\n  fulcrum status users")]
     Status(StatusArgs),
-    /// Show the progress of the slot moves that `keyspace scale` started
-    #[command(subcommand, after_help = "Example:\n  fulcrum move list")]
-    Move(MoveCommand),
     /// Drain or remove a node, or check that it can stop
     #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]
     Node(NodeCommand),

@@ -137,7 +137,6 @@ async fn dispatch(cli: Cli) -> CommandResult {
         // Operating a cluster.
         Command::Keyspace(command) => commands::keyspace::run(&context, &command).await,
         Command::Apply(args) => commands::apply::run(&context, &args).await,
-        Command::Move(command) => commands::scale::moves(&context, &command).await,
         Command::Status(args) => commands::status::run(&context, &args).await,
         Command::Node(command) => commands::node::run(&context, &command).await,
         Command::Upgrade(command) => commands::upgrade::run(&context, &command).await,

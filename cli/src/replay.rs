@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_include_the_base_of_a_group_that_adopted_slots() {
+    fn versions_include_the_base_of_their_group() {
         let next = |version, value| op(Condition::VersionIs(Version(version)), set(value, None));
         let lost = Certificate {
             version_base: 500,

@@ -47,7 +47,6 @@ const JSON: &[&str] = &[
     "FinalizeUpgradeResponse",
     "ForceStartRequest",
     "KeyspaceSpec",
-    "ListMovesResponse",
     "ListTokensRequest",
     "LogPosition",
     "PlacementRequest",
@@ -58,7 +57,6 @@ const JSON: &[&str] = &[
     "RepairMetadataRequest",
     "RepairMetadataResponse",
     "RevokeTokenRequest",
-    "Scale",
     "ScaleKeyspaceRequest",
     "SetTokenRightsRequest",
     "StatusResponse",
@@ -67,10 +65,9 @@ const JSON: &[&str] = &[
 ];
 
 /// The `serde` attributes of fields of these messages. The name of a message stands for all its fields.
-const JSON_FIELDS: [(&str, &str); 6] = [
+const JSON_FIELDS: [(&str, &str); 5] = [
     ("FailoverReportResponse.Certificate.entries", "skip"),
     ("KeyspaceSpec", r#"skip_serializing_if = "Option::is_none""#),
-    ("ListMovesResponse.Report.scale", "flatten"),
     ("StatusResponse.Group.mode", r#"serialize_with = "crate::wire::admin::mode_name""#),
     // The web console replaces this list with its own.
     ("StatusResponse.Group.replicas", r#"skip_serializing_if = "Vec::is_empty""#),

@@ -130,7 +130,7 @@ impl Positions {
     }
 }
 
-/// A commit request and the map with which it was planned, to build its response.
+/// A commit request and the map that assigns its keys to groups, to build its response.
 #[derive(Debug)]
 pub(crate) struct Contents<'a> {
     pub(crate) map: &'a ClusterMap,
@@ -142,21 +142,21 @@ impl Contents<'_> {
         Some(self.map.keyspace_by_name(keyspace)?.group_of(key))
     }
 
-    /// Returns the version of each write, or an empty list if the versions are unknown. `is_same_split` states that
-    /// each key was written in the group to which the map assigns it now.
-    pub(crate) fn versions(&self, parts: &[CommittedPart], is_same_split: bool) -> Vec<Version> {
+    /// Returns the version of each write, or an empty list if the map is too old to tell which group wrote each key.
+    pub(crate) fn versions(&self, parts: &[CommittedPart]) -> Vec<Version> {
         // A commit in one group gives all writes the same version.
         if let [only] = parts {
             return vec![only.version; self.request.writes.len()];
         }
-        if !is_same_split {
+        if !knows_groups(self.map, parts) {
             return Vec::new();
         }
 
-        // Each write has the version of its group's part.
+        // Groups may have split since the commit. Of all owners that a key has had, the newest participant wrote it.
         let version = |write: &InKeyspace<KeyWrite>| {
-            let group = self.group_of(&write.keyspace, &write.what.key)?;
-            let part = parts.iter().find(|part| part.participant.group == group)?;
+            let keyspace = self.map.keyspace_by_name(&write.keyspace)?;
+            let mut owners = keyspace.scaling.lineage(keyspace.group_of(&write.what.key));
+            let part = owners.find_map(|owner| parts.iter().find(|part| part.participant.group == owner))?;
             Some(part.version)
         };
         let versions: Option<Vec<_>> = self.request.writes.iter().map(version).collect();
@@ -167,8 +167,8 @@ impl Contents<'_> {
     /// conditions.
     ///
     /// # Errors
-    /// That part has no condition at this position, because slots have moved since an earlier request was refused. The
-    /// client can run the transaction again.
+    /// That part has no condition at this position, because its group has split since it refused an earlier request.
+    /// The client can run the transaction again.
     pub(crate) fn failed_condition(
         &self,
         group: GroupId,
@@ -192,6 +192,11 @@ impl Contents<'_> {
         let key = InKeyspace { keyspace: keyspace.clone(), what: key.clone() };
         Ok(CommitOutcome::ConditionFailed { key, current })
     }
+}
+
+/// Whether `map` has all groups of a commit.
+pub(crate) fn knows_groups(map: &ClusterMap, parts: &[CommittedPart]) -> bool {
+    parts.iter().all(|part| map.groups().contains_key(&part.participant.group))
 }
 
 fn missing_result() -> RequestError {

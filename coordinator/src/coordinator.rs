@@ -1,4 +1,4 @@
-//! The coordinator's API for reads and commits. A request that meets a moved slot is planned again with the newer map.
+//! The coordinator's API for reads and commits. A request that meets a split is planned again with the newer map.
 //!
 //! The methods here do the asynchronous work around the pure core [`TwoPhase`]. They split a request by group, pass it
 //! to the event loop of the current thread ([`Coordinator::ask`]), and map the reply back to the client's keys.
@@ -6,7 +6,7 @@
 //! A consistent read normally takes no locks: it reads, and then validates that nothing has changed. A read *starves*
 //! if writers make that validation fail repeatedly. It then takes read locks, and tries again.
 
-use crate::contents::{Contents, split_read};
+use crate::contents::{Contents, knows_groups, split_read};
 use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
@@ -16,7 +16,6 @@ use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
 use crate::plan::plan;
 use crate::read_locks::ReadLocks;
-use crate::slot_history::SlotHistory;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_os::Clock;
@@ -26,8 +25,8 @@ use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, Committed, GroupId, Locking, Participant, Priority, Receipt,
-    RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
+    AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
+    Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +49,7 @@ const CONCURRENT_LISTS: usize = 4;
 /// A consistent read takes its locks no earlier than this. Reads in a loop thus leave most of the time to the writers.
 const TIME_WITHOUT_LOCKS: Duration = Duration::from_millis(100);
 
-/// Longest wait for a newer cluster map before a request that met a moved slot is planned again.
+/// Longest wait for a newer cluster map before a request that met a split is planned again.
 const MAP_WAIT: Duration = Duration::from_millis(10);
 
 /// A running coordinator. Clones share the same instance.
@@ -70,7 +69,6 @@ struct Inner {
     /// Limits the calls for read locks, which bypass the event loops.
     lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
-    slot_history: SlotHistory,
     next_request: AtomicU64,
     /// Starts the event loop of a thread, at its first request.
     start_loop: Box<dyn Fn() -> RunningLoop + Send + Sync>,
@@ -143,7 +141,6 @@ impl Coordinator {
             lists: Semaphore::new(CONCURRENT_LISTS),
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
-            slot_history: SlotHistory::default(),
             next_request: AtomicU64::new(0),
             start_loop: Box::new(start_loop),
         }))
@@ -165,7 +162,7 @@ impl Coordinator {
         values.map_err(RequestError::of_read)
     }
 
-    /// Repeats a read after slot moves, and with locks after it has starved.
+    /// Repeats a read after a split, and with locks after it has starved.
     async fn read_values(
         &self,
         read: TransactionRead,
@@ -207,7 +204,7 @@ impl Coordinator {
                 _ => drop(locks),
             }
 
-            // A moved slot and a starved validation lead to another attempt.
+            // A split and a starved validation lead to another attempt.
             match (reply, starvation) {
                 (Ok(Reply::Values { parts, receipts }), _) => return positions.arrange(parts, receipts),
                 (Ok(other), _) => return Err(unexpected_reply(&other)),
@@ -241,7 +238,7 @@ impl Coordinator {
         committed.map_err(|error| if has_writes { with_lookup_hint(id, error) } else { error.of_read() })
     }
 
-    /// Plans a commit and runs it. Plans it again if a slot has moved before anything was applied.
+    /// Plans a commit and runs it. Plans it again if it meets a split before anything was applied.
     async fn plan_and_commit(
         &self,
         request: CommitRequest,
@@ -282,41 +279,46 @@ impl Coordinator {
         request: &CommitRequest,
         reply: Reply,
     ) -> Result<Committed, RequestError> {
-        let contents = Contents { map, request };
         match reply {
-            Reply::Committed { parts, mut receipts, rounds, as_planned } => {
-                let is_same_split = self.check_same_split(request, as_planned, &receipts).await;
-                if !is_same_split {
-                    // Some writes may be in groups without a receipt. The map version keeps the session from reading
-                    // them at their old owners.
-                    for receipt in &mut receipts {
-                        receipt.map_version = receipt.map_version.max(map.version());
-                    }
+            Reply::Committed { parts, mut receipts, rounds } => {
+                // An earlier request may have committed with another map, so some writes may be in groups without a
+                // receipt. The map version keeps the session from reading them at their old owners.
+                let map = self.map_for_parts(&parts, &receipts).await;
+                for receipt in &mut receipts {
+                    receipt.map_version = receipt.map_version.max(map.version());
                 }
 
-                let versions = contents.versions(&parts, is_same_split);
+                let versions = Contents { map: &map, request }.versions(&parts);
                 let outcome = CommitOutcome::Committed { versions, rounds };
                 Ok(Committed { outcome, receipts })
             }
             Reply::ConditionFailed { group, condition, current, receipts } => {
-                Ok(Committed { outcome: contents.failed_condition(group, condition, current)?, receipts })
+                let outcome = Contents { map, request }.failed_condition(group, condition, current)?;
+                Ok(Committed { outcome, receipts })
             }
             other => Err(unexpected_reply(&other)),
         }
     }
 
-    /// Returns whether each key of a committed transaction was written in the group that this coordinator planned. An
-    /// earlier request may have committed it before a slot move. Also records the current map in the slot history.
-    async fn check_same_split(&self, request: &CommitRequest, as_planned: bool, receipts: &[Receipt]) -> bool {
-        if !as_planned {
-            // The groups may know of a move that this coordinator has not seen yet. The commit has succeeded, so a map
-            // that does not arrive in time must not fail the request.
-            let newest = receipts.iter().map(|receipt| receipt.map_version).max();
-            let _ = self.0.table.catch_up(newest.unwrap_or_default(), Instant::now() + MAP_WAIT).await;
+    /// Returns the current map. Waits briefly if it lacks a group that has committed.
+    async fn map_for_parts(&self, parts: &[CommittedPart], receipts: &[Receipt]) -> Arc<ClusterMap> {
+        let map = self.map();
+        if knows_groups(&map, parts) {
+            return map;
         }
-        let history = &self.0.slot_history;
-        history.observe(&self.map(), || self.0.clock.now().wall_ms);
-        as_planned || history.is_unchanged_for(request)
+        self.map_near(receipts.iter().map(|receipt| receipt.map_version).max().unwrap_or_default()).await
+    }
+
+    /// Waits for the map that a group has reported, or for a newer one.
+    pub(crate) async fn map_since(&self, version: MapVersion, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
+        self.0.table.catch_up(version, until).await?;
+        Ok(self.map())
+    }
+
+    /// Waits briefly for the map that a group has reported, and returns the current map even if it is still older.
+    pub(crate) async fn map_near(&self, version: MapVersion) -> Arc<ClusterMap> {
+        let _ = self.0.table.catch_up(version, Instant::now() + MAP_WAIT).await;
+        self.map()
     }
 
     /// Rejects a transaction id whose start time is more than 30 s ahead of the groups' replicated time. Groups would
@@ -384,7 +386,7 @@ impl Coordinator {
 
     /// Returns the map for a request that got `WrongGroup` with the map `planned`. The core rejects the new plan if the
     /// deadline has passed.
-    pub(crate) async fn map_after(&self, planned: &ClusterMap) -> Arc<ClusterMap> {
+    async fn map_after(&self, planned: &ClusterMap) -> Arc<ClusterMap> {
         if self.map().version() == planned.version() {
             self.0.table.wait(MAP_WAIT).await;
         }

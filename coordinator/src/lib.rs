@@ -36,7 +36,6 @@ mod plan;
 mod read_locks;
 mod server;
 mod service;
-mod slot_history;
 #[cfg(test)]
 mod tests;
 mod timers;

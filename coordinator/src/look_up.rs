@@ -16,8 +16,8 @@ use crate::event::ClientOperation;
 use crate::timers::LOOK_BEFORE_RESOLVE;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, MoveId, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot,
-    TransactionId, TransactionOutcome,
+    AbortCause, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot, TransactionId,
+    TransactionOutcome,
 };
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ impl Coordinator {
         }
 
         match self.look_up_at(id, vec![home], Some(slot), Some(AbortCause::Client), until).await {
-            // The slot has moved to a prepared participant, which cannot decide. Find the old home group.
+            // The slot's owner is only a participant of this id, so it cannot decide. Find the home group.
             Err(RequestError::Invalid { .. }) => self.find_home_and_abort(id, home, until).await,
             result => result,
         }
@@ -138,7 +138,7 @@ impl Coordinator {
             match response.outcome {
                 TransactionOutcome::Undecided => home = self.participant(response.receipt.group)?,
                 // No participant has prepared, so another owner of the home slot could commit despite an abort here.
-                TransactionOutcome::NotSeen if self.has_moved_slots(home) => return Ok(response),
+                TransactionOutcome::NotSeen if self.takes_part_in_split(home) => return Ok(response),
                 TransactionOutcome::NotSeen | TransactionOutcome::Expired => {}
                 TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_) => return Ok(response),
             }
@@ -147,21 +147,25 @@ impl Coordinator {
         self.abort_at(id, home, AbortCause::Operator, until).await
     }
 
-    /// Returns whether a group takes part in a slot move, or did so earlier.
-    fn has_moved_slots(&self, participant: Participant) -> bool {
-        self.map().keyspace(participant.keyspace).is_some_and(|keyspace| {
-            keyspace.scaling.current.is_some() || keyspace.scaling.last_move(participant.group) != MoveId::ZERO
-        })
+    /// Returns whether a group takes part in a split, or did so earlier.
+    fn takes_part_in_split(&self, Participant { keyspace, group }: Participant) -> bool {
+        let map = self.map();
+        map.keyspace(keyspace)
+            .is_some_and(|found| found.scaling.plans.contains_key(&group) || found.scaling.has_split(group))
     }
 
-    /// Looks up a transaction in all groups. Starts again if a scale removes one of them meanwhile.
+    /// Looks up a transaction in all groups. Starts again if the map has lacked a child, which may be the home group.
     async fn look_up_everywhere(&self, id: TransactionId, until: Instant) -> Result<OutcomeResponse, RequestError> {
-        let mut map = self.map();
         loop {
-            let all = map.transactional_groups().collect();
-            match self.look_up_at(id, all, None, None, until).await {
-                Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
-                result => return result,
+            let asked = self.map();
+            let response = self.look_up_at(id, asked.transactional_groups().collect(), None, None, until).await?;
+            if matches!(response.outcome, TransactionOutcome::Committed(_)) {
+                return Ok(response);
+            }
+
+            let newest = self.map_since(response.receipt.map_version, until).await?;
+            if newest.transactional_groups().all(|participant| asked.groups().contains_key(&participant.group)) {
+                return Ok(response);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Tests of the coordinator with stubbed groups.
 
 mod read_locks;
-mod slot_moves;
+mod splits;
 
 use crate::{Coordinator, Metrics};
 use async_trait::async_trait;

@@ -86,6 +86,8 @@ pub(crate) struct LabInner {
     recorder: Recorder,
     pub(crate) faults: Faults,
     pub(crate) workload: Workload,
+    /// A scenario's keyspace before and after its split. The ring still shows it after the keyspace was dropped.
+    pub(crate) shown_split: std::sync::Mutex<Option<[fulcrum_cluster::Keyspace; 2]>>,
 }
 
 impl Lab {
@@ -118,6 +120,7 @@ impl Lab {
                 store: cluster.store().clone(),
                 faults: Faults::of(&cluster)?,
                 workload: Workload::start(&client, "item"),
+                shown_split: std::sync::Mutex::default(),
                 client,
                 recorder,
                 cluster: Mutex::new(Some(cluster)),

@@ -1,8 +1,8 @@
-//! The data of the page's ring: the group of each slot and of some keys, before and after a group is added.
+//! The data of the page's ring: the group of each slot and of some keys, before and after a split.
 //!
-//! The ring is a preview. It runs the planner of `fulcrum keyspace scale` on a copy of the cluster map.
+//! The ring shows either the real split of a scenario, or a preview on a copy of the cluster map.
 
-use fulcrum_cluster::map::ScaleRequest;
+use fulcrum_cluster::ring::{ring_position, split_slots};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError, SlotTable};
 use fulcrum_types::{GroupId, SLOTS, Slot};
 use serde::Serialize;
@@ -15,6 +15,8 @@ const EXAMPLES: usize = 40;
 pub(crate) struct Ring {
     /// The groups, including the added ones.
     groups: Vec<GroupId>,
+    /// All slots, in the order of the ring.
+    slots: Vec<u16>,
     key: PlacedKey,
     examples: Vec<PlacedKey>,
     consistent: Owners,
@@ -27,7 +29,7 @@ struct PlacedKey {
     slot: u16,
 }
 
-/// The group of each slot, before and after the last group was added.
+/// The group of each slot, before and after the last split.
 #[derive(Debug, Serialize)]
 struct Owners {
     before: Vec<GroupId>,
@@ -35,23 +37,30 @@ struct Owners {
 }
 
 impl Ring {
-    /// Adds `added` groups to the keyspace `name`, one at a time. Fails if the cluster would reject such a scale.
+    /// Splits the largest group of the keyspace `name`, `added` times. Fails if the keyspace does not exist.
     pub(crate) fn preview(mut map: ClusterMap, name: &str, key: String, added: u32) -> Result<Self, MapError> {
         let mut before = find(&map, name)?;
         for _ in 0..added {
             before = find(&map, name)?;
-            add_group(&mut map, &before)?;
+            split_largest_group(&mut map, &before);
         }
-        let after = find(&map, name)?;
+        Ok(Self::between(&before, &find(&map, name)?, key))
+    }
+
+    /// Compares two states of a keyspace.
+    pub(crate) fn between(before: &Keyspace, after: &Keyspace, key: String) -> Self {
+        let mut slots = Vec::from_iter(0..SLOTS);
+        slots.sort_by_cached_key(|slot| ring_position(Slot(*slot)));
 
         let place = |key: String| PlacedKey { slot: after.slot_of(key.as_bytes()).0, key };
-        Ok(Self {
+        Self {
             groups: after.slots.sets().keys().copied().collect(),
+            slots,
             key: place(key),
             examples: (1..=EXAMPLES).map(|number| place(format!("u{number}"))).collect(),
             consistent: Owners { before: owners(&before.slots), after: owners(&after.slots) },
             modulo: Owners { before: owners_by_modulo(&before.slots), after: owners_by_modulo(&after.slots) },
-        })
+        }
     }
 }
 
@@ -60,18 +69,13 @@ fn find(map: &ClusterMap, name: &str) -> Result<Keyspace, MapError> {
     Ok(Keyspace::clone(found))
 }
 
-/// Begins a scale by one group, and completes all its moves at once.
-fn add_group(map: &mut ClusterMap, keyspace: &Keyspace) -> Result<(), MapError> {
-    let groups = map.active_groups_of(keyspace.id).count() as u32 + 1;
-    map.begin_scale(keyspace.id, &ScaleRequest { groups, ..ScaleRequest::default() })?;
-
-    let mut scaled = find(map, &keyspace.name)?;
-    for planned in scaled.scaling.scale.take().into_iter().flat_map(|scale| scale.moves) {
-        scaled.slots = scaled.slots.assigned(planned.slots, planned.to);
+/// Plans and decides a split, unless the map permits none.
+fn split_largest_group(map: &mut ClusterMap, keyspace: &Keyspace) {
+    if let Some((&parent, owned)) = keyspace.slots.sets().iter().max_by_key(|(_, slots)| slots.len())
+        && let Some(child) = map.plan_split(parent, split_slots(owned))
+    {
+        map.decide_split(parent, child);
     }
-    scaled.scaling.current = None;
-    map.insert_keyspace(scaled);
-    Ok(())
 }
 
 fn owners(table: &SlotTable) -> Vec<GroupId> {
@@ -89,13 +93,13 @@ mod tests {
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Mode, NodeId};
 
-    /// The new groups of the slots that move.
-    fn moved(owners: &Owners) -> Vec<GroupId> {
-        owners.before.iter().zip(&owners.after).filter(|(old, new)| old != new).map(|(_, new)| *new).collect()
+    /// The old and the new group of each slot that changes its group.
+    fn changes(owners: &Owners) -> Vec<(GroupId, GroupId)> {
+        owners.before.iter().copied().zip(owners.after.iter().copied()).filter(|(old, new)| old != new).collect()
     }
 
     #[test]
-    fn each_added_group_takes_only_its_share_while_modulo_moves_most_slots() {
+    fn a_split_reassigns_half_of_one_group_while_modulo_reassigns_most_slots() {
         let mut map = ClusterMap::new(ClusterId::of_number(1));
         map.set_node(NodeId(1), NodeInfo::new("n1"));
         let id = map.add_keyspace("shop", KeyspaceOptions { groups: 3, ..KeyspaceOptions::of(Mode::Raft, 1) }).unwrap();
@@ -103,11 +107,16 @@ mod tests {
 
         let mut last = preview(0);
         assert_eq!(Some(last.consistent.after[usize::from(last.key.slot)]), map.group_of(id, b"7"));
-        for (added, share, by_modulo) in [(1, 256, 766), (2, 204, 816)] {
+        for (added, by_modulo) in [(1, 766), (2, 816)] {
             let ring = preview(added);
             assert_eq!(ring.consistent.before, last.consistent.after);
-            assert_eq!(moved(&ring.consistent), vec![*ring.groups.last().unwrap(); share]);
-            assert_eq!(moved(&ring.modulo).len(), by_modulo);
+            assert_eq!(changes(&ring.modulo).len(), by_modulo);
+
+            let changed = changes(&ring.consistent);
+            let (parent, _) = changed[0];
+            let kept = ring.consistent.after.iter().filter(|group| **group == parent).count();
+            assert!(changed.iter().all(|change| *change == (parent, *ring.groups.last().unwrap())));
+            assert!(changed.len().abs_diff(kept) <= 1);
             last = ring;
         }
     }

@@ -1,6 +1,6 @@
 //! The API for operators. [`methods`] receives each gRPC call, checks the caller's rights and writes the audit log.
 //!
-//! - Keyspaces: [`alters`], [`scaling`], [`retired`] and [`drops`] start or continue their changes.
+//! - Keyspaces: [`alters`] and [`drops`] continue their changes.
 //! - Nodes and groups: [`cluster_status`], [`placement`] and [`primary_change`].
 //! - Lost writes: [`loss_reports`] asks the nodes, [`certificates`] combines their reports, and [`losses`] keeps them.
 //! - Access: [`tokens`] manages tokens, and [`visible`] hides what a caller may not see.
@@ -15,8 +15,6 @@ pub(crate) mod cluster_status;
 pub(crate) mod drops;
 pub(crate) mod losses;
 pub(crate) mod placement;
-pub(crate) mod retired;
-pub(crate) mod scaling;
 
 mod certificates;
 mod loss_reports;
@@ -113,7 +111,7 @@ impl AdminService {
         self.wait_for_map(changed.version(), until).await;
         let keyspace = changed.keyspace_by_name(name);
         let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.to_owned()).into()))?;
-        Ok(map::keyspace_to_wire(keyspace, changed.active_groups_of(keyspace.id)))
+        Ok(map::keyspace_to_wire(keyspace, changed.groups_of(keyspace.id)))
     }
 
     /// Waits until this router uses a map of at least this version. A new keyspace can then be used immediately.

@@ -123,7 +123,6 @@ pub(crate) fn unexpected_answer(answer: &Answer) -> RequestError {
         Answer::Outcome(_) => "a stored outcome",
         Answer::Transaction(_) => "a transaction step",
         Answer::Cut(_) => "a backup step",
-        Answer::Move(_) => "a step of a slot move",
     };
     RequestError::Unknown { reason: format!("the shard-node returned {kind}, which does not match the request") }
 }

@@ -3,7 +3,7 @@
 use crate::admin::backup::BackupService;
 use crate::admin::drops::KeyspaceDrops;
 use crate::admin::losses::LossLedger;
-use crate::admin::{AdminService, alters, backup, retired};
+use crate::admin::{AdminService, alters, backup};
 use crate::config::RouterConfig;
 use crate::console::inspector::Inspector;
 use crate::dispatch::Dispatch;
@@ -121,7 +121,6 @@ fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Di
 
     // Every router continues the operators' changes, so a change survives the router that began it.
     tokio::spawn(admin.drops.clone().follow());
-    tokio::spawn(retired::follow(admin.drops.clone(), admin.losses.clone()));
     tokio::spawn(alters::follow(table.clone(), store.clone()));
     tokio::spawn(admin.clone().follow_losses());
     admin

@@ -52,13 +52,10 @@ const _: () = {
 pub(crate) const CUT_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a group to answer while other groups are paused.
 pub(crate) const CUT_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time limit for repeating a cut that slot moves have made useless.
-pub(crate) const RECUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const _: () = {
     assert!(CUT_STEP_TIMEOUT.as_millis() < CUT_PAUSE_MAX.as_millis(), "the pauses must outlast a slow step");
     assert!(CUT_PAUSE_MAX.as_millis() < DEFAULT_DEADLINE.as_millis(), "a pause must not make transactions fail");
-    assert!(RECUT_TIMEOUT.as_millis() < DEFAULT_DEADLINE.as_millis(), "the client must learn why the cut failed");
 };
 
 // ---- the console ----

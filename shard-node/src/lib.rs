@@ -6,7 +6,7 @@
 //! - [`server`] starts and stops a node with a [`config`].
 //! - `service` receives requests, and `transport` exchanges messages with other nodes. Both produce events.
 //! - `runtime` has the event loop, which passes the events to the node and runs its outputs.
-//! - `metadata` registers the node, follows the cluster map, and runs placement and slot moves.
+//! - `metadata` registers the node, follows the cluster map, runs placement, and stores the ends of splits.
 //! - `telemetry` has the metrics and traces.
 //! - [`timers`] has the timers that depend on each other.
 

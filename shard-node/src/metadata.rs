@@ -10,7 +10,7 @@
 //! failed.
 //!
 //! [`MetadataConnection`] runs one task for each duty. [`opener`] opens the store, [`registration`] keeps the node's
-//! lease and disk version there, and [`calls`] serves the cores. [`placement`] and [`slot_moves`] change the cluster.
+//! lease and disk version there, and [`calls`] serves the cores. [`placement`] and [`splits`] change the cluster.
 //!
 //! The *disk version* is a number that the node increments on its disk and then in the store. A higher number in the
 //! store reveals that the disk is an older copy.
@@ -19,7 +19,7 @@ mod calls;
 mod opener;
 mod placement;
 mod registration;
-pub(crate) mod slot_moves;
+mod splits;
 pub(crate) mod version_file;
 
 pub(crate) use calls::Call;
@@ -29,6 +29,7 @@ use crate::metadata::calls::{CALLS_MAX, CallRunner};
 use crate::metadata::opener::Opener;
 use crate::metadata::placement::Placer;
 use crate::metadata::registration::{Registration, record_disk_versions};
+use crate::metadata::splits::{SPLIT_ENDS_MAX, end_splits};
 use crate::metadata::version_file::VersionFile;
 use crate::runtime::StopSignals;
 use crate::runtime::inbox::Inbox;
@@ -38,7 +39,7 @@ use backon::ExponentialBuilder;
 use fulcrum_cluster::{ClusterId, ClusterMap};
 use fulcrum_metadata::Peers;
 use fulcrum_metadata::TokenTable;
-use fulcrum_metadata::{ClusterEvent, ClusterStore, Metadata, StoreError};
+use fulcrum_metadata::{ClusterEvent, ClusterStore, Metadata, SplitEnd, StoreError};
 use fulcrum_node::event::Event;
 use fulcrum_os::Clock;
 use fulcrum_replication::CasOutcome;
@@ -83,16 +84,15 @@ pub(crate) struct Followers {
 
 /// The connection to the metadata store. Its tasks end when it is dropped.
 pub(crate) struct MetadataConnection {
-    /// `None` until the store is open and the event loop has received the recorded disk version.
-    pub(crate) store: watch::Receiver<Option<ClusterStore>>,
     calls: mpsc::Sender<Call>,
+    split_ends: mpsc::Sender<SplitEnd>,
     disk_version: watch::Sender<u64>,
     inbox: Arc<Inbox>,
     /// Tells the registration to revoke the node's lease.
     leaving: CancellationToken,
     /// Cancelled when the registration has ended.
     left: CancellationToken,
-    _tasks: [AbortOnDropHandle<()>; 7],
+    _tasks: [AbortOnDropHandle<()>; 8],
 }
 
 impl MetadataConnection {
@@ -143,22 +143,25 @@ impl MetadataConnection {
         let registration =
             Registration { membership, lease: lease_sender, leaving: leaving.clone(), metrics: metrics.clone() };
 
-        // These two tasks serve the event loop.
+        // These three tasks serve the event loop.
         let (disk_version, disk_versions) = watch::channel(0);
         let recorder = record_disk_versions(store.clone(), node, disk_versions, metrics.clone());
+        let (split_ends, queued_ends) = mpsc::channel(SPLIT_ENDS_MAX);
+        let splits = end_splits(store.clone(), followers.map.subscribe(), queued_ends, metrics.clone());
         let (calls, queued_calls) = mpsc::channel(CALLS_MAX);
         let caller = CallRunner { store: store.clone(), inbox: inbox.clone(), metrics };
 
         let tasks = [
             tokio::spawn(placer.run()),
-            tokio::spawn(registration.run(store.clone(), left.clone())),
+            tokio::spawn(registration.run(store, left.clone())),
             tokio::spawn(opener.run(store_sender, may_start_sender)),
             tokio::spawn(follow(watched_store, may_start, inbox.clone(), followers)),
             tokio::spawn(recorder),
+            tokio::spawn(splits),
             tokio::spawn(OptionFuture::from(peer_exchange).map(drop)),
             tokio::spawn(caller.run(queued_calls)),
         ];
-        Self { store, calls, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }
+        Self { calls, split_ends, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
     /// Queues a call. Its outcome comes back as an event. If the queue is full, a compare-and-swap gets an unknown
@@ -174,6 +177,11 @@ impl MetadataConnection {
                 Call::ReadConfiguration { .. } | Call::ReadLease { .. } => {}
             }
         }
+    }
+
+    /// Decides or aborts a split in the background. A full queue drops the request, which the node repeats.
+    pub(crate) fn end_split(&self, end: SplitEnd) {
+        let _ = self.split_ends.try_send(end);
     }
 
     /// Writes this node's disk version to the metadata store in the background.

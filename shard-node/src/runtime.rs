@@ -55,7 +55,7 @@ struct NodeTasks {
     /// Makes the server reject new calls.
     closing: CancellationToken,
     server: AbortOnDropHandle<Result<(), String>>,
-    _tasks: [AbortOnDropHandle<()>; 3],
+    _tasks: [AbortOnDropHandle<()>; 2],
     _metrics: Option<MetricsServer>,
     _failpoints: Option<FailpointWatcher>,
 }

@@ -18,7 +18,6 @@ pub(crate) use kv::KvService;
 pub(crate) use shard::ShardService;
 pub(crate) use submit::RequestBudgets;
 
-use crate::metadata::slot_moves::ScaleReports;
 use crate::runtime::inbox::Inbox;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::{timeout, trace};
@@ -37,7 +36,6 @@ pub(crate) struct ServiceContext {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
     pub(crate) metadata: Option<GuardedMetadata>,
-    pub(crate) scales: Arc<ScaleReports>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,
     pub(crate) budgets: RequestBudgets,

@@ -1,6 +1,6 @@
 //! The timers of a shard-node's process that depend on each other, and assertions of their relations.
 
-use fulcrum_cluster::placement::STALLED_AFTER;
+use fulcrum_cluster::placement::{STALLED_AFTER, SURVEY_INTERVAL_MAX};
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use std::time::Duration;
 
@@ -31,9 +31,6 @@ const _: () = {
 };
 
 // ---- placement ----
-
-/// Placement asks the nodes for their disks, sizes and loads at least this often.
-pub(crate) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 const _: () = assert!(
     2 * SURVEY_INTERVAL_MAX.as_millis() < STALLED_AFTER.as_millis(),

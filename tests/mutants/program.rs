@@ -79,7 +79,7 @@ fn kind_of(bug: &Bug) -> Kind {
         "leaderless" | "leaderless-node" => Kind::Leaderless,
         "participant" | "coordinator" | "limited-locks" => Kind::Transactions,
         "applications" | "increments" => Kind::Applications,
-        "moves" => Kind::Moves,
+        "splits" => Kind::Splits,
         _ => Kind::Default,
     }
 }

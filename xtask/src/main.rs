@@ -113,7 +113,7 @@ enum Command {
         cargo xtask bench --short                      the same with 100,000 keys and 1 round\n  \
         cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
         cargo xtask bench --only day --short           maintenance beside clients, with a plot in target/day\n  \
-        cargo xtask bench --only scale --enforce       scale under load, and fail if a requirement is missed\n  \
+        cargo xtask bench --only scale-out --enforce   grow from 3 to 12 nodes, and fail if a bound is missed\n  \
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
         cargo xtask bench --only levels                the levels of reads with a latency target, across three zones\n  \
         cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \

@@ -104,7 +104,7 @@ pub struct BackupRestoreArgs {
     /// Only show the plan
     #[arg(long)]
     pub dry_run: bool,
-    /// After the data, also restore the tokens and the placement timeouts. Tokens that were revoked after the backup
+    /// After the data, also restore the tokens and the placement settings. Tokens that were revoked after the backup
     /// become valid again
     #[arg(long)]
     pub metadata: bool,

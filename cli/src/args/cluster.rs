@@ -1,4 +1,4 @@
-//! Arguments of the operator commands `keyspace`, `apply`, `move`, `metadata`, `status` and `failover`.
+//! Arguments of the operator commands `keyspace`, `apply`, `metadata`, `status` and `failover`.
 
 use super::positive;
 use clap::{Args, Subcommand};
@@ -14,8 +14,8 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
                             fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1")]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart or primary zone of a
-    /// keyspace while it serves requests
+    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart, primary zone or max_groups
+    /// of a keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -23,10 +23,10 @@ pub enum KeyspaceCommand {
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
-    /// Change the number of shard groups of a keyspace while it serves requests
+    /// Split the shard groups of a keyspace while it serves requests
     ///
-    /// Slots move to the new groups, or away from the groups with the highest ids. The command shows the progress until
-    /// the scale ends. After Ctrl-C, the scale continues; repeat the command to wait for it again.
+    /// Groups also split by themselves as they grow, and they never merge. The command shows the progress until the
+    /// scale ends. After Ctrl-C, the scale continues; repeat the command to wait for it again.
     #[command(after_help = "Examples:\n  fulcrum keyspace scale orders --groups 16\n  \
                             fulcrum keyspace scale orders --cancel")]
     Scale(KeyspaceScaleArgs),
@@ -51,17 +51,6 @@ pub enum KeyspaceCommand {
         /// `fulcrum txn resolve`
         #[arg(long)]
         force: bool,
-    },
-}
-
-/// Subcommands of `fulcrum move`.
-#[derive(Debug, Subcommand)]
-pub enum MoveCommand {
-    /// List the unfinished slot moves, and the totals of each keyspace's last scale
-    #[command(after_help = "Example:\n  fulcrum move list orders")]
-    List {
-        /// Show only this keyspace
-        keyspace: Option<String>,
     },
 }
 
@@ -118,9 +107,12 @@ pub struct KeyspaceOptionArgs {
     /// Replicas per shard group. An odd number in raft and paxos keyspaces [default: 3]
     #[arg(long, value_name = "N")]
     pub replication_factor: Option<u32>,
-    /// Number of shard groups [default: 8]
+    /// Number of shard groups at the start. Groups split as they grow [default: 8]
     #[arg(long, value_name = "N")]
     pub groups: Option<u32>,
+    /// Groups do not split beyond this number [default: 1024]
+    #[arg(long, value_name = "N")]
+    pub max_groups: Option<u32>,
     /// Consistency level of reads that do not name one [default: session in async and leaderless keyspaces, otherwise
     /// linearizable]
     #[arg(long, value_name = "LEVEL")]
@@ -187,7 +179,7 @@ pub struct ApplyArgs {
     /// How long to wait until all changes are complete. The cluster continues those that have begun
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "10m")]
     pub wait: Duration,
-    /// Only start the last change of each keyspace. The command still waits for changes that must end before it
+    /// Only start the changes
     #[arg(long)]
     pub no_wait: bool,
 }
@@ -217,6 +209,9 @@ pub struct KeyspaceAlterArgs {
     /// Zone in which the primaries are kept, or '' for any zone. The primaries move in the background
     #[arg(long, group = "change", value_name = "ZONE")]
     pub primary_zone: Option<String>,
+    /// Groups do not split beyond this number. At least the present number of groups, and at most 1024
+    #[arg(long, group = "change", value_name = "N")]
+    pub max_groups: Option<u32>,
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,
@@ -228,13 +223,13 @@ pub struct KeyspaceAlterArgs {
 pub struct KeyspaceScaleArgs {
     /// Name of the keyspace
     pub name: String,
-    /// The new number of shard groups, from 1 to 127
+    /// The new number of shard groups, from the present number to the keyspace's max_groups
     #[arg(long, group = "change", value_name = "N")]
     pub groups: Option<u32>,
-    /// Cancel the scale in progress. Slots that have moved stay in their new groups
+    /// Cancel the scale in progress. The groups that it has added stay
     #[arg(long, group = "change")]
     pub cancel: bool,
-    /// Do not wait for the scale to end. `fulcrum move list` shows the progress
+    /// Do not wait for the scale to end. `fulcrum status` shows the progress
     #[arg(long)]
     pub no_wait: bool,
 }

@@ -3,6 +3,7 @@
 use super::positive;
 use clap::{Args, Subcommand};
 use fulcrum_api::config::duration;
+use fulcrum_server::memory::ByteSize;
 use std::time::Duration;
 
 /// Subcommands of `fulcrum node`.
@@ -42,10 +43,10 @@ pub enum NodeCommand {
 /// Subcommands of `fulcrum placement`.
 #[derive(Debug, Subcommand)]
 pub enum PlacementCommand {
-    /// Show the placement timeouts
+    /// Show the placement settings
     #[command(after_help = "Example:\n  fulcrum placement show")]
     Show,
-    /// Change the placement timeouts. Options that are not given keep their values
+    /// Change the placement settings. Options that are not given keep their values
     #[command(after_help = "Example:\n  fulcrum placement set --rebuild-after 15m")]
     Set(PlacementSetArgs),
 }
@@ -57,7 +58,7 @@ pub struct PlacementSetArgs {
     /// How long a node may be down before its replicas are rebuilt on other nodes
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub rebuild_after: Option<Duration>,
-    /// Maximum number of concurrent rebuilds in the cluster
+    /// Maximum number of replicas that one machine sends at a time, and that it receives
     #[arg(long, value_name = "N")]
     pub rebuilds: Option<u32>,
     /// Minimum interval between two primary transfers for balancing. 0s disables balancing of primaries and replicas
@@ -69,4 +70,13 @@ pub struct PlacementSetArgs {
     /// How long balancing pauses after a failover
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     pub failover_cooldown: Option<Duration>,
+    /// No group splits for a size below this, for example 64MiB
+    #[arg(long, value_name = "SIZE")]
+    pub split_min_bytes: Option<ByteSize>,
+    /// A group above this size splits, however large its keyspace is
+    #[arg(long, value_name = "SIZE")]
+    pub split_max_bytes: Option<ByteSize>,
+    /// No group splits for a load below this many requests per second
+    #[arg(long, value_name = "N")]
+    pub split_load: Option<u64>,
 }

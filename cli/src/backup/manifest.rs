@@ -32,7 +32,7 @@ pub struct Manifest {
     pub ended_at_ms: u64,
     /// Whether the backup was made without `--keyspace`.
     pub all_keyspaces: bool,
-    /// The cluster instance. A backup of all keyspaces also has the tokens and the placement timeouts.
+    /// The cluster instance. A backup of all keyspaces also has the tokens and the placement settings.
     pub metadata: v1::BackupMetadata,
     /// The keyspaces in the backup.
     pub keyspaces: Vec<KeyspaceEntry>,
@@ -107,6 +107,7 @@ impl KeyspaceEntry {
     pub fn spec(&self, groups: Option<u32>, replication_factor: Option<u32>) -> KeyspaceSpec {
         let mut spec = KeyspaceSpec::from(self.settings.clone());
         spec.groups = groups.or(spec.groups);
+        spec.max_groups = spec.max_groups.map(|saved| saved.max(groups.unwrap_or(0)));
 
         // The saved `min_in_sync` and quorums are valid only for the saved replication factor. With another factor, the
         // defaults apply.

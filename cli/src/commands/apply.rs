@@ -4,7 +4,8 @@
 //! continues an interrupted one.
 //!
 //! An existing keyspace changes in two ways. An **alter** changes its options, and a **scale** its number of groups.
-//! Both run in the cluster; this command starts them and waits.
+//! Both run in the cluster; this command starts them and waits. `groups` is a minimum, because groups also split by
+//! themselves.
 
 mod file;
 mod plan;
@@ -102,8 +103,7 @@ async fn apply(context: &Context, admin: &Admin, plan: &Plan<'_>, no_wait: bool)
     Ok(())
 }
 
-/// Brings one keyspace to its declared options. The cluster allows either an alter or a scale at a time, so each waits
-/// for the change before it. The alter comes first, so that new groups start with the new options.
+/// Brings one keyspace to its declared options. The alter comes first, because it can raise `max_groups`.
 async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bool) -> Result<(), Error> {
     let name = step.name;
     let declaration = step.declaration;
@@ -114,29 +114,21 @@ async fn converge(context: &Context, admin: &Admin, step: &Step<'_>, no_wait: bo
 
     // Another client may have created or changed the keyspace since the plan was made.
     if remaining_step(declaration, &keyspace)?.needs_alter() {
-        if keyspace.scaling.is_some() {
-            keyspace = wait_for_changes(context, admin, keyspace).await?;
-            // Fails if the change has become impossible during the wait.
-            remaining_step(declaration, &keyspace)?;
-        }
         keyspace = admin.alter_keyspace(name, declaration.alteration()).await?;
     }
 
-    // The scale follows when the alter has ended.
-    if let Some(groups) = declaration.spec.groups
-        && plan::target_groups(&keyspace) != Some(groups)
-    {
-        keyspace = wait_for_changes(context, admin, keyspace).await?;
-        if keyspace.options.groups != groups {
-            keyspace = admin.scale_keyspace(name, groups).await?;
-        }
+    if let Some(groups) = declaration.spec.groups.filter(|groups| *groups > scale::final_groups(&keyspace)) {
+        keyspace = admin.scale_keyspace(name, groups).await?;
     }
 
-    // Wait for the last change, and check that no other command has replaced it.
+    // Wait for the changes, and check that no other command has replaced them.
     if no_wait || remaining_step(declaration, &keyspace)?.action == Action::Keep {
         return Ok(());
     }
-    keyspace = wait_for_changes(context, admin, keyspace).await?;
+    keyspace = wait_for_alter(admin, keyspace).await?;
+    if let Some(groups) = declaration.spec.groups {
+        keyspace = scale::wait_for_groups(context, admin, name, groups).await?;
+    }
     match remaining_step(declaration, &keyspace)?.action {
         Action::Create | Action::Change => Err(invalid(format!("another command has changed the keyspace; {REPEAT}"))),
         Action::Wait | Action::Keep => Ok(()),
@@ -152,13 +144,9 @@ fn invalid(reason: String) -> Error {
     Error::Request(RequestError::Invalid { reason })
 }
 
-/// Waits until no scale and no alter is in progress. Ignores outages, because both continue without this client.
-async fn wait_for_changes(context: &Context, admin: &Admin, mut keyspace: KeyspaceInfo) -> Result<KeyspaceInfo, Error> {
+/// Waits until no alter is in progress. Ignores outages, because it continues without this client.
+async fn wait_for_alter(admin: &Admin, mut keyspace: KeyspaceInfo) -> Result<KeyspaceInfo, Error> {
     loop {
-        if let Some(scale) = keyspace.scaling {
-            keyspace = scale::wait_for_end(context, admin, &keyspace.name, scale.id).await?.keyspace;
-            continue;
-        }
         if keyspace.becoming.is_none() {
             return Ok(keyspace);
         }

@@ -64,7 +64,7 @@ impl KeyspaceTraffic {
             .collect();
         let traffic = Traffic::sum(by_group.iter().map(|(_, traffic)| traffic));
 
-        // Shortly after a move, two groups report the same slot. The one with more requests counts as its owner.
+        // Shortly after a split, two groups report the same slot. The one with more requests counts as its owner.
         let mut owners = BTreeMap::new();
         for (slot, _) in &traffic.hot_slots {
             let busiest = by_group.iter().max_by_key(|(_, traffic)| {

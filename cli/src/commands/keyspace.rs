@@ -12,6 +12,7 @@ use crate::render::{Table, keyspace_json, number_of, visible, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_cluster::keyspace::MAX_GROUPS;
 use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -43,8 +44,9 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
 
-    context
-        .show(keyspace_json(&created), format!("created keyspace '{}': {}\n", created.name, summary(&created.options)))
+    let scaling = scale::heading(&created).map(|heading| format!("; {heading}")).unwrap_or_default();
+    let text = format!("created keyspace '{}': {}{scaling}\n", created.name, summary(&created.options));
+    context.show(keyspace_json(&created), text)
 }
 
 /// Converts the flags to the options of a request.
@@ -64,6 +66,7 @@ pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
         grace: args.grace,
         wait_after_restart: args.wait_after_restart,
         primary_zone: args.primary_zone.clone(),
+        max_groups: args.max_groups,
         conflicts: args.conflicts.clone(),
         write_quorum: args.write_quorum,
         read_quorum: args.read_quorum,
@@ -79,6 +82,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         default_level: args.default_level.clone(),
         wait_after_restart: args.wait_after_restart,
         primary_zone: args.primary_zone.clone(),
+        max_groups: args.max_groups,
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
@@ -132,10 +136,12 @@ pub(super) fn weakenings(before: &KeyspaceOptions, after: &KeyspaceOptions) -> V
 
 /// Waits until the keyspace has these options. Ignores outages, because the change continues without this client.
 async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -> Result<KeyspaceInfo, Error> {
+    // Groups can split as soon as the change is complete.
+    let is_target = |options: &KeyspaceOptions| KeyspaceOptions { groups: target.groups, ..options.clone() } == *target;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         match admin.show_keyspace(name).await {
-            Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return Ok(keyspace),
+            Ok(keyspace) if keyspace.becoming.is_none() && is_target(&keyspace.options) => return Ok(keyspace),
             Err(dropped @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(dropped),
             // Keep polling even if the reported options differ from `target`, because the router that answered can have
             // a stale cluster map.
@@ -193,11 +199,8 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if let Some(target) = &keyspace.becoming {
         table.row(["changing to".to_owned(), changeable_options(target)]);
     }
-    if let Some(scaling) = &keyspace.scaling {
-        table.row(["state".to_owned(), scale::heading(scaling)]);
-    }
-    if !keyspace.retired.is_empty() {
-        table.row(["retired groups".to_owned(), words(&keyspace.retired)]);
+    if let Some(heading) = scale::heading(&keyspace) {
+        table.row(["state".to_owned(), heading]);
     }
     context.show(keyspace_json(&keyspace), table.render(context.paint))
 }
@@ -225,11 +228,9 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
 pub(super) fn state(keyspace: &KeyspaceInfo) -> String {
     match &keyspace.becoming {
         _ if keyspace.dropping => "dropping".to_owned(),
-        Some(target) if target.mode != keyspace.options.mode || keyspace.scaling.is_some() => {
-            format!("changing to {}", target.mode)
-        }
+        Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
         Some(_) => "changing".to_owned(),
-        None => keyspace.scaling.as_ref().map_or("in use".to_owned(), scale::heading),
+        None => scale::heading(keyspace).unwrap_or_else(|| "in use".to_owned()),
     }
 }
 
@@ -248,14 +249,20 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
         options.mode,
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
-        primary_zone_suffix(options)
+        placement_suffix(options)
     )
 }
 
-/// The end of a summary that names the primary zone. Empty if there is none.
-fn primary_zone_suffix(options: &KeyspaceOptions) -> String {
-    let Some(zone) = &options.primary_zone else { return String::new() };
-    format!(", primaries in zone {}", visible(zone.as_bytes()))
+/// The end of a summary that names the primary zone and the limit of groups, if they are set.
+fn placement_suffix(options: &KeyspaceOptions) -> String {
+    let mut text = String::new();
+    if let Some(zone) = &options.primary_zone {
+        text += &format!(", primaries in zone {}", visible(zone.as_bytes()));
+    }
+    if options.max_groups < MAX_GROUPS {
+        text += &format!(", max_groups {}", options.max_groups);
+    }
+    text
 }
 
 /// Formats the options that only a leaderless keyspace has.
@@ -276,7 +283,7 @@ pub(super) fn summary(options: &KeyspaceOptions) -> String {
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
         options.fsync,
-        primary_zone_suffix(options)
+        placement_suffix(options)
     )
 }
 
@@ -287,6 +294,7 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ("mode", options.mode.to_string()),
         ("replication_factor", options.replication_factor.to_string()),
         ("groups", options.groups.to_string()),
+        ("max_groups", options.max_groups.to_string()),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
         ("delimiter", options.delimiter.map_or("none".to_owned(), |c| c.to_string())),

@@ -28,16 +28,9 @@ const FREE_DISK_MIN: f64 = 0.15;
 pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.admin().await?;
     let keyspace = args.keyspace.as_deref();
-    let answers = tokio::try_join!(admin.status(keyspace), admin.list_moves(keyspace));
-    let (status, mut scales) = answers.or_fail("cannot show the status")?;
-
-    // Only scales that still have moves are shown.
-    scales.retain(|report| !report.moves.is_empty());
-
-    let mut document = as_json(&status);
-    document["scales"] = json!(scales);
-    let scales: String = scales.iter().map(|report| format!("\n{}\n", scale::summary(report))).collect();
-    context.show(document, render(&status, context.paint) + &scales + &upgrade::render(&status, context.paint))
+    let status = admin.status(keyspace).await.or_fail("cannot show the status")?;
+    let text = render(&status, context.paint) + &scale::render(&status) + &upgrade::render(&status, context.paint);
+    context.show(as_json(&status), text)
 }
 
 /// Formats the sections from the problems to placement.
@@ -188,7 +181,6 @@ fn keyspace_table(status: &ClusterStatus, paint: Paint) -> String {
 /// The sums over the groups of a keyspace.
 #[derive(Default)]
 struct KeyspaceTotals {
-    /// Number of groups that are not retired.
     groups: usize,
     /// Size of one copy of the data.
     data: DataSize,
@@ -199,9 +191,7 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, KeyspaceTotals> {
     for group in &status.groups {
         let totals = keyspaces.entry(&group.keyspace).or_default();
         totals.data = totals.data + group.data();
-        if !group.retired {
-            totals.groups += 1;
-        }
+        totals.groups += 1;
     }
     keyspaces
 }
@@ -335,10 +325,6 @@ fn worst_lag(group: &GroupStatus) -> String {
 
 /// The last cell of a group's row: red if the group needs an operator, and yellow if it is degraded.
 fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> String {
-    if group.retired && group.ready {
-        return "retired".to_owned();
-    }
-
     // The reasons why a group does not serve, from the most specific one.
     if group.needs_forced_start && group.is_leaderless() {
         return paint.red("too many members have lost data: run `fulcrum failover force`");

@@ -149,8 +149,7 @@ pub fn keyspace_json(keyspace: &KeyspaceInfo) -> Value {
         "groups": keyspace.groups,
         "options": v1::KeyspaceSpec::from(&keyspace.options),
         "becoming": keyspace.becoming.as_ref().map(v1::KeyspaceSpec::from),
-        "scaling": keyspace.scaling,
-        "retired": keyspace.retired,
+        "target_groups": keyspace.target_groups,
     })
 }
 

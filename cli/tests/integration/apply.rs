@@ -51,11 +51,12 @@ fn keyspaces_follow_the_file_during_other_changes_and_keep_their_keys() {
     applied(json!({"mode": "sync", "groups": 3}), &["--no-wait"]);
     let last = json!({"mode": "raft", "groups": 2});
     let output = applied(last.clone(), &["--yes"]);
-    assert!(output.contains("~ a: mode sync -> raft, groups 3 -> 2"), "{output}");
+    assert!(output.contains("~ a: mode sync -> raft") && !output.contains("groups 3 ->"), "{output}");
+    applied(json!({"groups": 3}), &[]);
 
     let shown = dev.json(&["keyspace", "show", "a"]);
-    assert_eq!((&shown["options"]["mode"], &shown["options"]["groups"]), (&last["mode"], &last["groups"]));
-    assert!(shown["becoming"].is_null() && shown["scaling"].is_null(), "{shown}");
+    assert_eq!((&shown["options"]["mode"], &shown["options"]["groups"]), (&last["mode"], &json!(3)));
+    assert!(shown["becoming"].is_null() && shown["target_groups"].is_null(), "{shown}");
     assert_eq!(dev.ok(&["scan", "a", "--count"]).trim(), "50");
     assert!(applied(last, &[]).contains("nothing was changed"));
 }

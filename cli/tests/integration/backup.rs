@@ -207,7 +207,7 @@ fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
     let unfit = [
         (vec!["--as", "lazy=other"], "async"),
         (vec!["--as", "lazy=lazy0", "--replication-factor", "1"], "3 replicas"),
-        (vec!["--as", "lazy=lazy0", "--groups", "3"], "8 groups"),
+        (vec!["--as", "lazy=lazy0", "--groups", "9"], "8 groups"),
         (vec!["--as", "lazy=one", "--as", "lazy=two"], "twice"),
     ];
     for (arguments, why) in unfit {

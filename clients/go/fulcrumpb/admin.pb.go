@@ -27,7 +27,7 @@ type KeyspaceOptions struct {
 	Mode  Mode                   `protobuf:"varint,1,opt,name=mode,proto3,enum=fulcrum.v1.Mode" json:"mode,omitempty"`
 	// Number of replicas of each group, from 1 to 7.
 	ReplicationFactor uint32 `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
-	// Number of shard groups, from 1 to 127. A scale changes it when the scale ends.
+	// The present number of shard groups. Each split adds one.
 	Groups uint32 `protobuf:"varint,3,opt,name=groups,proto3" json:"groups,omitempty"`
 	// Consistency level of reads that do not request a level.
 	DefaultConsistency *Consistency `protobuf:"bytes,4,opt,name=default_consistency,json=defaultConsistency,proto3" json:"default_consistency,omitempty"`
@@ -58,7 +58,9 @@ type KeyspaceOptions struct {
 	// answered. One older copy of a disk then loses no acknowledged write.
 	WaitAfterRestart bool `protobuf:"varint,16,opt,name=wait_after_restart,json=waitAfterRestart,proto3" json:"wait_after_restart,omitempty"`
 	// The zone in which the primaries are kept, while a replica there is in sync. Empty means any zone.
-	PrimaryZone   string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3" json:"primary_zone,omitempty"`
+	PrimaryZone string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3" json:"primary_zone,omitempty"`
+	// Groups do not split beyond this number, from 1 to 1024.
+	MaxGroups     uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3" json:"max_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -212,6 +214,13 @@ func (x *KeyspaceOptions) GetPrimaryZone() string {
 	return ""
 }
 
+func (x *KeyspaceOptions) GetMaxGroups() uint32 {
+	if x != nil {
+		return x.MaxGroups
+	}
+	return 0
+}
+
 // Settings of a new keyspace. Absent fields get their default values.
 type KeyspaceSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -219,7 +228,7 @@ type KeyspaceSpec struct {
 	Mode *string `protobuf:"bytes,1,opt,name=mode,proto3,oneof" json:"mode,omitempty"`
 	// Default: 3. An odd number in `raft` and `paxos` keyspaces.
 	ReplicationFactor *uint32 `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
-	// Default: 8.
+	// Default: 8, or `max_groups` if that is less. Above 128, a scale adds the other groups after the creation.
 	Groups *uint32 `protobuf:"varint,3,opt,name=groups,proto3,oneof" json:"groups,omitempty"`
 	// `linearizable` (default, not available in `async` and `leaderless` keyspaces), `bounded:500ms`, `session` (default
 	// in those keyspaces) or `eventual`.
@@ -250,7 +259,9 @@ type KeyspaceSpec struct {
 	// Default: false. Without effect while the mode is `async`.
 	WaitAfterRestart *bool `protobuf:"varint,16,opt,name=wait_after_restart,json=waitAfterRestart,proto3,oneof" json:"wait_after_restart,omitempty"`
 	// The zone of at least one shard-node. Not in `leaderless` keyspaces. Default: empty, which means any zone.
-	PrimaryZone   *string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3,oneof" json:"primary_zone,omitempty"`
+	PrimaryZone *string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3,oneof" json:"primary_zone,omitempty"`
+	// Default: 1024.
+	MaxGroups     *uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3,oneof" json:"max_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -404,29 +415,34 @@ func (x *KeyspaceSpec) GetPrimaryZone() string {
 	return ""
 }
 
+func (x *KeyspaceSpec) GetMaxGroups() uint32 {
+	if x != nil && x.MaxGroups != nil {
+		return *x.MaxGroups
+	}
+	return 0
+}
+
 type Keyspace struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Id      uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Name    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Options *KeyspaceOptions       `protobuf:"bytes,3,opt,name=options,proto3" json:"options,omitempty"`
-	// Ids of the shard groups, including the new groups of a scale in progress.
+	// Ids of the shard groups.
 	Groups []uint64 `protobuf:"varint,4,rep,packed,name=groups,proto3" json:"groups,omitempty"`
 	// The keyspace was dropped, but its data is not removed yet. Clients cannot use it.
 	Dropping bool `protobuf:"varint,5,opt,name=dropping,proto3" json:"dropping,omitempty"`
 	// The options that the keyspace is changing to. Until the change is complete, `options` has the weaker of the old and
 	// the new values.
 	Becoming *KeyspaceOptions `protobuf:"bytes,6,opt,name=becoming,proto3" json:"becoming,omitempty"`
-	// The scale in progress.
-	Scaling *Scale `protobuf:"bytes,7,opt,name=scaling,proto3" json:"scaling,omitempty"`
-	// Groups that a scale has left without slots. They are removed after `idempotency_retention_ms`.
-	Retired []uint64 `protobuf:"varint,8,rep,packed,name=retired,proto3" json:"retired,omitempty"`
 	// Whether a client may send a put or delete again, with the same idempotency key, after an unknown outcome.
 	// Ask again before each such retry, because the keyspace may have been created again with other options.
 	MayRepeatPuts bool `protobuf:"varint,9,opt,name=may_repeat_puts,json=mayRepeatPuts,proto3" json:"may_repeat_puts,omitempty"`
 	// The same for increments.
 	MayRepeatIncrements bool `protobuf:"varint,10,opt,name=may_repeat_increments,json=mayRepeatIncrements,proto3" json:"may_repeat_increments,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The number of groups that the scale in progress requests.
+	TargetGroups  *uint32 `protobuf:"varint,11,opt,name=target_groups,json=targetGroups,proto3,oneof" json:"target_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Keyspace) Reset() {
@@ -501,20 +517,6 @@ func (x *Keyspace) GetBecoming() *KeyspaceOptions {
 	return nil
 }
 
-func (x *Keyspace) GetScaling() *Scale {
-	if x != nil {
-		return x.Scaling
-	}
-	return nil
-}
-
-func (x *Keyspace) GetRetired() []uint64 {
-	if x != nil {
-		return x.Retired
-	}
-	return nil
-}
-
 func (x *Keyspace) GetMayRepeatPuts() bool {
 	if x != nil {
 		return x.MayRepeatPuts
@@ -529,89 +531,9 @@ func (x *Keyspace) GetMayRepeatIncrements() bool {
 	return false
 }
 
-// A change of the number of groups of a keyspace.
-type Scale struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	FromGroups uint32                 `protobuf:"varint,1,opt,name=from_groups,json=fromGroups,proto3" json:"from_groups,omitempty"`
-	ToGroups   uint32                 `protobuf:"varint,2,opt,name=to_groups,json=toGroups,proto3" json:"to_groups,omitempty"`
-	// Number of slots that the scale planned to move.
-	Slots      uint32 `protobuf:"varint,3,opt,name=slots,proto3" json:"slots,omitempty"`
-	SlotsMoved uint32 `protobuf:"varint,4,opt,name=slots_moved,json=slotsMoved,proto3" json:"slots_moved,omitempty"`
-	Cancelled  bool   `protobuf:"varint,5,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// A later scale of the keyspace has a higher id.
-	Id            uint64 `protobuf:"varint,6,opt,name=id,proto3" json:"id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Scale) Reset() {
-	*x = Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Scale) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Scale) ProtoMessage() {}
-
-func (x *Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Scale.ProtoReflect.Descriptor instead.
-func (*Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *Scale) GetFromGroups() uint32 {
-	if x != nil {
-		return x.FromGroups
-	}
-	return 0
-}
-
-func (x *Scale) GetToGroups() uint32 {
-	if x != nil {
-		return x.ToGroups
-	}
-	return 0
-}
-
-func (x *Scale) GetSlots() uint32 {
-	if x != nil {
-		return x.Slots
-	}
-	return 0
-}
-
-func (x *Scale) GetSlotsMoved() uint32 {
-	if x != nil {
-		return x.SlotsMoved
-	}
-	return 0
-}
-
-func (x *Scale) GetCancelled() bool {
-	if x != nil {
-		return x.Cancelled
-	}
-	return false
-}
-
-func (x *Scale) GetId() uint64 {
-	if x != nil {
-		return x.Id
+func (x *Keyspace) GetTargetGroups() uint32 {
+	if x != nil && x.TargetGroups != nil {
+		return *x.TargetGroups
 	}
 	return 0
 }
@@ -619,17 +541,15 @@ func (x *Scale) GetId() uint64 {
 type ScaleKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The new number of groups, from 1 to 127. Must be 0 with `cancel`.
-	Groups uint32 `protobuf:"varint,2,opt,name=groups,proto3" json:"groups,omitempty"`
-	// Cancels the scale in progress, if there is one. Slots that have moved stay in their new groups.
-	Cancel        bool `protobuf:"varint,3,opt,name=cancel,proto3" json:"cancel,omitempty"`
+	// From the present number of groups to `max_groups`. The present number cancels the scale in progress.
+	Groups        uint32 `protobuf:"varint,2,opt,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScaleKeyspaceRequest) Reset() {
 	*x = ScaleKeyspaceRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[4]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +561,7 @@ func (x *ScaleKeyspaceRequest) String() string {
 func (*ScaleKeyspaceRequest) ProtoMessage() {}
 
 func (x *ScaleKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[4]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +574,7 @@ func (x *ScaleKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScaleKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*ScaleKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ScaleKeyspaceRequest) GetName() string {
@@ -671,102 +591,6 @@ func (x *ScaleKeyspaceRequest) GetGroups() uint32 {
 	return 0
 }
 
-func (x *ScaleKeyspaceRequest) GetCancel() bool {
-	if x != nil {
-		return x.Cancel
-	}
-	return false
-}
-
-type ListMovesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name of a keyspace. Empty means all keyspaces.
-	Keyspace      string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListMovesRequest) Reset() {
-	*x = ListMovesRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListMovesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListMovesRequest) ProtoMessage() {}
-
-func (x *ListMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListMovesRequest.ProtoReflect.Descriptor instead.
-func (*ListMovesRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *ListMovesRequest) GetKeyspace() string {
-	if x != nil {
-		return x.Keyspace
-	}
-	return ""
-}
-
-type ListMovesResponse struct {
-	state         protoimpl.MessageState      `protogen:"open.v1"`
-	Scales        []*ListMovesResponse_Report `protobuf:"bytes,1,rep,name=scales,proto3" json:"scales,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListMovesResponse) Reset() {
-	*x = ListMovesResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListMovesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListMovesResponse) ProtoMessage() {}
-
-func (x *ListMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListMovesResponse.ProtoReflect.Descriptor instead.
-func (*ListMovesResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *ListMovesResponse) GetScales() []*ListMovesResponse_Report {
-	if x != nil {
-		return x.Scales
-	}
-	return nil
-}
-
 type CreateKeyspaceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -777,7 +601,7 @@ type CreateKeyspaceRequest struct {
 
 func (x *CreateKeyspaceRequest) Reset() {
 	*x = CreateKeyspaceRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[7]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -789,7 +613,7 @@ func (x *CreateKeyspaceRequest) String() string {
 func (*CreateKeyspaceRequest) ProtoMessage() {}
 
 func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[7]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -802,7 +626,7 @@ func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CreateKeyspaceRequest) GetName() string {
@@ -822,9 +646,9 @@ func (x *CreateKeyspaceRequest) GetSpec() *KeyspaceSpec {
 type AlterKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart` and `primary_zone` can be
-	// set. If `default_level` or `min_in_sync` is absent and currently has its default value, it gets the default of the
-	// new mode and replication factor. The mode cannot change to or from `leaderless`.
+	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone` and
+	// `max_groups` can be set. If `default_level` or `min_in_sync` is absent and currently has its default value, it gets
+	// the default of the new mode and replication factor. The mode cannot change to or from `leaderless`.
 	Spec          *KeyspaceSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -832,7 +656,7 @@ type AlterKeyspaceRequest struct {
 
 func (x *AlterKeyspaceRequest) Reset() {
 	*x = AlterKeyspaceRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[8]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +668,7 @@ func (x *AlterKeyspaceRequest) String() string {
 func (*AlterKeyspaceRequest) ProtoMessage() {}
 
 func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[8]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +681,7 @@ func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AlterKeyspaceRequest) GetName() string {
@@ -882,7 +706,7 @@ type ListKeyspacesRequest struct {
 
 func (x *ListKeyspacesRequest) Reset() {
 	*x = ListKeyspacesRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[9]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -894,7 +718,7 @@ func (x *ListKeyspacesRequest) String() string {
 func (*ListKeyspacesRequest) ProtoMessage() {}
 
 func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[9]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -907,7 +731,7 @@ func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 type ListKeyspacesResponse struct {
@@ -919,7 +743,7 @@ type ListKeyspacesResponse struct {
 
 func (x *ListKeyspacesResponse) Reset() {
 	*x = ListKeyspacesResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[10]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -931,7 +755,7 @@ func (x *ListKeyspacesResponse) String() string {
 func (*ListKeyspacesResponse) ProtoMessage() {}
 
 func (x *ListKeyspacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[10]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -944,7 +768,7 @@ func (x *ListKeyspacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesResponse.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListKeyspacesResponse) GetKeyspaces() []*Keyspace {
@@ -963,7 +787,7 @@ type GetKeyspaceRequest struct {
 
 func (x *GetKeyspaceRequest) Reset() {
 	*x = GetKeyspaceRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[11]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +799,7 @@ func (x *GetKeyspaceRequest) String() string {
 func (*GetKeyspaceRequest) ProtoMessage() {}
 
 func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[11]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +812,7 @@ func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetKeyspaceRequest) GetName() string {
@@ -1009,7 +833,7 @@ type DropKeyspaceRequest struct {
 
 func (x *DropKeyspaceRequest) Reset() {
 	*x = DropKeyspaceRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[12]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +845,7 @@ func (x *DropKeyspaceRequest) String() string {
 func (*DropKeyspaceRequest) ProtoMessage() {}
 
 func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[12]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +858,7 @@ func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DropKeyspaceRequest) GetName() string {
@@ -1059,7 +883,7 @@ type DropKeyspaceResponse struct {
 
 func (x *DropKeyspaceResponse) Reset() {
 	*x = DropKeyspaceResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[13]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +895,7 @@ func (x *DropKeyspaceResponse) String() string {
 func (*DropKeyspaceResponse) ProtoMessage() {}
 
 func (x *DropKeyspaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[13]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +908,7 @@ func (x *DropKeyspaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceResponse.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 type StatusRequest struct {
@@ -1097,7 +921,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +933,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +946,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StatusRequest) GetKeyspace() string {
@@ -1160,7 +984,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +996,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1009,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -1286,7 +1110,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1122,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1135,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Traffic) GetRequestsPerSecond() uint64 {
@@ -1346,7 +1170,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1358,7 +1182,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1195,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DrainNodeRequest) GetNode() uint64 {
@@ -1396,7 +1220,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1232,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1245,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 type RemoveNodeRequest struct {
@@ -1433,7 +1257,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1269,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1282,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint64 {
@@ -1476,7 +1300,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1312,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1325,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 // Absent fields leave the setting unchanged.
@@ -1512,13 +1336,16 @@ type PlacementRequest struct {
 	RebalanceIntervalMs *uint64                `protobuf:"varint,3,opt,name=rebalance_interval_ms,json=rebalanceIntervalMs,proto3,oneof" json:"rebalance_interval_ms,omitempty"`
 	FailoverCooldownMs  *uint64                `protobuf:"varint,4,opt,name=failover_cooldown_ms,json=failoverCooldownMs,proto3,oneof" json:"failover_cooldown_ms,omitempty"`
 	RebalanceAfterMs    *uint64                `protobuf:"varint,5,opt,name=rebalance_after_ms,json=rebalanceAfterMs,proto3,oneof" json:"rebalance_after_ms,omitempty"`
+	SplitMinBytes       *uint64                `protobuf:"varint,6,opt,name=split_min_bytes,json=splitMinBytes,proto3,oneof" json:"split_min_bytes,omitempty"`
+	SplitMaxBytes       *uint64                `protobuf:"varint,7,opt,name=split_max_bytes,json=splitMaxBytes,proto3,oneof" json:"split_max_bytes,omitempty"`
+	SplitLoad           *uint64                `protobuf:"varint,8,opt,name=split_load,json=splitLoad,proto3,oneof" json:"split_load,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PlacementRequest) Reset() {
 	*x = PlacementRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1357,7 @@ func (x *PlacementRequest) String() string {
 func (*PlacementRequest) ProtoMessage() {}
 
 func (x *PlacementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1370,7 @@ func (x *PlacementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementRequest.ProtoReflect.Descriptor instead.
 func (*PlacementRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PlacementRequest) GetRebuildAfterMs() uint64 {
@@ -1581,11 +1408,32 @@ func (x *PlacementRequest) GetRebalanceAfterMs() uint64 {
 	return 0
 }
 
+func (x *PlacementRequest) GetSplitMinBytes() uint64 {
+	if x != nil && x.SplitMinBytes != nil {
+		return *x.SplitMinBytes
+	}
+	return 0
+}
+
+func (x *PlacementRequest) GetSplitMaxBytes() uint64 {
+	if x != nil && x.SplitMaxBytes != nil {
+		return *x.SplitMaxBytes
+	}
+	return 0
+}
+
+func (x *PlacementRequest) GetSplitLoad() uint64 {
+	if x != nil && x.SplitLoad != nil {
+		return *x.SplitLoad
+	}
+	return 0
+}
+
 type PlacementSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Replicas of a node that has had no lease for this long are rebuilt on other nodes.
 	RebuildAfterMs uint64 `protobuf:"varint,1,opt,name=rebuild_after_ms,json=rebuildAfterMs,proto3" json:"rebuild_after_ms,omitempty"`
-	// Maximum number of concurrent rebuilds in the cluster. Each node is the target of at most one at a time.
+	// Maximum number of replicas that a machine sends at a time, and that it receives. A node receives at most one.
 	Rebuilds uint32 `protobuf:"varint,2,opt,name=rebuilds,proto3" json:"rebuilds,omitempty"`
 	// Minimum time between two transfers that balance the primaries. 0 disables all balancing.
 	RebalanceIntervalMs uint64 `protobuf:"varint,3,opt,name=rebalance_interval_ms,json=rebalanceIntervalMs,proto3" json:"rebalance_interval_ms,omitempty"`
@@ -1593,13 +1441,18 @@ type PlacementSettings struct {
 	FailoverCooldownMs uint64 `protobuf:"varint,4,opt,name=failover_cooldown_ms,json=failoverCooldownMs,proto3" json:"failover_cooldown_ms,omitempty"`
 	// How long a healthy cluster must be unbalanced before replicas are relocated. 0 disables relocations.
 	RebalanceAfterMs uint64 `protobuf:"varint,5,opt,name=rebalance_after_ms,json=rebalanceAfterMs,proto3" json:"rebalance_after_ms,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// A group splits above the size of its keyspace divided by twice the number of nodes. These are the bounds of that size.
+	SplitMinBytes uint64 `protobuf:"varint,6,opt,name=split_min_bytes,json=splitMinBytes,proto3" json:"split_min_bytes,omitempty"`
+	SplitMaxBytes uint64 `protobuf:"varint,7,opt,name=split_max_bytes,json=splitMaxBytes,proto3" json:"split_max_bytes,omitempty"`
+	// No group splits for a load below this many requests per second.
+	SplitLoad     uint64 `protobuf:"varint,8,opt,name=split_load,json=splitLoad,proto3" json:"split_load,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1464,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1477,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PlacementSettings) GetRebuildAfterMs() uint64 {
@@ -1662,6 +1515,27 @@ func (x *PlacementSettings) GetRebalanceAfterMs() uint64 {
 	return 0
 }
 
+func (x *PlacementSettings) GetSplitMinBytes() uint64 {
+	if x != nil {
+		return x.SplitMinBytes
+	}
+	return 0
+}
+
+func (x *PlacementSettings) GetSplitMaxBytes() uint64 {
+	if x != nil {
+		return x.SplitMaxBytes
+	}
+	return 0
+}
+
+func (x *PlacementSettings) GetSplitLoad() uint64 {
+	if x != nil {
+		return x.SplitLoad
+	}
+	return 0
+}
+
 type RepairMetadataRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Repairs the store even if some nodes did not report the state that they know.
@@ -1672,7 +1546,7 @@ type RepairMetadataRequest struct {
 
 func (x *RepairMetadataRequest) Reset() {
 	*x = RepairMetadataRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1558,7 @@ func (x *RepairMetadataRequest) String() string {
 func (*RepairMetadataRequest) ProtoMessage() {}
 
 func (x *RepairMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1571,7 @@ func (x *RepairMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMetadataRequest.ProtoReflect.Descriptor instead.
 func (*RepairMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RepairMetadataRequest) GetForce() bool {
@@ -1723,7 +1597,7 @@ type RepairMetadataResponse struct {
 
 func (x *RepairMetadataResponse) Reset() {
 	*x = RepairMetadataResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1609,7 @@ func (x *RepairMetadataResponse) String() string {
 func (*RepairMetadataResponse) ProtoMessage() {}
 
 func (x *RepairMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1622,7 @@ func (x *RepairMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMetadataResponse.ProtoReflect.Descriptor instead.
 func (*RepairMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RepairMetadataResponse) GetWasNeeded() bool {
@@ -1791,7 +1665,7 @@ type Release struct {
 
 func (x *Release) Reset() {
 	*x = Release{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +1677,7 @@ func (x *Release) String() string {
 func (*Release) ProtoMessage() {}
 
 func (x *Release) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +1690,7 @@ func (x *Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Release.ProtoReflect.Descriptor instead.
 func (*Release) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Release) GetName() string {
@@ -1848,7 +1722,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1734,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1747,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 // The active cluster version before and after the call. Both are equal if no process supports a newer one.
@@ -1887,7 +1761,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1899,7 +1773,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1912,7 +1786,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousVersion() uint32 {
@@ -1937,7 +1811,7 @@ type WatchMapRequest struct {
 
 func (x *WatchMapRequest) Reset() {
 	*x = WatchMapRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1949,7 +1823,7 @@ func (x *WatchMapRequest) String() string {
 func (*WatchMapRequest) ProtoMessage() {}
 
 func (x *WatchMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1962,7 +1836,7 @@ func (x *WatchMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchMapRequest.ProtoReflect.Descriptor instead.
 func (*WatchMapRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 // The cluster map. A client uses it to find the primary of a key's group.
@@ -1979,7 +1853,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1991,7 +1865,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2004,7 +1878,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ClusterMap) GetClusterId() string {
@@ -2054,7 +1928,7 @@ type FailoverReportRequest struct {
 
 func (x *FailoverReportRequest) Reset() {
 	*x = FailoverReportRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +1940,7 @@ func (x *FailoverReportRequest) String() string {
 func (*FailoverReportRequest) ProtoMessage() {}
 
 func (x *FailoverReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +1953,7 @@ func (x *FailoverReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportRequest.ProtoReflect.Descriptor instead.
 func (*FailoverReportRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailoverReportRequest) GetGroup() uint64 {
@@ -2107,7 +1981,7 @@ type FailoverReportResponse struct {
 
 func (x *FailoverReportResponse) Reset() {
 	*x = FailoverReportResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +1993,7 @@ func (x *FailoverReportResponse) String() string {
 func (*FailoverReportResponse) ProtoMessage() {}
 
 func (x *FailoverReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2132,7 +2006,7 @@ func (x *FailoverReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportResponse.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FailoverReportResponse) GetCertificates() []*FailoverReportResponse_Certificate {
@@ -2160,7 +2034,7 @@ type CloseLossesRequest struct {
 
 func (x *CloseLossesRequest) Reset() {
 	*x = CloseLossesRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2172,7 +2046,7 @@ func (x *CloseLossesRequest) String() string {
 func (*CloseLossesRequest) ProtoMessage() {}
 
 func (x *CloseLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2185,7 +2059,7 @@ func (x *CloseLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseLossesRequest.ProtoReflect.Descriptor instead.
 func (*CloseLossesRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CloseLossesRequest) GetGroup() uint64 {
@@ -2210,7 +2084,7 @@ type CloseLossesResponse struct {
 
 func (x *CloseLossesResponse) Reset() {
 	*x = CloseLossesResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2222,7 +2096,7 @@ func (x *CloseLossesResponse) String() string {
 func (*CloseLossesResponse) ProtoMessage() {}
 
 func (x *CloseLossesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2235,7 +2109,7 @@ func (x *CloseLossesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseLossesResponse.ProtoReflect.Descriptor instead.
 func (*CloseLossesResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 type PromoteRequest struct {
@@ -2249,7 +2123,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2261,7 +2135,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2274,7 +2148,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PromoteRequest) GetGroup() uint64 {
@@ -2302,7 +2176,7 @@ type PromoteResponse struct {
 
 func (x *PromoteResponse) Reset() {
 	*x = PromoteResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2314,7 +2188,7 @@ func (x *PromoteResponse) String() string {
 func (*PromoteResponse) ProtoMessage() {}
 
 func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2327,7 +2201,7 @@ func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
 func (*PromoteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PromoteResponse) GetNode() uint64 {
@@ -2355,7 +2229,7 @@ type ForceStartRequest struct {
 
 func (x *ForceStartRequest) Reset() {
 	*x = ForceStartRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2367,7 +2241,7 @@ func (x *ForceStartRequest) String() string {
 func (*ForceStartRequest) ProtoMessage() {}
 
 func (x *ForceStartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2380,7 +2254,7 @@ func (x *ForceStartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceStartRequest.ProtoReflect.Descriptor instead.
 func (*ForceStartRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ForceStartRequest) GetGroup() uint64 {
@@ -2407,7 +2281,7 @@ type ForceStartResponse struct {
 
 func (x *ForceStartResponse) Reset() {
 	*x = ForceStartResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2293,7 @@ func (x *ForceStartResponse) String() string {
 func (*ForceStartResponse) ProtoMessage() {}
 
 func (x *ForceStartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2306,7 @@ func (x *ForceStartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForceStartResponse.ProtoReflect.Descriptor instead.
 func (*ForceStartResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ForceStartResponse) GetEpoch() uint64 {
@@ -2459,7 +2333,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2471,7 +2345,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2484,7 +2358,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Token) GetId() string {
@@ -2534,7 +2408,7 @@ type TokenRight struct {
 
 func (x *TokenRight) Reset() {
 	*x = TokenRight{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2420,7 @@ func (x *TokenRight) String() string {
 func (*TokenRight) ProtoMessage() {}
 
 func (x *TokenRight) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2433,7 @@ func (x *TokenRight) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRight.ProtoReflect.Descriptor instead.
 func (*TokenRight) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TokenRight) GetKeyspace() string {
@@ -2588,7 +2462,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2600,7 +2474,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2613,7 +2487,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -2648,7 +2522,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +2534,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +2547,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -2698,7 +2572,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2584,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2597,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 type ListTokensResponse struct {
@@ -2735,7 +2609,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2747,7 +2621,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2760,7 +2634,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -2781,7 +2655,7 @@ type SetTokenRightsRequest struct {
 
 func (x *SetTokenRightsRequest) Reset() {
 	*x = SetTokenRightsRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2793,7 +2667,7 @@ func (x *SetTokenRightsRequest) String() string {
 func (*SetTokenRightsRequest) ProtoMessage() {}
 
 func (x *SetTokenRightsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2806,7 +2680,7 @@ func (x *SetTokenRightsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTokenRightsRequest.ProtoReflect.Descriptor instead.
 func (*SetTokenRightsRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SetTokenRightsRequest) GetToken() string {
@@ -2833,7 +2707,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +2719,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +2732,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RevokeTokenRequest) GetToken() string {
@@ -2878,7 +2752,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2890,7 +2764,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2903,7 +2777,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RevokeTokenResponse) GetId() string {
@@ -2911,293 +2785,6 @@ func (x *RevokeTokenResponse) GetId() string {
 		return x.Id
 	}
 	return ""
-}
-
-// `keys`, `bytes` and `pauses` lack the share of nodes that are unreachable or have restarted.
-type ListMovesResponse_Report struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Scale    *Scale                 `protobuf:"bytes,2,opt,name=scale,proto3" json:"scale,omitempty"`
-	// The unfinished moves. The first one is in progress. Empty if the scale has ended.
-	Moves []*ListMovesResponse_Move `protobuf:"bytes,3,rep,name=moves,proto3" json:"moves,omitempty"`
-	// Estimated share of the work that is done, from 0 to 1.
-	Done float64 `protobuf:"fixed64,4,opt,name=done,proto3" json:"done,omitempty"`
-	// Estimated time until the scale ends. Absent if there is no estimate.
-	TimeLeftMs *uint64 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3,oneof" json:"time_left_ms,omitempty"`
-	// Number and size of the records that were copied. A key that changes during a move can count several times.
-	Keys          uint64                    `protobuf:"varint,6,opt,name=keys,proto3" json:"keys,omitempty"`
-	Bytes         uint64                    `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Pauses        *ListMovesResponse_Pauses `protobuf:"bytes,8,opt,name=pauses,proto3" json:"pauses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListMovesResponse_Report) Reset() {
-	*x = ListMovesResponse_Report{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListMovesResponse_Report) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListMovesResponse_Report) ProtoMessage() {}
-
-func (x *ListMovesResponse_Report) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListMovesResponse_Report.ProtoReflect.Descriptor instead.
-func (*ListMovesResponse_Report) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{6, 0}
-}
-
-func (x *ListMovesResponse_Report) GetKeyspace() string {
-	if x != nil {
-		return x.Keyspace
-	}
-	return ""
-}
-
-func (x *ListMovesResponse_Report) GetScale() *Scale {
-	if x != nil {
-		return x.Scale
-	}
-	return nil
-}
-
-func (x *ListMovesResponse_Report) GetMoves() []*ListMovesResponse_Move {
-	if x != nil {
-		return x.Moves
-	}
-	return nil
-}
-
-func (x *ListMovesResponse_Report) GetDone() float64 {
-	if x != nil {
-		return x.Done
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Report) GetTimeLeftMs() uint64 {
-	if x != nil && x.TimeLeftMs != nil {
-		return *x.TimeLeftMs
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Report) GetKeys() uint64 {
-	if x != nil {
-		return x.Keys
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Report) GetBytes() uint64 {
-	if x != nil {
-		return x.Bytes
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Report) GetPauses() *ListMovesResponse_Pauses {
-	if x != nil {
-		return x.Pauses
-	}
-	return nil
-}
-
-type ListMovesResponse_Move struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Absent until the move starts.
-	Id         *uint64 `protobuf:"varint,1,opt,name=id,proto3,oneof" json:"id,omitempty"`
-	From       uint64  `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	To         uint64  `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
-	Slots      uint32  `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
-	SlotsMoved uint32  `protobuf:"varint,5,opt,name=slots_moved,json=slotsMoved,proto3" json:"slots_moved,omitempty"`
-	// `queued`, `starting`, `copying`, `switching` or `cleaning`.
-	Phase string `protobuf:"bytes,6,opt,name=phase,proto3" json:"phase,omitempty"`
-	// The node that drives the move, if there is one.
-	Driver *uint64 `protobuf:"varint,7,opt,name=driver,proto3,oneof" json:"driver,omitempty"`
-	// Why the move makes no progress. Absent while it does.
-	Waiting *string `protobuf:"bytes,9,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
-	// For how long the move has been waiting. Absent if it makes progress, or if no node knows the time.
-	WaitingMs     *uint64 `protobuf:"varint,10,opt,name=waiting_ms,json=waitingMs,proto3,oneof" json:"waiting_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListMovesResponse_Move) Reset() {
-	*x = ListMovesResponse_Move{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListMovesResponse_Move) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListMovesResponse_Move) ProtoMessage() {}
-
-func (x *ListMovesResponse_Move) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListMovesResponse_Move.ProtoReflect.Descriptor instead.
-func (*ListMovesResponse_Move) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{6, 1}
-}
-
-func (x *ListMovesResponse_Move) GetId() uint64 {
-	if x != nil && x.Id != nil {
-		return *x.Id
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetFrom() uint64 {
-	if x != nil {
-		return x.From
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetTo() uint64 {
-	if x != nil {
-		return x.To
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetSlots() uint32 {
-	if x != nil {
-		return x.Slots
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetSlotsMoved() uint32 {
-	if x != nil {
-		return x.SlotsMoved
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetPhase() string {
-	if x != nil {
-		return x.Phase
-	}
-	return ""
-}
-
-func (x *ListMovesResponse_Move) GetDriver() uint64 {
-	if x != nil && x.Driver != nil {
-		return *x.Driver
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Move) GetWaiting() string {
-	if x != nil && x.Waiting != nil {
-		return *x.Waiting
-	}
-	return ""
-}
-
-func (x *ListMovesResponse_Move) GetWaitingMs() uint64 {
-	if x != nil && x.WaitingMs != nil {
-		return *x.WaitingMs
-	}
-	return 0
-}
-
-// How long batches of slots were unavailable.
-type ListMovesResponse_Pauses struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
-	P50Us         uint64                 `protobuf:"varint,2,opt,name=p50_us,json=p50Us,proto3" json:"p50_us,omitempty"`
-	P99Us         uint64                 `protobuf:"varint,3,opt,name=p99_us,json=p99Us,proto3" json:"p99_us,omitempty"`
-	MaxUs         uint64                 `protobuf:"varint,4,opt,name=max_us,json=maxUs,proto3" json:"max_us,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListMovesResponse_Pauses) Reset() {
-	*x = ListMovesResponse_Pauses{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListMovesResponse_Pauses) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListMovesResponse_Pauses) ProtoMessage() {}
-
-func (x *ListMovesResponse_Pauses) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListMovesResponse_Pauses.ProtoReflect.Descriptor instead.
-func (*ListMovesResponse_Pauses) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{6, 2}
-}
-
-func (x *ListMovesResponse_Pauses) GetCount() uint64 {
-	if x != nil {
-		return x.Count
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Pauses) GetP50Us() uint64 {
-	if x != nil {
-		return x.P50Us
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Pauses) GetP99Us() uint64 {
-	if x != nil {
-		return x.P99Us
-	}
-	return 0
-}
-
-func (x *ListMovesResponse_Pauses) GetMaxUs() uint64 {
-	if x != nil {
-		return x.MaxUs
-	}
-	return 0
 }
 
 type StatusResponse_MetadataMember struct {
@@ -3212,7 +2799,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3224,7 +2811,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3237,7 +2824,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3272,7 +2859,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +2871,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +2884,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3325,7 +2912,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3337,7 +2924,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3350,7 +2937,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3390,13 +2977,17 @@ type StatusResponse_Placement struct {
 	OverfullNodes []uint64 `protobuf:"varint,10,rep,packed,name=overfull_nodes,json=overfullNodes,proto3" json:"overfull_nodes,omitempty"`
 	// Groups that must replace a replica, and find no disk with room for it. The cluster then needs more disks.
 	GroupsWithoutRoom []uint64 `protobuf:"varint,11,rep,packed,name=groups_without_room,json=groupsWithoutRoom,proto3" json:"groups_without_room,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Groups with a planned split.
+	Splitting []uint64 `protobuf:"varint,12,rep,packed,name=splitting,proto3" json:"splitting,omitempty"`
+	// The scales in progress.
+	Scales        []*StatusResponse_Placement_Scale `protobuf:"bytes,13,rep,name=scales,proto3" json:"scales,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3408,7 +2999,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3421,7 +3012,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -3501,6 +3092,20 @@ func (x *StatusResponse_Placement) GetGroupsWithoutRoom() []uint64 {
 	return nil
 }
 
+func (x *StatusResponse_Placement) GetSplitting() []uint64 {
+	if x != nil {
+		return x.Splitting
+	}
+	return nil
+}
+
+func (x *StatusResponse_Placement) GetScales() []*StatusResponse_Placement_Scale {
+	if x != nil {
+		return x.Scales
+	}
+	return nil
+}
+
 // A shard-node and its load.
 type StatusResponse_Node struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -3542,7 +3147,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3554,7 +3159,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3567,7 +3172,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -3719,8 +3324,6 @@ type StatusResponse_Group struct {
 	NeedsForcedStart bool `protobuf:"varint,11,opt,name=needs_forced_start,json=needsForcedStart,proto3" json:"needs_forced_start,omitempty"`
 	// In `raft` and `paxos` keyspaces: the voters that do not respond. Empty while a majority responds.
 	MissingVoters []uint64 `protobuf:"varint,12,rep,packed,name=missing_voters,json=missingVoters,proto3" json:"missing_voters,omitempty"`
-	// A scale has left the group without slots. It will be removed.
-	Retired bool `protobuf:"varint,13,opt,name=retired,proto3" json:"retired,omitempty"`
 	// The quorums of a `leaderless` group. 0 in other modes.
 	WriteQuorum uint32 `protobuf:"varint,14,opt,name=write_quorum,json=writeQuorum,proto3" json:"write_quorum,omitempty"`
 	ReadQuorum  uint32 `protobuf:"varint,15,opt,name=read_quorum,json=readQuorum,proto3" json:"read_quorum,omitempty"`
@@ -3732,7 +3335,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3744,7 +3347,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3757,7 +3360,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -3844,13 +3447,6 @@ func (x *StatusResponse_Group) GetMissingVoters() []uint64 {
 	return nil
 }
 
-func (x *StatusResponse_Group) GetRetired() bool {
-	if x != nil {
-		return x.Retired
-	}
-	return false
-}
-
 func (x *StatusResponse_Group) GetWriteQuorum() uint32 {
 	if x != nil {
 		return x.WriteQuorum
@@ -3897,13 +3493,15 @@ type StatusResponse_Replica struct {
 	Traffic *Traffic `protobuf:"bytes,14,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	// The cluster version at `applied_index`. Absent in `leaderless` keyspaces, which have no log.
 	ClusterVersion *uint32 `protobuf:"varint,15,opt,name=cluster_version,json=clusterVersion,proto3,oneof" json:"cluster_version,omitempty"`
+	// Whether the replica's tables still hold keys that a split has given to another group.
+	HasForeignKeys bool `protobuf:"varint,16,opt,name=has_foreign_keys,json=hasForeignKeys,proto3" json:"has_foreign_keys,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3915,7 +3513,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3928,7 +3526,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4036,6 +3634,83 @@ func (x *StatusResponse_Replica) GetClusterVersion() uint32 {
 	return 0
 }
 
+func (x *StatusResponse_Replica) GetHasForeignKeys() bool {
+	if x != nil {
+		return x.HasForeignKeys
+	}
+	return false
+}
+
+type StatusResponse_Placement_Scale struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The present number of groups.
+	Groups       uint32 `protobuf:"varint,2,opt,name=groups,proto3" json:"groups,omitempty"`
+	TargetGroups uint32 `protobuf:"varint,3,opt,name=target_groups,json=targetGroups,proto3" json:"target_groups,omitempty"`
+	// Why a necessary split cannot start. Absent if all can.
+	Waiting       *string `protobuf:"bytes,4,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Placement_Scale) Reset() {
+	*x = StatusResponse_Placement_Scale{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Placement_Scale) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Placement_Scale) ProtoMessage() {}
+
+func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 0}
+}
+
+func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *StatusResponse_Placement_Scale) GetGroups() uint32 {
+	if x != nil {
+		return x.Groups
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Scale) GetTargetGroups() uint32 {
+	if x != nil {
+		return x.TargetGroups
+	}
+	return 0
+}
+
+func (x *StatusResponse_Placement_Scale) GetWaiting() string {
+	if x != nil && x.Waiting != nil {
+		return *x.Waiting
+	}
+	return ""
+}
+
 type StatusResponse_Placement_Rebuild struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -4046,7 +3721,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4058,7 +3733,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4071,7 +3746,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 3, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 1}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4100,7 +3775,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4112,7 +3787,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4125,7 +3800,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{15, 3, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 2}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -4160,7 +3835,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4172,7 +3847,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4185,7 +3860,7 @@ func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic_Slot.ProtoReflect.Descriptor instead.
 func (*Traffic_Slot) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{16, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{13, 0}
 }
 
 func (x *Traffic_Slot) GetSlot() uint32 {
@@ -4220,7 +3895,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4232,7 +3907,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4245,7 +3920,7 @@ func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Node.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 0}
 }
 
 func (x *ClusterMap_Node) GetId() uint64 {
@@ -4275,16 +3950,14 @@ type ClusterMap_Keyspace struct {
 	Name    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Options *KeyspaceOptions       `protobuf:"bytes,3,opt,name=options,proto3" json:"options,omitempty"`
 	// Id of the group that owns each of the 1024 slots.
-	Slots []uint64 `protobuf:"varint,4,rep,packed,name=slots,proto3" json:"slots,omitempty"`
-	// The slot move in progress. During a move, `SLOT_MOVING` and `WRONG_GROUP` usually end within milliseconds.
-	Moving        *ClusterMap_Move `protobuf:"bytes,5,opt,name=moving,proto3" json:"moving,omitempty"`
+	Slots         []uint64 `protobuf:"varint,4,rep,packed,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4296,7 +3969,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4309,7 +3982,7 @@ func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Keyspace.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Keyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 1}
 }
 
 func (x *ClusterMap_Keyspace) GetId() uint64 {
@@ -4340,73 +4013,6 @@ func (x *ClusterMap_Keyspace) GetSlots() []uint64 {
 	return nil
 }
 
-func (x *ClusterMap_Keyspace) GetMoving() *ClusterMap_Move {
-	if x != nil {
-		return x.Moving
-	}
-	return nil
-}
-
-type ClusterMap_Move struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	From          uint64                 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
-	To            uint64                 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ClusterMap_Move) Reset() {
-	*x = ClusterMap_Move{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ClusterMap_Move) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ClusterMap_Move) ProtoMessage() {}
-
-func (x *ClusterMap_Move) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ClusterMap_Move.ProtoReflect.Descriptor instead.
-func (*ClusterMap_Move) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29, 2}
-}
-
-func (x *ClusterMap_Move) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *ClusterMap_Move) GetFrom() uint64 {
-	if x != nil {
-		return x.From
-	}
-	return 0
-}
-
-func (x *ClusterMap_Move) GetTo() uint64 {
-	if x != nil {
-		return x.To
-	}
-	return 0
-}
-
 type ClusterMap_Group struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Id       uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -4421,7 +4027,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4433,7 +4039,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4446,7 +4052,7 @@ func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap_Group.ProtoReflect.Descriptor instead.
 func (*ClusterMap_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{29, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{26, 2}
 }
 
 func (x *ClusterMap_Group) GetId() uint64 {
@@ -4504,8 +4110,8 @@ type FailoverReportResponse_Certificate struct {
 	SeenOn uint64 `protobuf:"varint,10,opt,name=seen_on,json=seenOn,proto3" json:"seen_on,omitempty"`
 	// The logs of the old and the new primary are identical up to this position. Absent until a replica reports.
 	Common *LogPosition `protobuf:"bytes,11,opt,name=common,proto3" json:"common,omitempty"`
-	// Add this number to the index of `common` or of a lost entry to get its version. 0 unless the group had adopted
-	// slots. It can be too low in a report without entries, or if no replica of the group answers.
+	// Add this number to the index of `common` or of a lost entry to get its version. It can be too low in a report
+	// without entries, or if no replica of the group answers.
 	VersionBase uint64 `protobuf:"varint,12,opt,name=version_base,json=versionBase,proto3" json:"version_base,omitempty"`
 	// Identifies the loss for `CloseLosses`. It changes when a node reports more about the same failover.
 	LossId uint64 `protobuf:"varint,20,opt,name=loss_id,json=lossId,proto3" json:"loss_id,omitempty"`
@@ -4517,7 +4123,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4135,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4148,7 @@ func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use FailoverReportResponse_Certificate.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse_Certificate) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 0}
 }
 
 func (x *FailoverReportResponse_Certificate) GetGroup() uint64 {
@@ -4658,7 +4264,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4670,7 +4276,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4683,7 +4289,7 @@ func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailoverReportResponse_LostEntry.ProtoReflect.Descriptor instead.
 func (*FailoverReportResponse_LostEntry) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{31, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{28, 1}
 }
 
 func (x *FailoverReportResponse_LostEntry) GetPosition() *LogPosition {
@@ -4726,7 +4332,7 @@ var File_fulcrum_v1_admin_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16fulcrum/v1/admin.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xc2\x05\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xe1\x05\n" +
 	"\x0fKeyspaceOptions\x12$\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x10.fulcrum.v1.ModeR\x04mode\x12-\n" +
 	"\x12replication_factor\x18\x02 \x01(\rR\x11replicationFactor\x12\x16\n" +
@@ -4746,7 +4352,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\vread_quorum\x18\x0f \x01(\rR\n" +
 	"readQuorum\x12,\n" +
 	"\x12wait_after_restart\x18\x10 \x01(\bR\x10waitAfterRestart\x12!\n" +
-	"\fprimary_zone\x18\x14 \x01(\tR\vprimaryZone\"\xd2\a\n" +
+	"\fprimary_zone\x18\x14 \x01(\tR\vprimaryZone\x12\x1d\n" +
+	"\n" +
+	"max_groups\x18\x15 \x01(\rR\tmaxGroups\"\x85\b\n" +
 	"\fKeyspaceSpec\x12\x17\n" +
 	"\x04mode\x18\x01 \x01(\tH\x00R\x04mode\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x02 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
@@ -4767,7 +4375,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\vread_quorum\x18\x0f \x01(\rH\x0eR\n" +
 	"readQuorum\x88\x01\x01\x121\n" +
 	"\x12wait_after_restart\x18\x10 \x01(\bH\x0fR\x10waitAfterRestart\x88\x01\x01\x12&\n" +
-	"\fprimary_zone\x18\x14 \x01(\tH\x10R\vprimaryZone\x88\x01\x01B\a\n" +
+	"\fprimary_zone\x18\x14 \x01(\tH\x10R\vprimaryZone\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"max_groups\x18\x15 \x01(\rH\x11R\tmaxGroups\x88\x01\x01B\a\n" +
 	"\x05_modeB\x15\n" +
 	"\x13_replication_factorB\t\n" +
 	"\a_groupsB\x10\n" +
@@ -4786,70 +4396,23 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\r_write_quorumB\x0e\n" +
 	"\f_read_quorumB\x15\n" +
 	"\x13_wait_after_restartB\x0f\n" +
-	"\r_primary_zone\"\xf5\x02\n" +
+	"\r_primary_zoneB\r\n" +
+	"\v_max_groups\"\xf6\x02\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +
 	"\aoptions\x18\x03 \x01(\v2\x1b.fulcrum.v1.KeyspaceOptionsR\aoptions\x12\x16\n" +
 	"\x06groups\x18\x04 \x03(\x04R\x06groups\x12\x1a\n" +
 	"\bdropping\x18\x05 \x01(\bR\bdropping\x127\n" +
-	"\bbecoming\x18\x06 \x01(\v2\x1b.fulcrum.v1.KeyspaceOptionsR\bbecoming\x12+\n" +
-	"\ascaling\x18\a \x01(\v2\x11.fulcrum.v1.ScaleR\ascaling\x12\x18\n" +
-	"\aretired\x18\b \x03(\x04R\aretired\x12&\n" +
+	"\bbecoming\x18\x06 \x01(\v2\x1b.fulcrum.v1.KeyspaceOptionsR\bbecoming\x12&\n" +
 	"\x0fmay_repeat_puts\x18\t \x01(\bR\rmayRepeatPuts\x122\n" +
 	"\x15may_repeat_increments\x18\n" +
-	" \x01(\bR\x13mayRepeatIncrements\"\xaa\x01\n" +
-	"\x05Scale\x12\x1f\n" +
-	"\vfrom_groups\x18\x01 \x01(\rR\n" +
-	"fromGroups\x12\x1b\n" +
-	"\tto_groups\x18\x02 \x01(\rR\btoGroups\x12\x14\n" +
-	"\x05slots\x18\x03 \x01(\rR\x05slots\x12\x1f\n" +
-	"\vslots_moved\x18\x04 \x01(\rR\n" +
-	"slotsMoved\x12\x1c\n" +
-	"\tcancelled\x18\x05 \x01(\bR\tcancelled\x12\x0e\n" +
-	"\x02id\x18\x06 \x01(\x04R\x02id\"Z\n" +
+	" \x01(\bR\x13mayRepeatIncrements\x12(\n" +
+	"\rtarget_groups\x18\v \x01(\rH\x00R\ftargetGroups\x88\x01\x01B\x10\n" +
+	"\x0e_target_groupsJ\x04\b\a\x10\bJ\x04\b\b\x10\t\"B\n" +
 	"\x14ScaleKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06groups\x18\x02 \x01(\rR\x06groups\x12\x16\n" +
-	"\x06cancel\x18\x03 \x01(\bR\x06cancel\".\n" +
-	"\x10ListMovesRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\x96\x06\n" +
-	"\x11ListMovesResponse\x12<\n" +
-	"\x06scales\x18\x01 \x03(\v2$.fulcrum.v1.ListMovesResponse.ReportR\x06scales\x1a\xbb\x02\n" +
-	"\x06Report\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12'\n" +
-	"\x05scale\x18\x02 \x01(\v2\x11.fulcrum.v1.ScaleR\x05scale\x128\n" +
-	"\x05moves\x18\x03 \x03(\v2\".fulcrum.v1.ListMovesResponse.MoveR\x05moves\x12\x12\n" +
-	"\x04done\x18\x04 \x01(\x01R\x04done\x12%\n" +
-	"\ftime_left_ms\x18\x05 \x01(\x04H\x00R\n" +
-	"timeLeftMs\x88\x01\x01\x12\x12\n" +
-	"\x04keys\x18\x06 \x01(\x04R\x04keys\x12\x14\n" +
-	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12<\n" +
-	"\x06pauses\x18\b \x01(\v2$.fulcrum.v1.ListMovesResponse.PausesR\x06pausesB\x0f\n" +
-	"\r_time_left_ms\x1a\x9f\x02\n" +
-	"\x04Move\x12\x13\n" +
-	"\x02id\x18\x01 \x01(\x04H\x00R\x02id\x88\x01\x01\x12\x12\n" +
-	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\x04R\x02to\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\rR\x05slots\x12\x1f\n" +
-	"\vslots_moved\x18\x05 \x01(\rR\n" +
-	"slotsMoved\x12\x14\n" +
-	"\x05phase\x18\x06 \x01(\tR\x05phase\x12\x1b\n" +
-	"\x06driver\x18\a \x01(\x04H\x01R\x06driver\x88\x01\x01\x12\x1d\n" +
-	"\awaiting\x18\t \x01(\tH\x02R\awaiting\x88\x01\x01\x12\"\n" +
-	"\n" +
-	"waiting_ms\x18\n" +
-	" \x01(\x04H\x03R\twaitingMs\x88\x01\x01B\x05\n" +
-	"\x03_idB\t\n" +
-	"\a_driverB\n" +
-	"\n" +
-	"\b_waitingB\r\n" +
-	"\v_waiting_msJ\x04\b\b\x10\t\x1ac\n" +
-	"\x06Pauses\x12\x14\n" +
-	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x15\n" +
-	"\x06p50_us\x18\x02 \x01(\x04R\x05p50Us\x12\x15\n" +
-	"\x06p99_us\x18\x03 \x01(\x04R\x05p99Us\x12\x15\n" +
-	"\x06max_us\x18\x04 \x01(\x04R\x05maxUs\"Y\n" +
+	"\x06groups\x18\x02 \x01(\rR\x06groups\"Y\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x04spec\x18\x02 \x01(\v2\x18.fulcrum.v1.KeyspaceSpecR\x04spec\"X\n" +
@@ -4866,7 +4429,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xc2\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xc8\x1c\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4894,7 +4457,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\arelease\x18\x02 \x01(\v2\x13.fulcrum.v1.ReleaseR\arelease\x1a@\n" +
 	"\x12UnreadableKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xfa\x04\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x1a\xea\x06\n" +
 	"\tPlacement\x12\x1b\n" +
 	"\x06acting\x18\x01 \x01(\x04H\x00R\x06acting\x88\x01\x01\x12)\n" +
 	"\x10under_replicated\x18\x02 \x03(\x04R\x0funderReplicated\x12H\n" +
@@ -4907,7 +4470,16 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x0fsharing_machine\x18\t \x03(\x04R\x0esharingMachine\x12%\n" +
 	"\x0eoverfull_nodes\x18\n" +
 	" \x03(\x04R\roverfullNodes\x12.\n" +
-	"\x13groups_without_room\x18\v \x03(\x04R\x11groupsWithoutRoom\x1a3\n" +
+	"\x13groups_without_room\x18\v \x03(\x04R\x11groupsWithoutRoom\x12\x1c\n" +
+	"\tsplitting\x18\f \x03(\x04R\tsplitting\x12B\n" +
+	"\x06scales\x18\r \x03(\v2*.fulcrum.v1.StatusResponse.Placement.ScaleR\x06scales\x1a\x8b\x01\n" +
+	"\x05Scale\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
+	"\x06groups\x18\x02 \x01(\rR\x06groups\x12#\n" +
+	"\rtarget_groups\x18\x03 \x01(\rR\ftargetGroups\x12\x1d\n" +
+	"\awaiting\x18\x04 \x01(\tH\x00R\awaiting\x88\x01\x01B\n" +
+	"\n" +
+	"\b_waiting\x1a3\n" +
 	"\aRebuild\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\x1aX\n" +
@@ -4943,7 +4515,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\b_machineB\x0f\n" +
 	"\r_peer_problemJ\x04\b\n" +
-	"\x10\v\x1a\x96\x04\n" +
+	"\x10\v\x1a\x82\x04\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12$\n" +
@@ -4957,14 +4529,13 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05ready\x18\n" +
 	" \x01(\bR\x05ready\x12,\n" +
 	"\x12needs_forced_start\x18\v \x01(\bR\x10needsForcedStart\x12%\n" +
-	"\x0emissing_voters\x18\f \x03(\x04R\rmissingVoters\x12\x18\n" +
-	"\aretired\x18\r \x01(\bR\aretired\x12!\n" +
+	"\x0emissing_voters\x18\f \x03(\x04R\rmissingVoters\x12!\n" +
 	"\fwrite_quorum\x18\x0e \x01(\rR\vwriteQuorum\x12\x1f\n" +
 	"\vread_quorum\x18\x0f \x01(\rR\n" +
 	"readQuorum\x12\x1b\n" +
 	"\twaits_for\x18\x10 \x03(\x04R\bwaitsForB\n" +
 	"\n" +
-	"\b_primary\x1a\x90\x04\n" +
+	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xba\x04\n" +
 	"\aReplica\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12$\n" +
 	"\x04role\x18\x02 \x01(\x0e2\x10.fulcrum.v1.RoleR\x04role\x12\x14\n" +
@@ -4984,7 +4555,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"data_bytes\x18\f \x01(\x04R\tdataBytes\x12\x1b\n" +
 	"\tsilent_ms\x18\r \x01(\x04R\bsilentMs\x12-\n" +
 	"\atraffic\x18\x0e \x01(\v2\x13.fulcrum.v1.TrafficR\atraffic\x12,\n" +
-	"\x0fcluster_version\x18\x0f \x01(\rH\x01R\x0eclusterVersion\x88\x01\x01B\x0f\n" +
+	"\x0fcluster_version\x18\x0f \x01(\rH\x01R\x0eclusterVersion\x88\x01\x01\x12(\n" +
+	"\x10has_foreign_keys\x18\x10 \x01(\bR\x0ehasForeignKeysB\x0f\n" +
 	"\r_staleness_usB\x12\n" +
 	"\x10_cluster_versionB\x14\n" +
 	"\x12_metadata_rollback\"\x90\x02\n" +
@@ -5002,24 +4574,35 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x11DrainNodeResponse\"'\n" +
 	"\x11RemoveNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
-	"\x12RemoveNodeResponse\"\xf1\x02\n" +
+	"\x12RemoveNodeResponse\"\xa6\x04\n" +
 	"\x10PlacementRequest\x12-\n" +
 	"\x10rebuild_after_ms\x18\x01 \x01(\x04H\x00R\x0erebuildAfterMs\x88\x01\x01\x12\x1f\n" +
 	"\brebuilds\x18\x02 \x01(\rH\x01R\brebuilds\x88\x01\x01\x127\n" +
 	"\x15rebalance_interval_ms\x18\x03 \x01(\x04H\x02R\x13rebalanceIntervalMs\x88\x01\x01\x125\n" +
 	"\x14failover_cooldown_ms\x18\x04 \x01(\x04H\x03R\x12failoverCooldownMs\x88\x01\x01\x121\n" +
-	"\x12rebalance_after_ms\x18\x05 \x01(\x04H\x04R\x10rebalanceAfterMs\x88\x01\x01B\x13\n" +
+	"\x12rebalance_after_ms\x18\x05 \x01(\x04H\x04R\x10rebalanceAfterMs\x88\x01\x01\x12+\n" +
+	"\x0fsplit_min_bytes\x18\x06 \x01(\x04H\x05R\rsplitMinBytes\x88\x01\x01\x12+\n" +
+	"\x0fsplit_max_bytes\x18\a \x01(\x04H\x06R\rsplitMaxBytes\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"split_load\x18\b \x01(\x04H\aR\tsplitLoad\x88\x01\x01B\x13\n" +
 	"\x11_rebuild_after_msB\v\n" +
 	"\t_rebuildsB\x18\n" +
 	"\x16_rebalance_interval_msB\x17\n" +
 	"\x15_failover_cooldown_msB\x15\n" +
-	"\x13_rebalance_after_ms\"\xed\x01\n" +
+	"\x13_rebalance_after_msB\x12\n" +
+	"\x10_split_min_bytesB\x12\n" +
+	"\x10_split_max_bytesB\r\n" +
+	"\v_split_load\"\xdc\x02\n" +
 	"\x11PlacementSettings\x12(\n" +
 	"\x10rebuild_after_ms\x18\x01 \x01(\x04R\x0erebuildAfterMs\x12\x1a\n" +
 	"\brebuilds\x18\x02 \x01(\rR\brebuilds\x122\n" +
 	"\x15rebalance_interval_ms\x18\x03 \x01(\x04R\x13rebalanceIntervalMs\x120\n" +
 	"\x14failover_cooldown_ms\x18\x04 \x01(\x04R\x12failoverCooldownMs\x12,\n" +
-	"\x12rebalance_after_ms\x18\x05 \x01(\x04R\x10rebalanceAfterMs\"-\n" +
+	"\x12rebalance_after_ms\x18\x05 \x01(\x04R\x10rebalanceAfterMs\x12&\n" +
+	"\x0fsplit_min_bytes\x18\x06 \x01(\x04R\rsplitMinBytes\x12&\n" +
+	"\x0fsplit_max_bytes\x18\a \x01(\x04R\rsplitMaxBytes\x12\x1d\n" +
+	"\n" +
+	"split_load\x18\b \x01(\x04R\tsplitLoad\"-\n" +
 	"\x15RepairMetadataRequest\x12\x14\n" +
 	"\x05force\x18\x01 \x01(\bR\x05force\"\x87\x01\n" +
 	"\x16RepairMetadataResponse\x12\x1d\n" +
@@ -5036,7 +4619,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x17FinalizeUpgradeResponse\x12)\n" +
 	"\x10previous_version\x18\x01 \x01(\rR\x0fpreviousVersion\x12'\n" +
 	"\x0fcluster_version\x18\x02 \x01(\rR\x0eclusterVersion\"\x11\n" +
-	"\x0fWatchMapRequest\"\xa3\x05\n" +
+	"\x0fWatchMapRequest\"\xb1\x04\n" +
 	"\n" +
 	"ClusterMap\x12\x1d\n" +
 	"\n" +
@@ -5048,17 +4631,12 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\x1a\xb0\x01\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\x1a{\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +
 	"\aoptions\x18\x03 \x01(\v2\x1b.fulcrum.v1.KeyspaceOptionsR\aoptions\x12\x14\n" +
-	"\x05slots\x18\x04 \x03(\x04R\x05slots\x123\n" +
-	"\x06moving\x18\x05 \x01(\v2\x1b.fulcrum.v1.ClusterMap.MoveR\x06moving\x1a:\n" +
-	"\x04Move\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
-	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\x04R\x02to\x1a\x7f\n" +
+	"\x05slots\x18\x04 \x03(\x04R\x05slots\x1a\x7f\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\x04R\bkeyspace\x12\x1a\n" +
@@ -5138,14 +4716,13 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\"%\n" +
 	"\x13RevokeTokenResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id2\xa5\r\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id2\xdb\f\n" +
 	"\x05Admin\x12I\n" +
 	"\x0eCreateKeyspace\x12!.fulcrum.v1.CreateKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12T\n" +
 	"\rListKeyspaces\x12 .fulcrum.v1.ListKeyspacesRequest\x1a!.fulcrum.v1.ListKeyspacesResponse\x12C\n" +
 	"\vGetKeyspace\x12\x1e.fulcrum.v1.GetKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12G\n" +
 	"\rAlterKeyspace\x12 .fulcrum.v1.AlterKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12G\n" +
-	"\rScaleKeyspace\x12 .fulcrum.v1.ScaleKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12H\n" +
-	"\tListMoves\x12\x1c.fulcrum.v1.ListMovesRequest\x1a\x1d.fulcrum.v1.ListMovesResponse\x12Q\n" +
+	"\rScaleKeyspace\x12 .fulcrum.v1.ScaleKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12Q\n" +
 	"\fDropKeyspace\x12\x1f.fulcrum.v1.DropKeyspaceRequest\x1a .fulcrum.v1.DropKeyspaceResponse\x12?\n" +
 	"\x06Status\x12\x19.fulcrum.v1.StatusRequest\x1a\x1a.fulcrum.v1.StatusResponse\x12A\n" +
 	"\bWatchMap\x12\x1b.fulcrum.v1.WatchMapRequest\x1a\x16.fulcrum.v1.ClusterMap0\x01\x12W\n" +
@@ -5179,184 +4756,171 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_admin_proto_rawDescData
 }
 
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*KeyspaceOptions)(nil),                    // 0: fulcrum.v1.KeyspaceOptions
 	(*KeyspaceSpec)(nil),                       // 1: fulcrum.v1.KeyspaceSpec
 	(*Keyspace)(nil),                           // 2: fulcrum.v1.Keyspace
-	(*Scale)(nil),                              // 3: fulcrum.v1.Scale
-	(*ScaleKeyspaceRequest)(nil),               // 4: fulcrum.v1.ScaleKeyspaceRequest
-	(*ListMovesRequest)(nil),                   // 5: fulcrum.v1.ListMovesRequest
-	(*ListMovesResponse)(nil),                  // 6: fulcrum.v1.ListMovesResponse
-	(*CreateKeyspaceRequest)(nil),              // 7: fulcrum.v1.CreateKeyspaceRequest
-	(*AlterKeyspaceRequest)(nil),               // 8: fulcrum.v1.AlterKeyspaceRequest
-	(*ListKeyspacesRequest)(nil),               // 9: fulcrum.v1.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),              // 10: fulcrum.v1.ListKeyspacesResponse
-	(*GetKeyspaceRequest)(nil),                 // 11: fulcrum.v1.GetKeyspaceRequest
-	(*DropKeyspaceRequest)(nil),                // 12: fulcrum.v1.DropKeyspaceRequest
-	(*DropKeyspaceResponse)(nil),               // 13: fulcrum.v1.DropKeyspaceResponse
-	(*StatusRequest)(nil),                      // 14: fulcrum.v1.StatusRequest
-	(*StatusResponse)(nil),                     // 15: fulcrum.v1.StatusResponse
-	(*Traffic)(nil),                            // 16: fulcrum.v1.Traffic
-	(*DrainNodeRequest)(nil),                   // 17: fulcrum.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),                  // 18: fulcrum.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),                  // 19: fulcrum.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),                 // 20: fulcrum.v1.RemoveNodeResponse
-	(*PlacementRequest)(nil),                   // 21: fulcrum.v1.PlacementRequest
-	(*PlacementSettings)(nil),                  // 22: fulcrum.v1.PlacementSettings
-	(*RepairMetadataRequest)(nil),              // 23: fulcrum.v1.RepairMetadataRequest
-	(*RepairMetadataResponse)(nil),             // 24: fulcrum.v1.RepairMetadataResponse
-	(*Release)(nil),                            // 25: fulcrum.v1.Release
-	(*FinalizeUpgradeRequest)(nil),             // 26: fulcrum.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),            // 27: fulcrum.v1.FinalizeUpgradeResponse
-	(*WatchMapRequest)(nil),                    // 28: fulcrum.v1.WatchMapRequest
-	(*ClusterMap)(nil),                         // 29: fulcrum.v1.ClusterMap
-	(*FailoverReportRequest)(nil),              // 30: fulcrum.v1.FailoverReportRequest
-	(*FailoverReportResponse)(nil),             // 31: fulcrum.v1.FailoverReportResponse
-	(*CloseLossesRequest)(nil),                 // 32: fulcrum.v1.CloseLossesRequest
-	(*CloseLossesResponse)(nil),                // 33: fulcrum.v1.CloseLossesResponse
-	(*PromoteRequest)(nil),                     // 34: fulcrum.v1.PromoteRequest
-	(*PromoteResponse)(nil),                    // 35: fulcrum.v1.PromoteResponse
-	(*ForceStartRequest)(nil),                  // 36: fulcrum.v1.ForceStartRequest
-	(*ForceStartResponse)(nil),                 // 37: fulcrum.v1.ForceStartResponse
-	(*Token)(nil),                              // 38: fulcrum.v1.Token
-	(*TokenRight)(nil),                         // 39: fulcrum.v1.TokenRight
-	(*CreateTokenRequest)(nil),                 // 40: fulcrum.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),                // 41: fulcrum.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),                  // 42: fulcrum.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),                 // 43: fulcrum.v1.ListTokensResponse
-	(*SetTokenRightsRequest)(nil),              // 44: fulcrum.v1.SetTokenRightsRequest
-	(*RevokeTokenRequest)(nil),                 // 45: fulcrum.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),                // 46: fulcrum.v1.RevokeTokenResponse
-	(*ListMovesResponse_Report)(nil),           // 47: fulcrum.v1.ListMovesResponse.Report
-	(*ListMovesResponse_Move)(nil),             // 48: fulcrum.v1.ListMovesResponse.Move
-	(*ListMovesResponse_Pauses)(nil),           // 49: fulcrum.v1.ListMovesResponse.Pauses
-	(*StatusResponse_MetadataMember)(nil),      // 50: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 51: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 52: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 53: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_Node)(nil),                // 54: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 55: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 56: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_Placement_Rebuild)(nil),   // 57: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 58: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 59: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 60: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 61: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Move)(nil),                    // 62: fulcrum.v1.ClusterMap.Move
-	(*ClusterMap_Group)(nil),                   // 63: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 64: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 65: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 66: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 67: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 68: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 69: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 70: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 71: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 72: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 73: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 74: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 75: fulcrum.v1.IdempotencyKey
+	(*ScaleKeyspaceRequest)(nil),               // 3: fulcrum.v1.ScaleKeyspaceRequest
+	(*CreateKeyspaceRequest)(nil),              // 4: fulcrum.v1.CreateKeyspaceRequest
+	(*AlterKeyspaceRequest)(nil),               // 5: fulcrum.v1.AlterKeyspaceRequest
+	(*ListKeyspacesRequest)(nil),               // 6: fulcrum.v1.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),              // 7: fulcrum.v1.ListKeyspacesResponse
+	(*GetKeyspaceRequest)(nil),                 // 8: fulcrum.v1.GetKeyspaceRequest
+	(*DropKeyspaceRequest)(nil),                // 9: fulcrum.v1.DropKeyspaceRequest
+	(*DropKeyspaceResponse)(nil),               // 10: fulcrum.v1.DropKeyspaceResponse
+	(*StatusRequest)(nil),                      // 11: fulcrum.v1.StatusRequest
+	(*StatusResponse)(nil),                     // 12: fulcrum.v1.StatusResponse
+	(*Traffic)(nil),                            // 13: fulcrum.v1.Traffic
+	(*DrainNodeRequest)(nil),                   // 14: fulcrum.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),                  // 15: fulcrum.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),                  // 16: fulcrum.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),                 // 17: fulcrum.v1.RemoveNodeResponse
+	(*PlacementRequest)(nil),                   // 18: fulcrum.v1.PlacementRequest
+	(*PlacementSettings)(nil),                  // 19: fulcrum.v1.PlacementSettings
+	(*RepairMetadataRequest)(nil),              // 20: fulcrum.v1.RepairMetadataRequest
+	(*RepairMetadataResponse)(nil),             // 21: fulcrum.v1.RepairMetadataResponse
+	(*Release)(nil),                            // 22: fulcrum.v1.Release
+	(*FinalizeUpgradeRequest)(nil),             // 23: fulcrum.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),            // 24: fulcrum.v1.FinalizeUpgradeResponse
+	(*WatchMapRequest)(nil),                    // 25: fulcrum.v1.WatchMapRequest
+	(*ClusterMap)(nil),                         // 26: fulcrum.v1.ClusterMap
+	(*FailoverReportRequest)(nil),              // 27: fulcrum.v1.FailoverReportRequest
+	(*FailoverReportResponse)(nil),             // 28: fulcrum.v1.FailoverReportResponse
+	(*CloseLossesRequest)(nil),                 // 29: fulcrum.v1.CloseLossesRequest
+	(*CloseLossesResponse)(nil),                // 30: fulcrum.v1.CloseLossesResponse
+	(*PromoteRequest)(nil),                     // 31: fulcrum.v1.PromoteRequest
+	(*PromoteResponse)(nil),                    // 32: fulcrum.v1.PromoteResponse
+	(*ForceStartRequest)(nil),                  // 33: fulcrum.v1.ForceStartRequest
+	(*ForceStartResponse)(nil),                 // 34: fulcrum.v1.ForceStartResponse
+	(*Token)(nil),                              // 35: fulcrum.v1.Token
+	(*TokenRight)(nil),                         // 36: fulcrum.v1.TokenRight
+	(*CreateTokenRequest)(nil),                 // 37: fulcrum.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),                // 38: fulcrum.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),                  // 39: fulcrum.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),                 // 40: fulcrum.v1.ListTokensResponse
+	(*SetTokenRightsRequest)(nil),              // 41: fulcrum.v1.SetTokenRightsRequest
+	(*RevokeTokenRequest)(nil),                 // 42: fulcrum.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),                // 43: fulcrum.v1.RevokeTokenResponse
+	(*StatusResponse_MetadataMember)(nil),      // 44: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 45: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 46: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 47: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_Node)(nil),                // 48: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 49: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 50: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_Placement_Scale)(nil),     // 51: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 52: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 53: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 54: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 55: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 56: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 57: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 58: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 59: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 60: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 61: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 62: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 63: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 64: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 65: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 66: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 67: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 68: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 69: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	66, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	67, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	68, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	69, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	60, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	61, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	62, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	63, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	0,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	0,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
-	3,  // 6: fulcrum.v1.Keyspace.scaling:type_name -> fulcrum.v1.Scale
-	47, // 7: fulcrum.v1.ListMovesResponse.scales:type_name -> fulcrum.v1.ListMovesResponse.Report
-	1,  // 8: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
-	1,  // 9: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
-	2,  // 10: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	54, // 11: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	55, // 12: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	53, // 13: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	70, // 14: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	52, // 15: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	51, // 16: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	71, // 17: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	50, // 18: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	59, // 19: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	60, // 20: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	61, // 21: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	63, // 22: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	64, // 23: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	39, // 24: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	39, // 25: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	38, // 26: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	38, // 27: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	39, // 28: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	3,  // 29: fulcrum.v1.ListMovesResponse.Report.scale:type_name -> fulcrum.v1.Scale
-	48, // 30: fulcrum.v1.ListMovesResponse.Report.moves:type_name -> fulcrum.v1.ListMovesResponse.Move
-	49, // 31: fulcrum.v1.ListMovesResponse.Report.pauses:type_name -> fulcrum.v1.ListMovesResponse.Pauses
-	25, // 32: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	57, // 33: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	58, // 34: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	71, // 35: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	25, // 36: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	66, // 37: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	56, // 38: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	72, // 39: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	16, // 40: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	0,  // 41: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	62, // 42: fulcrum.v1.ClusterMap.Keyspace.moving:type_name -> fulcrum.v1.ClusterMap.Move
-	73, // 43: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	65, // 44: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	73, // 45: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	73, // 46: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	74, // 47: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	75, // 48: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	7,  // 49: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	9,  // 50: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	11, // 51: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	8,  // 52: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 53: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	5,  // 54: fulcrum.v1.Admin.ListMoves:input_type -> fulcrum.v1.ListMovesRequest
-	12, // 55: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	14, // 56: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	28, // 57: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 58: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 59: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 60: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 61: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	17, // 62: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	19, // 63: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	21, // 64: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 65: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 66: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 67: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 68: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 69: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 70: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	2,  // 71: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	10, // 72: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	2,  // 73: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 74: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 75: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	6,  // 76: fulcrum.v1.Admin.ListMoves:output_type -> fulcrum.v1.ListMovesResponse
-	13, // 77: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	15, // 78: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	29, // 79: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 80: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 81: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 82: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 83: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	18, // 84: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	20, // 85: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	22, // 86: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 87: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 88: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 89: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 90: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 91: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 92: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	71, // [71:93] is the sub-list for method output_type
-	49, // [49:71] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	1,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
+	1,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
+	2,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
+	48, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	49, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	47, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	64, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	46, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	45, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	65, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	44, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	54, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	55, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	56, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	57, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	58, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	36, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	36, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	35, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	35, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	36, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	22, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	52, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	53, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	51, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	65, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	22, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	60, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	50, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	66, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	13, // 36: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	0,  // 37: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	67, // 38: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	59, // 39: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	67, // 40: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	67, // 41: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	68, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	69, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	4,  // 44: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	6,  // 45: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	8,  // 46: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	5,  // 47: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	3,  // 48: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	9,  // 49: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	11, // 50: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	25, // 51: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	27, // 52: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	29, // 53: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	31, // 54: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	33, // 55: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	14, // 56: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	16, // 57: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	18, // 58: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	20, // 59: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	23, // 60: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	37, // 61: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	39, // 62: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	41, // 63: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	42, // 64: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	2,  // 65: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	7,  // 66: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	2,  // 67: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 68: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 69: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	10, // 70: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	12, // 71: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	26, // 72: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	28, // 73: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	30, // 74: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	32, // 75: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	34, // 76: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	15, // 77: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	17, // 78: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	19, // 79: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	21, // 80: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	24, // 81: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	38, // 82: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	40, // 83: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	35, // 84: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	43, // 85: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	65, // [65:86] is the sub-list for method output_type
+	44, // [44:65] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5366,24 +4930,24 @@ func file_fulcrum_v1_admin_proto_init() {
 	}
 	file_fulcrum_v1_types_proto_init()
 	file_fulcrum_v1_admin_proto_msgTypes[1].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[15].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[2].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   66,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -819,7 +819,7 @@ type BatchGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One result per key, in the order of the request.
 	Items []*BatchGetResponse_Item `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	// One receipt per group. A group has several if it adopted slots of the batch meanwhile.
+	// One receipt per group. A split during the batch can add further ones.
 	Receipts      []*Receipt `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -950,7 +950,7 @@ type BatchWriteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One result per write, in the order of the request.
 	Items []*BatchWriteResponse_Item `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	// One receipt per group. A group has several if it adopted slots of the batch meanwhile.
+	// One receipt per group. A split during the batch can add further ones.
 	Receipts      []*Receipt `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1576,7 +1576,7 @@ func (*WatchRequest_Prefix) isWatchRequest_Keys() {}
 type WatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The whole watch token. Update it with the `position` of each later message. The router sends `start` again when
-	// slots move to another group. It then replaces the token.
+	// a group splits. It then replaces the token.
 	Start *WatchToken `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	Group uint64      `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Current values in key order. They arrive before changes of the same keys.

@@ -1867,7 +1867,7 @@ func (x *CommitRequest_KeyWrite) GetWrite() *Write {
 type CommitResponse_Committed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Version of each write, in the order of the request. Empty if this request repeated a commit in several groups,
-	// and slots may have moved since the transaction began.
+	// and groups may have split since the transaction began.
 	Versions []uint64 `protobuf:"varint,1,rep,packed,name=versions,proto3" json:"versions,omitempty"`
 	// Number of replication rounds that the response waited for: 1 for one group, 2 for several groups, 0 without
 	// writes.

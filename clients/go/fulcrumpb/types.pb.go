@@ -1927,7 +1927,7 @@ type WatchPosition struct {
 	// With `include_current`: the last key whose current value was reported. Absent if all current values were reported,
 	// or if none were requested.
 	Loading []byte `protobuf:"bytes,3,opt,name=loading,proto3,oneof" json:"loading,omitempty"`
-	// The progress of `loading` by slot, because slots can move to another group during the load. Keep it unchanged.
+	// The progress of `loading` by slot, because a group can split during the load. Keep it unchanged.
 	LoadingSlots  []*WatchPosition_LoadingSlots `protobuf:"bytes,4,rep,name=loading_slots,json=loadingSlots,proto3" json:"loading_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -96,11 +96,10 @@ pub use values::tuple_key::{KeyPart, Part, Partition, TupleKey};
 pub use values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 
 pub use bytes::Bytes;
-pub use fulcrum_api::wire::v1::list_moves_response::{Move as MoveInfo, Report as ScaleReport};
 pub use fulcrum_api::wire::v1::status_response::{Group as GroupStatus, Node as NodeStatus, Replica as ReplicaStatus};
 pub use fulcrum_api::wire::v1::{
     self, PlacementRequest as PlacementChange, PlacementSettings, PromoteResponse as GroupPrimary,
-    RepairMetadataResponse as MetadataRepair, Scale as ScaleInfo, StatusResponse as ClusterStatus, Token as TokenInfo,
+    RepairMetadataResponse as MetadataRepair, StatusResponse as ClusterStatus, Token as TokenInfo,
 };
 pub use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_cluster::rights::{Grant, Scope};

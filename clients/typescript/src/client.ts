@@ -50,7 +50,7 @@ const CREATE: Checks<Omit<CreateKeyspaceOptions, '$unknowns'>> = {
   ...{ mode: string, groups: count, replicationFactor: count, minInSync: count, writeQuorum: count, readQuorum: count },
   ...{ defaultLevel: string, fsync: string, delimiter: string, conflicts: string, primaryZone: string },
   ...{ idempotencyRetentionMs: count, tombstoneRetentionMs: count, heartbeatMs: count, leaseMs: count, graceMs: count },
-  ...{ waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
+  ...{ maxGroups: count, waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
 };
 
 /** Parses the address of a router. Rejects plain text if the credentials need encryption. */

@@ -16,13 +16,14 @@ mod leaderless;
 mod scale;
 
 pub use alter::Alteration;
-pub use scale::{PlannedMove, Scale, Scaling};
+pub(crate) use alter::COPY_INSTEAD;
+pub use scale::Scaling;
 
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
 use fulcrum_types::codec::millis;
-use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, Slot};
+use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::time::Duration;
@@ -33,11 +34,13 @@ const DEFAULT_REPLICATION_FACTOR: u32 = 3;
 pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 /// Maximum number of replicas per group.
 pub const MAX_REPLICATION_FACTOR: u32 = 7;
-/// Maximum number of groups per keyspace.
-pub const MAX_GROUPS: u32 = 127;
+/// Maximum number of groups per keyspace. Each of them then has one slot.
+pub const MAX_GROUPS: u32 = SLOTS as u32;
+/// Maximum number of groups with which a keyspace begins. A scale adds the others.
+pub const MAX_INITIAL_GROUPS: u32 = 128;
 /// Creating a keyspace must fit in one transaction of the metadata store. The transaction writes one configuration per
 /// group, plus two keys of the cluster map: its head and the new keyspace's part.
-const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
+const _: () = assert!(MAX_INITIAL_GROUPS as usize + 2 <= MAX_TXN_OPS);
 /// Upper limit for the `heartbeat`, `lease` and `grace` options. It limits how long a failover must wait for the grace
 /// to end.
 const LONGEST_GRACE: Duration = Duration::from_secs(600);
@@ -144,8 +147,10 @@ pub struct KeyspaceOptions {
     pub mode: Mode,
     /// Number of replicas per group.
     pub replication_factor: u32,
-    /// Number of shard groups. A scale changes it when the scale ends.
+    /// The present number of shard groups. Each split adds one.
     pub groups: u32,
+    /// Groups do not split beyond this number.
+    pub max_groups: u32,
     /// Consistency level of reads that specify none.
     pub default_level: Level,
     /// When writes are synced to disk.
@@ -194,6 +199,7 @@ impl KeyspaceOptions {
             mode,
             replication_factor,
             groups: 8,
+            max_groups: MAX_GROUPS,
             default_level,
             fsync: Fsync::Always,
             min_in_sync,
@@ -241,8 +247,17 @@ impl KeyspaceOptions {
             let reason = format!("{} is out of range; use 1 to {MAX_REPLICATION_FACTOR}", self.replication_factor);
             return Err(invalid_value("replication_factor", reason));
         }
-        if !(1..=MAX_GROUPS).contains(&self.groups) {
-            return Err(invalid_value("groups", format!("{} is out of range; use 1 to {MAX_GROUPS}", self.groups)));
+        for (option, count) in [("max_groups", self.max_groups), ("groups", self.groups)] {
+            if !(1..=MAX_GROUPS).contains(&count) {
+                return Err(invalid_value(option, format!("{count} is out of range; use 1 to {MAX_GROUPS}")));
+            }
+        }
+        if self.groups > self.max_groups {
+            return Err(contradiction(
+                format!("groups = {}", self.groups),
+                format!("max_groups = {}", self.max_groups),
+                "nothing was changed; use max_groups >= groups",
+            ));
         }
 
         if self.min_in_sync == 0 {
@@ -335,8 +350,10 @@ pub struct KeyspaceSpec {
     pub mode: Option<String>,
     /// Number of replicas per group.
     pub replication_factor: Option<u32>,
-    /// Number of shard groups.
+    /// Number of shard groups at the start.
     pub groups: Option<u32>,
+    /// Groups do not split beyond this number.
+    pub max_groups: Option<u32>,
     /// `linearizable`, `bounded:500ms`, `session` or `eventual`.
     pub default_level: Option<String>,
     /// `always` (the default), `interval` or `never`.
@@ -383,6 +400,7 @@ impl KeyspaceSpec {
             None => None,
         };
         let conflicts = parse_or("conflicts", self.conflicts.as_deref(), defaults.conflicts)?;
+        let max_groups = self.max_groups.unwrap_or(defaults.max_groups);
 
         let options = KeyspaceOptions {
             fsync,
@@ -393,7 +411,8 @@ impl KeyspaceSpec {
             primary_zone: self.primary_zone.clone().filter(|zone| !zone.is_empty()),
             default_level,
             delimiter,
-            groups: self.groups.unwrap_or(defaults.groups),
+            groups: self.groups.unwrap_or(defaults.groups.min(max_groups)),
+            max_groups,
             min_in_sync: self.min_in_sync.unwrap_or(defaults.min_in_sync),
             idempotency_retention: self.idempotency_retention.unwrap_or(defaults.idempotency_retention),
             tombstone_retention: self.tombstone_retention.unwrap_or(defaults.tombstone_retention),
@@ -459,7 +478,7 @@ pub struct Keyspace {
     pub dropping: bool,
     /// The progress and history of option changes made with `fulcrum keyspace alter`.
     pub alteration: Alteration,
-    /// The progress and history of `fulcrum keyspace scale`.
+    /// The splits of its groups.
     pub scaling: Scaling,
     /// The version base with which every group starts. It is 0 unless a dropped keyspace had the same name.
     pub version_base: u64,
@@ -561,7 +580,8 @@ mod tests {
     #[test]
     fn errors_about_invalid_values_name_the_option() {
         refused(|s| s.replication_factor = Some(0), &["replication_factor", "1 to 7"]);
-        refused(|s| s.groups = Some(128), &["groups", "1 to 127"]);
+        refused(|s| s.groups = Some(1025), &["groups", "1 to 1024"]);
+        refused(|s| s.max_groups = Some(0), &["max_groups", "1 to 1024"]);
         refused(|s| s.min_in_sync = Some(0), &["min_in_sync"]);
         refused(|s| s.mode = Some("fast".into()), &["mode", "'fast'", "paxos or leaderless"]);
         refused(|s| s.fsync = Some("often".into()), &["fsync", "'often'"]);

@@ -32,7 +32,7 @@ pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
 pub const MAX_TRANSACTION_RANGES: usize = 16;
 /// Maximum number of rows in one range of a transaction.
 pub const MAX_RANGE_ROWS: usize = 1024;
-/// Maximum number of groups that a transaction touches. It follows from the other limits, so a scale cannot make a
+/// Maximum number of groups that a transaction touches. It follows from the other limits, so a split cannot make a
 /// transaction exceed it.
 pub const MAX_PARTICIPANTS: usize = MAX_TRANSACTION_KEYS + MAX_TRANSACTION_RANGES;
 /// Maximum time from the start of a transaction attempt to its decision. An attempt starts before its first read.

@@ -9,14 +9,12 @@
 
 mod create;
 mod error;
-mod plan;
 mod removed;
 mod scaling;
 
 pub use create::{NodeSurvey, Unfit};
 pub use error::MapError;
 pub use removed::UnreadableKeyspace;
-pub use scaling::ScaleRequest;
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, QUOTED_CHARS_MAX, validate_name};
 use crate::limits::{MAX_LOCATION_BYTES, MAX_NODES};
@@ -335,16 +333,14 @@ impl ClusterMap {
         self.nodes.remove(&id).is_some()
     }
 
-    /// Sets the nodes that hold a group. Returns `false` if there is no such group. A change restarts the slot move of
-    /// a leaderless group.
+    /// Sets the nodes that hold a group. Returns `false` if there is no such group. A change aborts its split.
     pub fn set_replicas(&mut self, group: GroupId, replicas: Vec<NodeId>) -> bool {
         let Some(found) = self.groups.get_mut(&group) else {
             return false;
         };
         if found.replicas != replicas {
             found.replicas = replicas;
-            let keyspace = found.keyspace;
-            self.restart_move_of(keyspace, group);
+            self.abort_split_of(group);
         }
         true
     }
@@ -354,6 +350,11 @@ impl ClusterMap {
     /// Makes the ids of the next keyspace and groups depend on `random`. Groups keep their consecutive numbers.
     pub fn randomize_ids(&mut self, random: u32) {
         self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(random));
+        self.randomize_group_ids(random);
+    }
+
+    /// Like [`Self::randomize_ids`], but only for groups.
+    pub fn randomize_group_ids(&mut self, random: u32) {
         self.next_group = self.next_group.with_suffix(random.into());
     }
 
@@ -378,7 +379,10 @@ impl ClusterMap {
             None => self.by_name.remove(name).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?,
         };
         if let Some(keyspace) = self.keyspaces.get_mut(&id) {
-            Arc::make_mut(keyspace).dropping = true;
+            let keyspace = Arc::make_mut(keyspace);
+            keyspace.dropping = true;
+            keyspace.scaling.target = None;
+            keyspace.scaling.plans.clear();
         }
         Ok(id)
     }
@@ -392,6 +396,7 @@ impl ClusterMap {
         }
         self.remove_by_id(id);
         if drained {
+            self.make_room_for_drained(groups.len());
             groups.iter().for_each(|group| self.note_drained(*group));
         }
         groups

@@ -24,7 +24,7 @@
 //!    in-sync replica is first removed from `replicas`. Its data can be deleted only after the primary has also removed
 //!    it from the in-sync set. A lost replica outside the in-sync set goes earlier if the group has two extra replicas
 //!    and needs another one. So does one of two in-sync members on a machine, if another replica is down.
-//! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
+//! 3. *Limit the load.* Each node receives one replica at a time. A machine sends and receives at most `rebuilds` each.
 //!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.
 //! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
@@ -32,10 +32,11 @@
 //!    under-replicated, or while a dead node is not yet leaving.
 //! 5. *Balance the replicas.* If the cluster has been unbalanced for `rebalance_after`, placement **relocates**
 //!    replicas of healthy groups by steps 1 to 3. A relocation widens the spread of a group over zones, relieves a
-//!    disk, or evens out the nodes. Balancing skips keyspaces in which slots are moving.
+//!    disk, or evens out the nodes. A group stays while it splits, and until it has dropped its foreign keys.
 //! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
 //!    primary moves there when that replica has been in sync, and the group without a failover, for
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
+//! 7. *Split.* Placement plans splits of healthy groups, for a scale, for size and for load. The nodes carry them out.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:
@@ -60,6 +61,7 @@
 //! `cluster_state` is the input, `assessment` summarises it, `core` keeps the timers, `turn` decides repairs, and
 //! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`. `disks`
 //! accounts for space, `stalls` finds learners that lack it, and `shortage` tells when the whole cluster does.
+//! `copies` limits the work of each machine, and `splits` plans splits.
 //!
 //! # Limitations
 //! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
@@ -70,10 +72,12 @@ mod assessment;
 mod balance;
 mod choose;
 mod cluster_state;
+mod copies;
 mod core;
 mod disks;
 mod effect;
 mod shortage;
+mod splits;
 mod stalls;
 #[cfg(test)]
 mod tests;
@@ -84,10 +88,12 @@ pub use assessment::{Assessment, Draining, Rebuild, assess};
 pub(crate) use choose::count_replicas;
 pub use choose::{Load, count_machines, place};
 pub use cluster_state::{
-    ClusterState, DiskReport, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, StoredReplica, Usage,
+    ClusterState, Contents, DiskReport, GroupEntry, KeyspaceEntry, Measurements, NodeEntry, PlacementTimeouts,
+    SURVEY_INTERVAL_MAX, StoredReplica, Usage,
 };
 pub use core::Placement;
 pub(crate) use disks::Disks;
-pub use effect::{Effect, Reason, RebuildBlocked};
+pub use effect::{Effect, Reason, RebuildBlocked, SplitProposal, SplitReason};
 pub use shortage::DiskShortage;
+pub use splits::{ScaleStatus, SplitObstacle};
 pub use stalls::STALLED_AFTER;

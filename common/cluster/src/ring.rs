@@ -5,11 +5,13 @@
 //! takes more than `ceil(1.1 x slots / groups)` slots. If the group is full, the slot is hashed again until the ring
 //! returns a group with room (after Mirrokni, Thorup and Zadimoghaddam, *Consistent Hashing with Bounded Loads*).
 //!
+//! A split cuts the slots of one group in the order of the ring. No other slot changes its group.
+//!
 //! All hashes come from [`StableHasher`]. Its results do not depend on process, platform or compiler version.
 
 use consistent_hash_ring::{Ring, RingBuilder};
 use fulcrum_types::splitmix::{INCREMENT, mix};
-use fulcrum_types::{GroupId, SLOTS};
+use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use std::hash::{BuildHasher, Hasher};
 
 /// Number of points that each group has on the ring.
@@ -84,9 +86,30 @@ pub fn propose_slots(groups: &[GroupId]) -> Option<Vec<GroupId>> {
     for slot in 0..u64::from(SLOTS) {
         let chosen = first_with_room(&ring, &sorted, &load, bound, slot).unwrap_or_else(|| least_loaded(&load));
         load[chosen] += 1;
-        table.push(sorted[chosen]);
+        table.push(chosen);
     }
-    Some(table)
+
+    // Among many groups, the ring can miss one. That group takes a slot of the fullest group.
+    for empty in Vec::from_iter((0..load.len()).filter(|position| load[*position] == 0)) {
+        let owner = table.iter_mut().max_by_key(|owner| load[**owner])?;
+        load[*owner] -= 1;
+        *owner = empty;
+    }
+    Some(table.into_iter().map(|position| sorted[position]).collect())
+}
+
+/// Returns the point of a slot on the ring.
+#[must_use]
+pub fn ring_position(slot: Slot) -> u64 {
+    StableBuildHasher.hash_one(SLOT_DOMAIN | u64::from(slot.0))
+}
+
+/// Returns the slots that a split gives to the child: the second half of `owned` in ring order, rounded down.
+#[must_use]
+pub fn split_slots(owned: &SlotSet) -> SlotSet {
+    let mut slots: Vec<Slot> = owned.iter().collect();
+    slots.sort_by_cached_key(|slot| ring_position(*slot));
+    slots.into_iter().skip(owned.len().div_ceil(2)).collect()
 }
 
 /// Hashes `slot` until the ring returns a group below `bound`. Returns the position of that group in `groups`.
@@ -149,7 +172,7 @@ mod tests {
 
     #[test]
     fn every_group_has_slots_and_none_exceeds_the_bound() {
-        for n in [1, 2, 3, 5, 8, 16, 33, 64, 127] {
+        for n in [1, 2, 3, 5, 8, 16, 33, 64, 128, 200] {
             let table = propose_slots(&ids(n)).unwrap();
             assert_eq!(table.len(), 1024);
             let loads = loads(&table);
@@ -169,13 +192,11 @@ mod tests {
     }
 
     #[test]
-    fn another_group_moves_at_most_twice_its_share() {
-        for n in [3, 8, 16, 32] {
-            let before = propose_slots(&ids(n)).unwrap();
-            let after = propose_slots(&ids(n + 1)).unwrap();
-            let moved = before.iter().zip(&after).filter(|(b, a)| b != a).count();
-            let share = usize::from(SLOTS) / (n as usize + 1);
-            assert!(moved <= share * 2, "{n} -> {}: {moved} slots moved, a share is {share}", n + 1);
-        }
+    fn a_split_cuts_the_slots_in_ring_order() {
+        let owned: SlotSet = (0..101).map(Slot).collect();
+        let child = split_slots(&owned);
+        assert_eq!((child & owned).len(), 50);
+        assert!((owned - child).iter().map(ring_position).max() < child.iter().map(ring_position).min());
+        assert!(split_slots(&SlotSet::from_iter([Slot(7)])).is_empty());
     }
 }

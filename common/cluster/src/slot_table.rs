@@ -1,6 +1,6 @@
 //! The table that assigns each slot of a keyspace to a group. Every request is routed by it.
 //!
-//! A table never changes, so all copies of a cluster map share it. A slot move creates a new table.
+//! A table never changes, so all copies of a cluster map share it. A split creates a new table.
 
 use fulcrum_types::{GroupId, SLOTS, Slot, SlotSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -10,6 +10,9 @@ use fulcrum_types::KeyspaceId;
 use futures::future::try_join_all;
 use std::sync::Arc;
 
+/// Maximum number of configurations that a step reads at a time.
+const CONCURRENT_READS: usize = 128;
+
 impl ClusterStore {
     /// Begins to change the options of a keyspace ([`Keyspace::begin_alter`]). Returns the new map.
     pub async fn begin_alter(&self, name: &str, spec: &KeyspaceSpec) -> Result<Arc<ClusterMap>, StoreError> {
@@ -17,7 +20,6 @@ impl ClusterStore {
         let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
             let found = map.keyspace_by_name(name);
             let before = found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?.clone();
-            before.check_not_scaling()?;
 
             let mut keyspace = Keyspace::clone(&before);
             keyspace.begin_alter(spec).map_err(MapError::from)?;
@@ -46,7 +48,10 @@ impl ClusterStore {
     /// nothing if the keyspace in the store has changed since the map `known` was read.
     pub async fn continue_alter(&self, known: &ClusterMap, id: KeyspaceId) -> Result<(), StoreError> {
         // The step depends on the configurations of all groups of the keyspace.
-        let groups = try_join_all(known.groups_of(id).map(|group| self.configuration(group))).await?;
+        let mut groups = Vec::new();
+        for ids in Vec::from_iter(known.groups_of(id)).chunks(CONCURRENT_READS) {
+            groups.extend(try_join_all(ids.iter().map(|group| self.configuration(*group))).await?);
+        }
         let Some(groups) = groups.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
         let Some(before) = known.keyspace(id) else { return Ok(()) };
 

@@ -37,6 +37,8 @@ use tokio::time::Instant;
 
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
 pub(super) const MAP_ATTEMPTS: u32 = 16;
+/// Number of configurations that one transaction deletes. The map's head and the keyspace's part need two operations.
+const DELETES_MAX: usize = super::MAX_TXN_OPS - 2;
 
 /// The id of a new keyspace, and the map that contains it.
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
@@ -262,12 +264,14 @@ impl ClusterStore {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             // The same transaction writes the first configuration of each new group.
-            self.randomize_ids(map);
+            if let Some(random) = self.id_randomness() {
+                map.randomize_ids(random);
+            }
             let unfit = map.unfit(&live, &drained, survey);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
             map.continue_versions(id, now_ms);
             for group in map.groups_of(id) {
-                ops.push(self.put_first_configuration(map, group)?);
+                ops.push(self.put_configuration(group, &map.first_configuration(group))?);
             }
             Ok(Some(id))
         };
@@ -284,10 +288,7 @@ impl ClusterStore {
             let Some((id, groups)) = map.drop_unreadable(name) else {
                 return Ok(Some(map.begin_drop(name)?));
             };
-
-            // The map's head and the keyspace's part need two operations of the transaction.
-            let keys = groups.into_iter().map(|group| self.configuration_key(group));
-            ops.extend(keys.take(super::MAX_TXN_OPS - 2).map(|key| Op::Delete { key }));
+            ops.extend(self.delete_configurations(&groups));
             Ok(Some(id))
         };
 
@@ -303,11 +304,31 @@ impl ClusterStore {
             if map.keyspace(id).is_none() {
                 return Ok(None);
             }
-            let groups = map.finish_drop(id, drained).into_iter();
-            ops.extend(groups.map(|group| Op::Delete { key: self.configuration_key(group) }));
+            ops.extend(self.delete_configurations(&map.finish_drop(id, drained)));
             Ok(Some(id))
         };
-        Ok(self.change_map(change).await?.map)
+        let map = self.change_map(change).await?.map;
+        if let Err(error) = self.delete_unused_configurations().await {
+            tracing::warn!(%error, "dropped a keyspace, but some of its metadata may remain; the next drop deletes it");
+        }
+        Ok(map)
+    }
+
+    /// Returns the operations that delete the configurations of the first [`DELETES_MAX`] groups.
+    fn delete_configurations(&self, groups: &[GroupId]) -> Vec<Op> {
+        groups.iter().take(DELETES_MAX).map(|group| Op::Delete { key: self.configuration_key(*group) }).collect()
+    }
+
+    /// Deletes the configurations that did not fit into the transaction of a drop.
+    async fn delete_unused_configurations(&self) -> Result<(), StoreError> {
+        let listing = self.metadata.list(&self.prefix).await?;
+        let map = self.read_listed(&listing, MapReader::map)?;
+        let stored = listing.entries.iter().filter_map(|entry| self.group_of_key(&entry.key));
+        let unused: Vec<GroupId> = stored.filter(|group| map.is_removed(*group)).collect();
+        for groups in unused.chunks(DELETES_MAX) {
+            self.metadata.txn(Vec::new(), self.delete_configurations(groups)).await?;
+        }
+        Ok(())
     }
 
     /// Drops a keyspace at once. Does not wait for its transactions.

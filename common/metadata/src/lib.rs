@@ -58,6 +58,7 @@ pub use error::StartError;
 pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens};
 pub use placing::{Leader, PlacementView, Replacement};
 pub use rollback::{GuardedMetadata, Repair};
+pub use scaling::SplitEnd;
 pub use store_error::StoreError;
 pub use token_table::{NotAToken, TOKENS_MAX, TokenRecord, TokenTable};
 pub use upgrade::Process;

@@ -3,7 +3,7 @@
 //! A process with an old cluster map rejects requests or routes them wrongly. Two mechanisms keep its map current:
 //!
 //! - **Relay.** A process that has lost its connection sends its calls to the store through a shard-node (`relay`). It
-//!   then keeps its lease, changes configurations and drives slot moves as usual. The relay is below the rollback
+//!   then keeps its lease, changes configurations and decides splits as usual. The relay is below the rollback
 //!   guard, so the guard checks relayed responses like all others.
 //! - **Exchange of copies.** Every 500 ms, each process compares its copy of the metadata with those of three
 //!   shard-nodes, and takes a newer one. It passes its own copy to a node that is behind and has no route to the store.

@@ -18,7 +18,7 @@ use super::stored_map::{MapReader, changes};
 use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use bytes::Bytes;
 use fulcrum_cluster::map::{ClusterMap, MapError};
-use fulcrum_cluster::placement::{ClusterState, GroupEntry, NodeEntry, PlacementTimeouts};
+use fulcrum_cluster::placement::{ClusterState, GroupEntry, KeyspaceEntry, NodeEntry, PlacementTimeouts};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, MapVersion, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -105,6 +105,7 @@ impl ClusterStore {
 
         let map = self.read_listed(&listing, MapReader::map)?;
         fill_cluster_state(&mut view.cluster_state, &map, configurations, &alive, &drained);
+        add_keyspaces(&mut view.cluster_state, &map);
         Ok(view)
     }
 
@@ -159,6 +160,18 @@ impl ClusterStore {
             Compare::new(self.leader_key(), leader.revision),
         ];
         let outcome = self.metadata.txn(compare, ops).await?;
+        Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
+    }
+
+    /// Stores `map`, unless the stored map differs from `before`, or `leader` no longer leads. Returns whether it did.
+    pub(super) async fn replace_map_as(
+        &self,
+        leader: Leader,
+        before: &ClusterMap,
+        map: &ClusterMap,
+    ) -> Result<bool, StoreError> {
+        let compare = vec![self.map_unchanged(before.version()), Compare::new(self.leader_key(), leader.revision)];
+        let outcome = self.metadata.txn(compare, changes(&self.map_keys, before, map)?).await?;
         Ok(matches!(outcome, TxnOutcome::Succeeded { .. }))
     }
 
@@ -252,6 +265,19 @@ fn decode_leader(kv: &KeyValue) -> Option<Leader> {
     Some(Leader { node, revision: kv.mod_revision })
 }
 
+fn add_keyspaces(cluster_state: &mut ClusterState, map: &ClusterMap) {
+    for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
+        let entry = KeyspaceEntry {
+            name: keyspace.name.clone(),
+            groups: keyspace.options.groups as usize,
+            max_groups: keyspace.options.max_groups as usize,
+            target_groups: keyspace.scaling.target.map(|groups| groups as usize),
+            is_altering: keyspace.alteration.becoming.is_some(),
+        };
+        cluster_state.keyspaces.insert(keyspace.id, entry);
+    }
+}
+
 /// Adds the nodes of the map to `cluster_state`, and the groups that have a configuration.
 fn fill_cluster_state(
     cluster_state: &mut ClusterState,
@@ -290,7 +316,10 @@ fn fill_cluster_state(
             min_in_sync: keyspace.options.min_in_sync as usize,
             placed: group.replicas.clone(),
             configuration,
-            moving: keyspace.scaling.current.is_some(),
+            keyspace: keyspace.id,
+            slots: keyspace.slots.set_of(*id),
+            parent: keyspace.scaling.parents.get(id).copied(),
+            planned_child: keyspace.scaling.plans.get(id).map(|plan| plan.child),
             write_quorum: keyspace.is_leaderless().then_some(keyspace.options.write_quorum as usize),
             primary_zone: keyspace.options.primary_zone.clone(),
         };

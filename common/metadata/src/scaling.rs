@@ -1,106 +1,112 @@
-//! Stores new groups and the steps of `fulcrum keyspace scale` in the cluster map.
+//! Stores scales, and the plans, decisions and aborts of splits, in the cluster map.
 //!
-//! A scale changes the number of a keyspace's groups by **moves** of slots. The **driver** of a move records its
-//! progress here. [`ClusterMap`] has the rules. Each method applies one of them through `change_map`, which retries the
-//! compare-and-swap, and stores nothing if the closure returns `None`.
+//! [`ClusterMap`] has the rules. Each method applies them through a compare-and-swap of the map, and takes several
+//! splits at once, because concurrent changes of the map must be repeated.
 
 use super::format::encode;
-use super::{ClusterStore, Op, StoreError};
-use fulcrum_cluster::map::{ClusterMap, MapError, NodeSurvey, ScaleRequest};
+use super::{ClusterStore, Leader, Op, StoreError};
+use crate::cluster_store::{MAP_ATTEMPTS, map_is_busy};
+use fulcrum_cluster::map::{ClusterMap, MapError};
+use fulcrum_cluster::placement::{SplitProposal, SplitReason};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
+use fulcrum_types::{GroupConfiguration, GroupId};
 use std::sync::Arc;
 
+/// The decision or the abort of a planned split.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SplitEnd {
+    /// The group that splits.
+    pub parent: GroupId,
+    /// The new group.
+    pub child: GroupId,
+    /// The first configuration of the child, or `None` to abort the split.
+    pub configuration: Option<GroupConfiguration>,
+}
+
 impl ClusterStore {
-    /// Gives the next groups random ids. Otherwise, a store restored from a snapshot could reuse the id of a group that
-    /// was created after the snapshot. That would be unsafe, because replicas store their data under the group id.
-    pub(super) fn randomize_ids(&self, map: &mut ClusterMap) {
-        if self.metadata.needs_random_ids() {
-            map.randomize_ids(u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX));
-        }
+    /// Returns a random number for the next ids, if the store can be restored from a snapshot. It could then reuse the
+    /// id of a later group. That would be unsafe, because replicas store their data under the group id.
+    pub(super) fn id_randomness(&self) -> Option<u32> {
+        self.metadata.needs_random_ids().then(|| (random_u64() >> 32) as u32)
     }
 
     /// Returns the operation that stores the configuration of a new group.
-    pub(super) fn put_first_configuration(&self, map: &ClusterMap, group: GroupId) -> Result<Op, StoreError> {
+    pub(super) fn put_configuration(&self, group: GroupId, first: &GroupConfiguration) -> Result<Op, StoreError> {
         let key = self.configuration_key(group);
-        let value = encode(&key, &map.first_configuration(group))?;
+        let value = encode(&key, first)?;
         Ok(Op::put(key, value))
     }
 
-    /// Begins to scale a keyspace ([`ClusterMap::begin_scale`]). One transaction adds the new groups with their
-    /// configurations and starts the first move. Returns the new map.
-    pub async fn begin_scale(
-        &self,
-        name: &str,
-        groups: u32,
-        traffic: Traffic,
-        now_ms: u64,
-        survey: &NodeSurvey,
-    ) -> Result<Arc<ClusterMap>, StoreError> {
-        let (live, drained) = self.live_and_drained().await?;
-        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            self.randomize_ids(map);
-            let request =
-                ScaleRequest { groups, unfit: map.unfit(&live, &drained, survey), traffic: traffic.clone(), now_ms };
-            let id = id_of(map, name)?;
-
-            let added = map.begin_scale(id, &request)?;
-            for group in added.iter().flatten() {
-                ops.push(self.put_first_configuration(map, *group)?);
-            }
-            Ok(added)
-        };
-        Ok(self.change_map(change).await?.map)
-    }
-
-    /// Cancels the scale of a keyspace, if one is in progress ([`ClusterMap::cancel_scale`]). Returns the new map.
-    pub async fn cancel_scale(&self, name: &str) -> Result<Arc<ClusterMap>, StoreError> {
+    /// Begins, amends or cancels the scale of a keyspace ([`ClusterMap::begin_scale`]). Returns the new map.
+    pub async fn begin_scale(&self, name: &str, groups: u32) -> Result<Arc<ClusterMap>, StoreError> {
         let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
-            let id = id_of(map, name)?;
-            Ok(map.cancel_scale(id).then_some(()))
+            let id = map.keyspace_by_name(name).ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?.id;
+            Ok(map.begin_scale(id, groups)?.then_some(()))
         };
         Ok(self.change_map(change).await?.map)
     }
 
-    /// Applies a driver's change to its move ([`ClusterMap::change_move`]). Returns the stored map, whether or not the
-    /// change was applied.
-    ///
-    /// If `known` is the stored map, this takes one request to the store. Clients of the moving slots wait for it.
-    pub async fn change_move(
+    /// Plans the splits that the map still allows, while `leader` leads placement. Returns those that it has planned.
+    pub async fn plan_splits(
         &self,
-        known: &ClusterMap,
-        keyspace: KeyspaceId,
-        id: MoveId,
-        round: u64,
-        change: &MoveChange,
-    ) -> Result<Arc<ClusterMap>, StoreError> {
-        let apply = |map: &mut ClusterMap| map.change_move(keyspace, id, round, change);
+        leader: Leader,
+        proposals: &[SplitProposal],
+    ) -> Result<Vec<SplitProposal>, StoreError> {
+        for _ in 0..MAP_ATTEMPTS {
+            let before = self.load_map().await?;
+            let mut map = ClusterMap::clone(&before);
+            if let Some(random) = self.id_randomness() {
+                map.randomize_group_ids(random);
+            }
+
+            let mut planned = proposals.to_vec();
+            planned.retain(|split| is_wanted(&map, split) && map.plan_split(split.parent, split.slots).is_some());
+            if planned.is_empty() || self.replace_map_as(leader, &before, &map).await? {
+                return Ok(planned);
+            }
+            if self.placement_leader().await? != Some(leader) {
+                return Ok(Vec::new());
+            }
+        }
+        Err(map_is_busy())
+    }
+
+    /// Decides or aborts splits in one transaction, and skips those that are no longer planned. Returns the stored map.
+    /// A watch reports that map before the configurations of the children.
+    ///
+    /// If `known` is the stored map, this takes one request to the store. Clients of the sealed slots wait for it.
+    pub async fn end_splits(&self, known: &ClusterMap, ends: &[SplitEnd]) -> Result<Arc<ClusterMap>, StoreError> {
+        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| -> Result<Option<()>, StoreError> {
+            let mut has_aborted = false;
+            for SplitEnd { parent, child, configuration } in ends {
+                match configuration {
+                    Some(first) if map.decide_split(*parent, *child) => {
+                        ops.push(self.put_configuration(*child, first)?)
+                    }
+                    Some(_) => {}
+                    None => has_aborted |= map.abort_split(*parent, *child),
+                }
+            }
+            Ok((has_aborted || !ops.is_empty()).then_some(()))
+        };
+
         let mut changed = known.clone();
-        let is_applied = apply(&mut changed);
-        if is_applied && let Some(stored) = self.replace_map(known, changed, Vec::new()).await? {
+        let mut ops = Vec::new();
+        if change(&mut changed, &mut ops)?.is_some()
+            && let Some(stored) = self.replace_map(known, changed, ops).await?
+        {
             return Ok(stored);
         }
 
         // `known` may be outdated, so decide again on the stored map.
-        Ok(self.change_map(|map, _| Ok(apply(map).then_some(()))).await?.map)
-    }
-
-    /// Removes a retired group with its configuration ([`ClusterMap::remove_retired`]). Returns whether this call has
-    /// removed it.
-    pub async fn remove_retired(&self, group: GroupId) -> Result<bool, StoreError> {
-        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            let is_removed = map.remove_retired(group);
-            if !is_removed {
-                return Ok(None);
-            }
-            ops.push(Op::Delete { key: self.configuration_key(group) });
-            Ok(Some(()))
-        };
-        Ok(self.change_map(change).await?.result.is_some())
+        Ok(self.change_map(change).await?.map)
     }
 }
 
-fn id_of(map: &ClusterMap, name: &str) -> Result<KeyspaceId, MapError> {
-    let found = map.keyspace_by_name(name).map(|keyspace| keyspace.id);
-    found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))
+/// An operator can cancel a scale after placement has read its target.
+fn is_wanted(map: &ClusterMap, split: &SplitProposal) -> bool {
+    let keyspace = map.keyspace_of(split.parent);
+    let lacks_groups =
+        keyspace.is_some_and(|keyspace| keyspace.planned_groups() < keyspace.scaling.target.unwrap_or(0));
+    lacks_groups || split.reason != SplitReason::Scale
 }

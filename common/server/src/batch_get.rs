@@ -14,7 +14,7 @@ use prost::Message;
 /// Maximum size of a response. It leaves room for the id and the length prefixes of a pipeline's message.
 const RESPONSE_BYTES: usize = MAX_MESSAGE_BYTES - 32;
 
-/// Builds a response from those of the groups. It drops excess values as they arrive, because 127 groups can return
+/// Builds a response from those of the groups. It drops excess values as they arrive, because the groups can return
 /// 1 GiB together.
 pub struct BatchGetCollector {
     response: BatchGetResponse,

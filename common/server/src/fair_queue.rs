@@ -1,9 +1,9 @@
 //! The scheduler: shares a router or a shard-node between keyspaces, scans and background work. The caller supplies the
 //! time.
 //!
-//! **Turns.** Each keyspace has three **lanes**: for scans, for its other requests, and for the pages of slot moves and
-//! backups. The lanes take turns, and each turn covers the same estimated work (deficit round robin). The requests of one
-//! lane keep their order.
+//! **Turns.** Each keyspace has three **lanes**: for scans, for its other requests, and for the pages of backups.
+//! The lanes take turns, and each turn covers the same estimated work (deficit round robin). The requests of one lane
+//! keep their order.
 //!
 //! **Windows.** Turns cannot help a request that waits behind a backlog in a stream, a journal or the operating system.
 //! A [window](fulcrum_types::window) keeps the backlog out of those places. It applies to background work, and to a

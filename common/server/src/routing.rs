@@ -13,7 +13,7 @@
 //!
 //! - [`Backends`] keeps the streams to shard-nodes. [`StreamedGroupClient`] sends a [`RoutedRequest`] over these
 //!   streams, and retries as [`Attempts`] decides.
-//! - [`GroupClient`] is its interface for transactions and slot moves, which tests can replace.
+//! - [`GroupClient`] is its interface for transactions and backups, which tests can replace.
 //! - [`follow()`] updates the routing view from the metadata store.
 //! - The `prober` updates the node table. The process reaches a node through a [`Relay`] if the direct path fails.
 //! - [`NodeContact`] shows whether the process reaches any node.

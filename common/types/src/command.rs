@@ -6,15 +6,15 @@
 
 use crate::codec::{self, FORMAT, Malformed};
 use crate::{
-    ClusterVersion, CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest,
-    Resolution, Transact, TransactionId, WriteOp, WriteRequest,
+    ClusterVersion, CutStep, Decide, IdempotencyKey, KeyWrite, Part, Participant, PrepareRequest, Resolution,
+    SplitStep, Transact, TransactionId, WriteOp, WriteRequest,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Positions of [`Command::Write`] and [`Command::Move`] among the variants.
+/// Positions of [`Command::Write`] and [`Command::Split`] among the variants.
 const WRITE: u8 = 0;
-const MOVE: u8 = 7;
+const SPLIT: u8 = 7;
 
 /// A command of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,8 +45,8 @@ pub enum Command {
     Forget(Vec<TransactionId>),
     /// A step of a backup cut.
     Cut(CutStep),
-    /// A step of a slot move.
-    Move(Box<MoveOperation>),
+    /// A step of a split.
+    Split(Box<SplitStep>),
     /// Raises the cluster version by which the group applies all later entries.
     Upgrade(ClusterVersion),
 }
@@ -58,10 +58,10 @@ impl Command {
         !encoded.starts_with(&[FORMAT, WRITE])
     }
 
-    /// Whether an encoded command is a step of a slot move.
+    /// Whether an encoded command is a step of a split.
     #[must_use]
-    pub fn is_move(encoded: &[u8]) -> bool {
-        encoded.starts_with(&[FORMAT, MOVE])
+    pub fn is_split(encoded: &[u8]) -> bool {
+        encoded.starts_with(&[FORMAT, SPLIT])
     }
 
     /// Encodes the command for a log entry.
@@ -102,7 +102,7 @@ impl Command {
             | Command::Resolve(_)
             | Command::Forget(_)
             | Command::Cut(_)
-            | Command::Move(_)
+            | Command::Split(_)
             | Command::Upgrade(_) => Vec::new(),
         }
     }
@@ -124,15 +124,15 @@ pub fn encode_writes(requests: &[WriteRequest]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MoveId, MoveRequest, MoveStep};
+    use crate::{MapVersion, SlotSet};
 
     #[test]
     fn the_kind_of_a_command_is_known_without_decoding() {
         let requests = vec![WriteRequest::new(None, Vec::new())];
         let write = encode_writes(&requests);
         assert_eq!(Command::decode(&write), Ok(Command::Write(requests)));
-        let request = MoveRequest::Step(MoveStep::Unseal { round: 1 });
-        let step = Command::Move(Box::new(MoveOperation { id: MoveId(1), request })).encode();
-        assert!(Command::is_move(&step) && !Command::is_move(&write) && !Command::is_transactional(&write));
+        let step = SplitStep { owned: SlotSet::ALL, map_version: MapVersion(1), plan: None, seals: false };
+        let step = Command::Split(Box::new(step)).encode();
+        assert!(Command::is_split(&step) && !Command::is_split(&write) && !Command::is_transactional(&write));
     }
 }

@@ -173,7 +173,7 @@ pub struct CutPage {
     pub intents: Vec<CutIntent>,
     /// Start key of the next page. `None` on the last page.
     pub next: Option<Bytes>,
-    /// The slots that the snapshot holds. `None` if the group had not taken part in a slot move before the cut.
+    /// The slots that the snapshot holds. `None` if the group had not taken part in a split before the cut.
     pub slots: Option<Box<SlotSet>>,
 }
 

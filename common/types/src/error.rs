@@ -38,7 +38,7 @@ pub enum RequestError {
         /// Version of the cluster map that the node used.
         map_version: MapVersion,
     },
-    /// A slot of the request is moving to another group, and neither group serves it at the moment. Nothing was applied.
+    /// A split has sealed a slot of the request, so no group serves it at the moment. Nothing was applied.
     SlotMoving,
     /// The request needs the primary, and this replica is not the primary.
     NotPrimary {
@@ -486,7 +486,7 @@ impl fmt::Display for RequestError {
 
             RequestError::WrongGroup { .. } => "the request was not applied; refresh the cluster map and retry",
             RequestError::NotPrimary { .. } => "the request was not applied; if retries fail, see `fulcrum status`",
-            RequestError::SlotMoving => "the request was not applied; retry (see `fulcrum move list` if retries fail)",
+            RequestError::SlotMoving => "the request was not applied; retry (see `fulcrum status` if retries fail)",
             RequestError::CannotServe { .. } => "retry at another replica or allow a weaker level",
             RequestError::NotReady | RequestError::Fenced => {
                 "the request was not applied; retry (see `fulcrum status` if retries fail)"

@@ -166,11 +166,6 @@ id!(
     Sequence, "s"
 );
 id!(
-    /// A slot move. Each keyspace counts its own moves, starting from 1.
-    MoveId,
-    "move-"
-);
-id!(
     /// Sequence number of a durable write that a protocol core requested. See `replication::Effect`.
     WriteId, "w"
 );

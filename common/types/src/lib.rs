@@ -16,11 +16,11 @@
 //! - [`range`] - ranges of keys, and the direction of a scan.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
 //! - [`watch`] - watch requests and their responses.
-//! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
+//! - [`slots`] and [`split`]: sets of slots, and how a new group takes them over.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 //! - [`in_doubt`] - how long groups wait for a coordinator.
 //! - [`range_read`] - range reads in transactions.
-//! - [`window`] - the congestion window of floods, scans, slot moves and rebuilds.
+//! - [`window`] - the congestion window of floods, scans and rebuilds.
 //! - [`budget`] - a limit on the bytes in a queue.
 //! - [`codec`] - the binary encoding of all these types.
 //! - [`splitmix`] - a hash of one number.
@@ -49,8 +49,8 @@ pub mod release;
 pub mod right;
 pub mod session;
 mod size;
-pub mod slot_move;
 pub mod slots;
+pub mod split;
 pub mod splitmix;
 pub mod trace;
 pub mod traffic;
@@ -65,7 +65,7 @@ pub use certificate::LossReports;
 pub use command::Command;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, PAUSE_FOREVER};
-pub use data_size::DataSize;
+pub use data_size::{DataSize, SlotSizes};
 pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
 pub use ids::*;
@@ -80,11 +80,8 @@ pub use receipt::{LoweredBy, QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use release::{ClusterVersion, Release, UnsupportedVersion};
 pub use right::Right;
 pub use session::SessionToken;
-pub use slot_move::{
-    Adoption, MoveAnswer, MoveAssignment, MoveChange, MoveOperation, MovePage, MoveRequest, MoveStartId, MoveState,
-    MoveStep, OwnershipChange, Pull, Seal, SlotMove,
-};
 pub use slots::SlotSet;
+pub use split::{Split, SplitPlan, SplitStep};
 pub use time::{Mono, Now, ReplicatedTime};
 pub use trace::TraceContext;
 pub use traffic::{Rate, Traffic};
@@ -99,7 +96,7 @@ pub use transaction_request::{
     OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{
-    Change, ChangeKind, Cursor, KeyFilter, NotAToken, Selection, SelectionHash, SelectionIndex, WatchFrontier,
-    WatchPosition, WatchToken,
+    Change, ChangeKind, Cursor, KeyFilter, NotAToken, Selection, SelectionHash, SelectionIndex, WatchPosition,
+    WatchToken,
 };
 pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};

@@ -8,8 +8,8 @@ use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence, Slot};
 use crate::mode::Level;
 use crate::range::{Direction, KeyRange};
 use crate::receipt::Receipt;
-use crate::slot_move::{MoveAnswer, MoveOperation, OwnershipChange};
 use crate::slots::SlotSet;
+use crate::split::Split;
 use crate::time::ReplicatedTime;
 use crate::transaction::{TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
@@ -164,8 +164,6 @@ pub enum Operation {
     Transaction(TransactionOperation),
     /// A step of a consistent cut.
     Cut(CutOperation),
-    /// A step of a slot move.
-    Move(Box<MoveOperation>),
 }
 
 /// Writes that a client sent in one request.
@@ -272,8 +270,8 @@ pub enum Answer {
         reached: Cursor,
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
-        /// Set if the entry at `reached` released or adopted slots. A response always ends at such an entry.
-        ownership: Option<Box<OwnershipChange>>,
+        /// Set if the entry at `reached` gave slots to a child. A response always ends at such an entry.
+        split: Option<Box<Split>>,
     },
     /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the
     /// operation has only one request, an error fails the whole operation and does not appear here.
@@ -284,8 +282,6 @@ pub enum Answer {
     Transaction(TransactionAnswer),
     /// For [`Operation::Cut`].
     Cut(CutAnswer),
-    /// For [`Operation::Move`].
-    Move(Box<MoveAnswer>),
 }
 
 impl Answer {

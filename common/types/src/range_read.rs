@@ -69,8 +69,8 @@ impl From<ObservedRange> for RangeRows {
     }
 }
 
-/// A range read that must still be valid when the transaction commits. It stays valid when its slot moves, because
-/// versions and tombstones move with the slot.
+/// A range read that must still be valid when the transaction commits. It stays valid across a split, because the
+/// child inherits versions and tombstones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeCheck {
     /// The keys that the read covered. If the limit ended the read, the range ends at the last row.

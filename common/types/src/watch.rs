@@ -10,16 +10,15 @@
 //! - A [`WatchToken`] has the positions of all groups. `w1;7;3=2.40` means map version 7, and index 40 of epoch 2 in
 //!   group 3.
 
-mod frontier;
 mod index;
 
-pub use frontier::WatchFrontier;
 pub use index::{KeyFilter, SelectionHash, SelectionIndex};
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion, Slot};
 use crate::range::KeyRange;
 use crate::slots::SlotSet;
+use crate::split::Split;
 use crate::time::ReplicatedTime;
 use crate::write::{Version, VersionedValue};
 use bytes::Bytes;
@@ -82,7 +81,7 @@ impl Cursor {
         Self { position, part: None }
     }
 
-    /// A cursor after an entry's change of slot ownership, if it has one, and before its changes of keys.
+    /// A cursor after the split that an entry settles, if there is one, and before its changes of keys.
     #[must_use]
     pub const fn within(position: LogPosition) -> Self {
         Self { position, part: Some(0) }
@@ -142,8 +141,8 @@ pub struct WatchPosition {
     /// empty before the first page. For later keys of these slots, the watch reports no changes until it has sent their
     /// initial state.
     ///
-    /// The map is empty if loading is complete or was not requested. It has several entries only after a slot move. An
-    /// empty set comes from a token that names no slots, and stands for all slots of the group.
+    /// The map is empty if loading is complete or was not requested. An empty set comes from a token that names no
+    /// slots, and stands for all slots of the group.
     pub loading: BTreeMap<Bytes, SlotSet>,
 }
 
@@ -192,6 +191,33 @@ pub struct WatchToken {
 }
 
 impl WatchToken {
+    /// Passes the entry of `parent` that has settled a split, and follows the child from the start of its log. The
+    /// slots keep their progress of the initial load, so the token still follows each key in exactly one group.
+    ///
+    /// `slot` is set if the watch selects one partition key. It then needs only one of the two groups.
+    /// Returns the groups in which the watch continues.
+    pub fn pass_split(
+        &mut self,
+        parent: GroupId,
+        entry: LogPosition,
+        split: &Split,
+        slot: Option<Slot>,
+    ) -> Vec<GroupId> {
+        let position = self.groups.entry(parent).or_default();
+        position.cursor = Cursor::within(entry);
+        let loading = position.take_loading(split.slots);
+        if slot.is_some_and(|slot| !split.slots.contains(slot)) {
+            return vec![parent];
+        }
+
+        self.groups.insert(split.child, WatchPosition { cursor: Cursor::behind(split.position), loading });
+        if slot.is_none() {
+            return vec![parent, split.child];
+        }
+        self.groups.remove(&parent);
+        vec![split.child]
+    }
+
     /// Whether the watch has current values left to send.
     #[must_use]
     pub fn is_loading(&self) -> bool {
@@ -335,6 +361,44 @@ mod tests {
             "w1;x;",
         ] {
             assert!(bad.parse::<WatchToken>().is_err(), "{bad}");
+        }
+    }
+
+    fn set(slots: &[u16]) -> SlotSet {
+        slots.iter().copied().map(Slot).collect()
+    }
+
+    /// Group 1 has sealed the slots 2 and 3 for group 7 at index 10, and settles that at index 12.
+    fn pass_split(token: &mut WatchToken, slot: Option<u16>) -> Vec<GroupId> {
+        let split = Split { child: GroupId(7), slots: set(&[2, 3]), position: LogPosition::new(1, 10) };
+        token.pass_split(GroupId(1), LogPosition::new(1, 12), &split, slot.map(Slot))
+    }
+
+    #[test]
+    fn a_watch_follows_the_child_from_the_seal_even_if_it_began_later() {
+        for before in ["w1;0;1=1.5,2=4.4", "w1;0;1=1.11,2=4.4"] {
+            let mut token = before.parse().unwrap();
+            assert_eq!(pass_split(&mut token, None), [GroupId(1), GroupId(7)]);
+            assert_eq!(token.to_string(), "w1;0;1=1.12+0,2=4.4,7=1.10");
+        }
+    }
+
+    #[test]
+    fn a_watch_of_one_slot_follows_only_its_owner() {
+        for (slot, owner, after) in [(1, 1, "w1;0;1=1.12+0"), (2, 7, "w1;0;7=1.10")] {
+            let mut token = "w1;0;1=1.5".parse().unwrap();
+            assert_eq!(pass_split(&mut token, Some(slot)), [GroupId(owner)]);
+            assert_eq!(token.to_string(), after);
+        }
+    }
+
+    #[test]
+    fn both_halves_continue_the_load_after_the_same_key() {
+        let mut token = WatchToken::default();
+        token.groups.entry(GroupId(1)).or_default().add_loading("k".into(), set(&[0, 1, 2, 3]));
+        pass_split(&mut token, None);
+        for (group, slots) in [(1, [0, 1]), (7, [2, 3])] {
+            assert_eq!(token.groups[&GroupId(group)].loading, BTreeMap::from([(Bytes::from("k"), set(&slots))]));
         }
     }
 

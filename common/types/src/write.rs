@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Version of a key. It increases with every write of the key and never recurs. It is the index of the log entry that
-/// wrote the key, plus the group's version base. The base is 0 until slots move to the group.
+/// wrote the key, plus the group's version base. A restore or a reused name of a keyspace raises the base above 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(pub u64);
 

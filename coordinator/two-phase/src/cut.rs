@@ -14,8 +14,9 @@
 //! record as long as any participant may hold an intent of that transaction. Its snapshot therefore has the record for
 //! every committed intent in the cut.
 //!
-//! **Slot moves.** A pause does not stop a move. Each snapshot reports its slots, and the caller makes a new cut unless
-//! [`is_partition`] holds for every keyspace.
+//! **Splits.** The cut must contain every group that exists at that moment, so the caller reads the cluster map after
+//! the last pause. It can [add](CutAttempt::add) the children that it finds. That ends soon, because a paused group
+//! does not seal. A parent's snapshot can still have the slots of such a child, and the reader must skip them.
 //!
 //! **Out of scope.** The caller sets the deadlines, and each pause has its own time limit. The groups store the
 //! snapshots.
@@ -23,7 +24,7 @@
 use bytes::Bytes;
 use fulcrum_types::{
     Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, Participant, RequestError,
-    SlotSet, TransactionId, VersionedValue,
+    TransactionId, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,6 +55,8 @@ pub enum CutError {
 #[derive(Clone, Debug)]
 pub struct CutAttempt {
     id: CutId,
+    /// The maximum time that each group stays paused.
+    pause: Duration,
     /// The log position and time at which each group paused. `None` until the group has confirmed its pause.
     paused: BTreeMap<Participant, Option<CutPoint>>,
     stage: CutStage,
@@ -84,10 +87,30 @@ impl CutAttempt {
     /// time that each group stays paused.
     #[must_use]
     pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, CutRequests) {
-        let paused = groups.into_iter().map(|group| (group, None)).collect();
-        let attempt = Self { id, paused, stage: CutStage::Pausing };
-        let requests = attempt.for_all_groups(CutStep::Pause { id, pause });
+        let mut attempt = Self { id, pause, paused: BTreeMap::new(), stage: CutStage::Pausing };
+        let requests = attempt.add(groups);
         (attempt, requests)
+    }
+
+    /// Whether all groups are paused, and none has confirmed that it resumed.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(&self.stage, CutStage::Resuming(waited_for) if waited_for.len() == self.paused.len())
+    }
+
+    /// Adds at least one further group, and returns the pauses to send. These replace the `Resume` steps of an attempt
+    /// that [is paused](Self::is_paused), which the caller must not have sent.
+    pub fn add(&mut self, groups: impl IntoIterator<Item = Participant>) -> CutRequests {
+        let pause = CutOperation::Step(CutStep::Pause { id: self.id, pause: self.pause });
+        self.stage = CutStage::Pausing;
+        self.paused.extend(groups.into_iter().map(|group| (group, None)));
+        self.paused.iter().filter(|(_, since)| since.is_none()).map(|(group, _)| (*group, pause.clone())).collect()
+    }
+
+    /// Ends the attempt without a cut, and returns the operations that end all pauses.
+    pub fn abandon(&mut self) -> CutRequests {
+        self.stage = CutStage::Ended;
+        self.for_all_groups(CutStep::End { id: self.id })
     }
 
     /// Handles a group's answer to the latest operation that it received.
@@ -138,29 +161,13 @@ impl CutAttempt {
 
     /// Ends the attempt, and tells all groups to end their pauses.
     fn fail(&mut self, failure: CutError) -> CutStepResult {
-        self.stage = CutStage::Ended;
-        CutStepResult { requests: self.for_all_groups(CutStep::End { id: self.id }), ended: Some(Err(failure)) }
+        CutStepResult { requests: self.abandon(), ended: Some(Err(failure)) }
     }
 
     fn for_all_groups(&self, step: CutStep) -> CutRequests {
         let ask = |group: &Participant| (*group, CutOperation::Step(step));
         self.paused.keys().map(ask).collect()
     }
-}
-
-/// Returns whether the snapshots of a keyspace's groups together hold every slot exactly once. Between the adoption and
-/// the release of a slot, two groups own it. A slot is missing if the destination paused before the adoption and the
-/// source paused after the release.
-#[must_use]
-pub fn is_partition(snapshots: impl IntoIterator<Item = SlotSet>) -> bool {
-    let mut covered = SlotSet::EMPTY;
-    for slots in snapshots {
-        if !(covered & slots).is_empty() {
-            return false;
-        }
-        covered = covered | slots;
-    }
-    covered == SlotSet::ALL
 }
 
 /// Why an intent in a [`CutPage`] cannot be resolved: the outcome of its transaction is unknown. The cut is then

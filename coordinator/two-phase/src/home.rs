@@ -183,7 +183,7 @@ impl TwoPhase {
         transaction.evidence = Some(evidence);
         transaction.outcome.get_or_insert(outcome);
 
-        // After a slot move, a missing record at the slot's new owner proves no abort: the earlier home group may hold
+        // After a split, a missing record at the slot's new owner proves no abort: the earlier home group may hold
         // an unresolved commit. The coordinator then notifies no participant, and each asks its own home group.
         let is_proved = evidence != Evidence::PastMaxAge || transaction.home_slot().is_none();
         let others = if is_proved { transaction.participants_except_home() } else { BTreeSet::new() };

@@ -129,7 +129,7 @@ impl InternalAttempts {
             Decision::Committed { fingerprint, parts } if fingerprint == self.plan.fingerprint => {
                 // The prepares, the refusal of the home group, and the request for the abort.
                 let rounds = 3;
-                Ok(Reply::Committed { parts, receipts, rounds, as_planned: false })
+                Ok(Reply::Committed { parts, receipts, rounds })
             }
             Decision::Committed { .. } => Err(RequestError::TransactionIdReused { id }),
             Decision::Aborted(AbortCause::ConditionFailed { group, condition, current }) => {

@@ -14,7 +14,7 @@
 //! The core does not check whether a vote is durable. A group responds only after it has committed and applied the log
 //! entry.
 //!
-//! **Slot moves.** Decisions move with the slot of the first written key. Until a participant has prepared, the core
+//! **Splits.** A decision belongs to the slot of the first written key. Until a participant has prepared, the core
 //! therefore asks that slot's current owner for the decision. If a group no longer owns a key, the core aborts the
 //! attempt. If nothing can have been applied, it returns `WrongGroup` instead, and the caller plans again.
 //!

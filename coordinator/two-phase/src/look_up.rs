@@ -101,7 +101,7 @@ impl PendingLookUp {
     }
 
     /// Returns the slot to send to a candidate. Later candidates are home groups that a prepared participant has named,
-    /// and they keep the decision even if the slot has moved.
+    /// and they keep the decision even after a split.
     fn slot_at(&self, index: usize) -> Option<Slot> {
         if index == 0 { self.home_slot } else { None }
     }
@@ -121,7 +121,10 @@ impl PendingLookUp {
     fn conclusion(&self) -> Option<StateResponse> {
         let responses: Vec<&StateResponse> =
             self.candidates.iter().map(|candidate| candidate.response.as_ref()).collect::<Option<_>>()?;
-        let strongest = responses.into_iter().max_by_key(|response| Weight::of(response))?;
+
+        // Among equal answers, the newest map tells the caller of children that it has not asked.
+        let map_version = |response: &StateResponse| response.as_ref().ok().map(|(_, receipt)| receipt.map_version);
+        let strongest = responses.into_iter().max_by_key(|response| (Weight::of(response), map_version(response)))?;
 
         // A prepared participant names the home group, whose answer then takes precedence.
         if let Ok((promised @ TransactionState::Promised { home }, _)) = strongest

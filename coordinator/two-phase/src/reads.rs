@@ -18,8 +18,8 @@ use crate::outbox::{Outbox, PendingCall};
 use crate::timers::{Timer, Timers, Wait};
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt, RequestError,
-    TransactionAnswer, TransactionId, TransactionOperation, Validation,
+    AbortCause, GroupId, LogPosition, Mono, Observations, Participant, RangeCheck, RangeQuery, ReadCheck, Receipt,
+    RequestError, TransactionAnswer, TransactionId, TransactionOperation, Validation,
 };
 use std::collections::BTreeSet;
 
@@ -39,6 +39,8 @@ pub(crate) struct MultiGroupRead {
     validation_began: Mono,
     /// The latest reason for a retry. The client receives it if the deadline passes.
     last_error: Option<RequestError>,
+    /// The group whose final error ends the read.
+    refused_by: Option<GroupId>,
 }
 
 /// What the client wants to know.
@@ -134,7 +136,7 @@ impl MultiGroupRead {
     }
 
     fn new(id: TransactionId, purpose: Purpose, parts: Vec<ReadPart>, now: Mono) -> Self {
-        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, last_error: None }
+        Self { id, purpose, parts, restarts: 0, began: now, validation_began: now, last_error: None, refused_by: None }
     }
 
     fn begin_round(&mut self, round: Round) {
@@ -158,7 +160,7 @@ impl MultiGroupRead {
                 let parts = self.parts.iter_mut().map(|part| std::mem::take(&mut part.values)).collect();
                 Ok(Reply::Values { parts, receipts })
             }
-            Purpose::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0, as_planned: true }),
+            Purpose::Validity => Ok(Reply::Committed { parts: Vec::new(), receipts, rounds: 0 }),
             Purpose::FailedCondition(failed) => failed.reply.clone(),
         }
     }
@@ -289,12 +291,10 @@ impl TwoPhase {
                 }
             }
             Ok(_) => self.retry_read(request, index, unexpected_response()),
-            // The transaction is already aborted, so its client needs a cause instead of the group's error.
-            Err(RequestError::WrongGroup { .. }) if matches!(read.purpose, Purpose::FailedCondition(_)) => {
-                let group = part.participant.group;
-                self.abort_read(request, AbortCause::NotPrepared { group });
+            Err(error) if is_final(&error) => {
+                read.refused_by = Some(part.participant.group);
+                self.end_read(request, Err(error), Ending::Refused);
             }
-            Err(error) if is_final(&error) => self.end_read(request, Err(error), Ending::Refused),
             Err(error) => self.retry_read(request, index, error),
         }
     }
@@ -383,7 +383,7 @@ impl TwoPhase {
                 self.outbox.observe(Observation::Ended { id, how, participants: read.parts.len(), rounds: 0, took });
             }
             Purpose::FailedCondition(failed) => {
-                (how, result) = end_of_failed_condition(id, result);
+                (how, result) = end_of_failed_condition(id, result, read.refused_by);
                 self.outbox.observe(Observation::Ended { id, how, participants: failed.participants, rounds: 1, took });
             }
         }
@@ -414,6 +414,7 @@ impl TwoPhase {
 fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,
+    refused_by: Option<GroupId>,
 ) -> (Ending, Result<Reply, RequestError>) {
     let cause = match &result {
         &Ok(Reply::ConditionFailed { group, condition, current, .. }) => {
@@ -423,7 +424,7 @@ fn end_of_failed_condition(
         Err(RequestError::Aborted { cause, .. }) => *cause,
         Err(RequestError::NotIncremented { overflow }) => AbortCause::NotIncremented { overflow: *overflow },
         Err(RequestError::OutcomeExpired) => AbortCause::Expired,
-        _ => AbortCause::OutOfTime,
+        _ => refused_by.map_or(AbortCause::OutOfTime, |group| AbortCause::NotPrepared { group }),
     };
     (Ending::Aborted(cause), Err(RequestError::aborted(id, cause)))
 }

@@ -36,8 +36,6 @@ pub(crate) struct Transaction {
     // The clients.
     /// Requests that wait for the outcome.
     pub(crate) callers: BTreeSet<RequestId>,
-    /// Whether a second request has joined. Its caller may have planned with another cluster map.
-    pub(crate) has_second_caller: bool,
     /// Whether `Observation::Ended` was emitted for this transaction. Also set if the waiting requests were handed to a
     /// read validation, which emits the observation instead.
     pub(crate) is_end_reported: bool,
@@ -145,7 +143,6 @@ impl Transaction {
             plan,
             began: now,
             callers: BTreeSet::new(),
-            has_second_caller: false,
             votes_until,
             votes,
             stage: Stage::Preparing,
@@ -237,7 +234,7 @@ impl Transaction {
     }
 
     /// Returns the slot whose owner must be asked for the decision. Returns `None` once a participant has prepared this
-    /// plan. That participant rejects every other plan, so only this plan's home group can decide, even after a move.
+    /// plan. That participant rejects every other plan, so only this plan's home group can decide, even after a split.
     pub(crate) fn home_slot(&self) -> Option<Slot> {
         if self.holds_locks() { None } else { self.plan.home_slot }
     }
@@ -247,7 +244,7 @@ impl Transaction {
         self.votes.iter().any(|vote_state| vote_state.yes.is_some())
     }
 
-    /// Returns the group that gave `receipt` for the decision. After a slot move, it can differ from the home group.
+    /// Returns the group that gave `receipt` for the decision. After a split, it can differ from the home group.
     pub(crate) fn decided_by(&self, receipt: &Receipt) -> Participant {
         let home = self.plan.home;
         if self.plan.home_slot.is_none() {
@@ -257,8 +254,8 @@ impl Transaction {
         planned.unwrap_or(Participant::new(home.keyspace, receipt.group))
     }
 
-    /// Returns whether the coordinator notifies this participant of a commit. It skips groups that took part only
-    /// before a slot move, because they may no longer exist. The original home group notifies those.
+    /// Returns whether the coordinator notifies this participant of a commit. It skips groups that only the plan of
+    /// another map names. The original home group notifies those.
     pub(crate) fn notifies(&self, participant: Participant) -> bool {
         self.plan.home_slot.is_none() || self.participants().any(|planned| planned == participant)
     }
@@ -334,16 +331,12 @@ impl Transaction {
         for part in parts.iter().filter(|part| self.notifies(part.participant)) {
             receipts.push(self.receipts.get(&part.participant)?.clone());
         }
-        let has_same_groups = receipts.len() == parts.len() && parts.len() == self.plan.parts.len();
 
-        // After slot moves, the plan may name none of the groups that have committed.
+        // After splits, the plan may name none of the groups that have committed.
         if receipts.is_empty() {
             receipts.extend(self.receipts.values().cloned());
         }
-
-        // The commit certainly followed this plan only if no slot has moved and no other caller has joined.
-        let as_planned = has_same_groups && self.has_all_votes() && !self.has_second_caller;
-        Some(Reply::Committed { parts: parts.to_vec(), receipts, rounds: self.rounds, as_planned })
+        Some(Reply::Committed { parts: parts.to_vec(), receipts, rounds: self.rounds })
     }
 }
 

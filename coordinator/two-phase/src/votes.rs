@@ -62,7 +62,6 @@ impl TwoPhase {
     fn join(&mut self, key: TransactionKey, request: RequestId, deadline: Mono) {
         let Some(transaction) = self.transactions.get_mut(&key) else { return };
         transaction.callers.insert(request);
-        transaction.has_second_caller = true;
         if let Some(at) = transaction.abandon_at.take() {
             self.timers.clear(at, Timer::Abandon(key));
         }
@@ -214,14 +213,14 @@ impl TwoPhase {
         let cause = transaction.not_prepared(part);
         let is_certainly_unapplied = transaction.is_of_one_group() && !transaction.votes[part].may_have_prepared;
 
-        // A one-group transaction that met a moved slot can run again under the same id, if nothing was applied.
+        // A one-group transaction that met a split can run again under the same id, if nothing was applied.
         let has_moved = matches!(error, RequestError::WrongGroup { .. }) && transaction.plan.home_slot.is_some();
         if has_moved && is_certainly_unapplied {
             // The caller plans the commit again, so it has not ended.
             transaction.is_end_reported = true;
             return self.end_with_error(key, error);
         }
-        // Do not wait for a moving slot while holding locks. The move may wait for a transaction that needs them.
+        // Do not wait for a sealed slot while holding locks. The seal may wait for a transaction that needs them.
         if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
             return self.request_abort(key, cause, None);
         }
@@ -247,7 +246,7 @@ impl TwoPhase {
         let vote_state = &mut transaction.votes[part];
         vote_state.may_have_prepared |= matches!(error, RequestError::Unknown { .. });
 
-        // A call that has already waited for a lock or a moving slot needs no pause before its retry.
+        // A call that has already waited for a lock or a sealed slot needs no pause before its retry.
         let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
         record_retry_reason(&mut vote_state.last_error, error);
         if has_waited {

@@ -13,7 +13,7 @@ clusterId: fulcrum
 listenAddress: 0.0.0.0
 # -- The first this many pods of shard-nodes never share a machine, and stay pending instead. The same holds for etcd. Use 1 on a single machine. Below 3, replicas of a group can share a machine
 distinctMachines: 3
-# -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. Removing an entry drops nothing
+# -- Keyspaces by name, with the options of `fulcrum apply`, for example `{orders: {mode: raft, groups: 4}}`. `groups` is a minimum, and `max_groups` limits splits. Removing an entry drops nothing
 keyspaces: {}
 
 image:

@@ -1,4 +1,4 @@
-# Alerts about balancing, hot slots and slot moves.
+# Alerts about balancing, hot slots and splits.
 rule_files:
   - ../rules/recording.yml
   - ../rules/alerts.yml
@@ -54,44 +54,46 @@ tests:
               summary: slot 7 receives 40% of the requests of users
               runbook_url: docs/runbooks/hot-slot.md
 
-  - name: fires if a move keeps waiting, even if its driver changes the node
+  - name: fires if all splits are abandoned, even if placement changes its node, but not while splits succeed
     interval: 1m
     input_series:
-      - series: fulcrum_move_waiting{cluster="c",instance="n1"}
-        values: "1 1 0 0 1 1 1 0x10"
-      - series: fulcrum_move_waiting{cluster="c",instance="n2"}
-        values: "0x6 1x10"
+      - series: fulcrum_placement_splits_wanted{cluster="stuck",instance="n1"}
+        values: "2x6 0x14"
+      - series: fulcrum_placement_splits_wanted{cluster="stuck",instance="n2"}
+        values: "0x7 2x13"
+      - series: fulcrum_shard_node_splits_total{cluster="stuck",outcome="abandoned"}
+        values: "0+2x20"
+      - series: fulcrum_placement_splits_wanted{cluster="growing",instance="n1"}
+        values: "5x20"
+      - series: fulcrum_shard_node_splits_total{cluster="growing",outcome="decided"}
+        values: "0+1x20"
     alert_rule_test:
-      - { eval_time: 7m, alertname: FulcrumMoveStuck }
-      - eval_time: 10m
-        alertname: FulcrumMoveStuck
+      - { eval_time: 14m, alertname: FulcrumSplitStuck }
+      - eval_time: 17m
+        alertname: FulcrumSplitStuck
         exp_alerts:
-          - exp_labels: { severity: ticket, cluster: c }
+          - exp_labels: { severity: ticket, cluster: stuck }
             exp_annotations:
-              summary: a slot move in c makes no progress
-              runbook_url: docs/runbooks/move-stuck.md
+              summary: groups in stuck need a split, and no split succeeds
+              runbook_url: docs/runbooks/split-stuck.md
 
   - name: fires for repeated long pauses, but not for a single one
     interval: 1m
     input_series:
-      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="0.5"}
+      - series: fulcrum_shard_node_split_seconds_bucket{cluster="slow",le="0.5"}
         values: "0x10"
-      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="1"}
-        values: "0+5x10"
-      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="+Inf"}
-        values: "0+5x10"
-      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="0.5"}
-        values: "0x10"
-      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="1"}
-        values: "0 1x9"
-      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="+Inf"}
-        values: "0 1x9"
+      - series: fulcrum_shard_node_split_seconds_count{cluster="slow"}
+        values: "0+1x10"
+      - series: fulcrum_shard_node_split_seconds_bucket{cluster="once",le="0.5"}
+        values: "0 0+1x9"
+      - series: fulcrum_shard_node_split_seconds_count{cluster="once"}
+        values: "0+1x10"
     alert_rule_test:
-      - { eval_time: 4m, alertname: FulcrumMovePausesLong }
+      - { eval_time: 2m, alertname: FulcrumSplitPausesLong }
       - eval_time: 7m
-        alertname: FulcrumMovePausesLong
+        alertname: FulcrumSplitPausesLong
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: slow }
             exp_annotations:
-              summary: slot moves in slow repeatedly pause slots for more than 500 ms
-              runbook_url: docs/runbooks/move-stuck.md
+              summary: splits in slow repeatedly pause slots for more than 500 ms
+              runbook_url: docs/runbooks/split-stuck.md

@@ -6,7 +6,7 @@
 //! The checker also measures the actual staleness: the time from the acknowledgement of the first missed write to the
 //! start of the read.
 //!
-//! A read without a value has only a log position. After a slot move or a restore, versions exceed indices. Such a read
+//! A read without a value has only a log position. After a restore, versions exceed indices. Such a read
 //! therefore reflects the versions below that of the key's next write in the same group.
 //!
 //! In `async` keyspaces, the checker ignores writes that a failover lost, so missing such a write does not make a read
@@ -170,7 +170,7 @@ impl<'a> KeyChecker<'a> {
             let Some(end) = operation.returned else { continue };
             match last_shared_index(operation, logs) {
                 Some(shared) => {
-                    // After a slot move, a group's versions exceed its indices by a constant.
+                    // After a restore, a group's versions exceed its indices by a constant.
                     let index = operation.position().map_or(version, |(_, position)| position.index);
                     let shared = Index(shared.0 + version.0.saturating_sub(index.0));
                     lost.insert((version, operation.call.writes().flatten()), shared);

@@ -41,7 +41,7 @@ pub(super) fn all(controls: Controls) -> Router {
         .route("/record", post(record))
         .route("/events", post(recorded_events))
         .route("/write", post(write))
-        .route("/ring", post(preview_ring))
+        .route("/ring", post(ring))
         .route("/scenarios/{id}", post(start_scenario))
         .route("/tradeoff", post(start_tradeoff))
         .fallback(async || not_found())
@@ -155,8 +155,14 @@ async fn write(controls: State<Controls>, JsonBody(body): JsonBody<WriteBody>) -
 }
 
 /// Shows where the slots of a keyspace would be after adding groups. Changes nothing.
-async fn preview_ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
+async fn ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
     let added = check_range("added", body.added, &ADDED)?;
+    if let Some([before, after]) = &*lock(&controls.lab.inner.shown_split)
+        && after.name == body.keyspace
+    {
+        return Ok(Json(json!(Ring::between(before, after, body.key))));
+    }
+
     let map = controls.lab.map().await?;
     match Ring::preview(ClusterMap::clone(&map), &body.keyspace, body.key, added) {
         Ok(ring) => Ok(Json(json!(ring))),

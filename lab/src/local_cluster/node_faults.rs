@@ -20,6 +20,7 @@ const PARTITIONED: &str = "this node is partitioned from the metadata store";
 pub struct NodeFaults {
     metadata: EmbeddedMetadata,
     partitioned: Arc<AtomicBool>,
+    partitions_before_split: AtomicBool,
     clock: Arc<dyn Clock>,
     ahead_ms: AtomicI64,
     tap: Option<Arc<PartyTap>>,
@@ -27,7 +28,14 @@ pub struct NodeFaults {
 
 impl NodeFaults {
     pub(crate) fn new(metadata: EmbeddedMetadata, clock: Arc<dyn Clock>, tap: Option<Arc<PartyTap>>) -> Self {
-        Self { metadata, partitioned: Arc::default(), clock, ahead_ms: AtomicI64::new(0), tap }
+        Self {
+            metadata,
+            partitioned: Arc::default(),
+            partitions_before_split: AtomicBool::new(false),
+            clock,
+            ahead_ms: AtomicI64::new(0),
+            tap,
+        }
     }
 
     /// The handle of `network` for this node. It carries the node's tap, if there is one.
@@ -46,15 +54,35 @@ impl NodeFaults {
     /// Partitions the node from the metadata store, or ends the partition. During a partition, the node's calls fail,
     /// its watches deliver no changes, and its node lease expires.
     pub fn partition_metadata(&self, partitioned: bool) {
+        self.partitions_before_split.store(false, Ordering::SeqCst);
         self.partitioned.store(partitioned, Ordering::SeqCst);
     }
 
-    fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
-        if self.partitioned.load(Ordering::SeqCst) {
-            Err(MetadataError::Unavailable(PARTITIONED.to_owned()))
-        } else {
-            Ok(&self.metadata)
+    /// Begins that partition when the node tries to decide a split. The slots of the split then stay sealed.
+    pub fn partition_before_split(&self) {
+        self.partitions_before_split.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether the node is partitioned from the metadata store.
+    #[must_use]
+    pub fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Ordering::SeqCst)
+    }
+
+    /// Whether a transaction stores the first configuration of a group.
+    async fn adds_group(&self, ops: &[Op]) -> Result<bool, MetadataError> {
+        for op in ops {
+            if let Op::Put { key, .. } = op
+                && key.ends_with("/configuration")
+            {
+                return Ok(self.get(key).await?.is_none());
+            }
         }
+        Ok(false)
+    }
+
+    fn store(&self) -> Result<&EmbeddedMetadata, MetadataError> {
+        if self.is_partitioned() { Err(MetadataError::Unavailable(PARTITIONED.to_owned())) } else { Ok(&self.metadata) }
     }
 }
 
@@ -76,6 +104,9 @@ impl Metadata for NodeFaults {
     }
 
     async fn txn(&self, compare: Vec<Compare>, ops: Vec<Op>) -> Result<TxnOutcome, MetadataError> {
+        if self.partitions_before_split.load(Ordering::SeqCst) && self.adds_group(&ops).await? {
+            self.partition_metadata(true);
+        }
         let group = PartyTap::configured_group(&ops);
         let outcome = self.store()?.txn(compare, ops).await?;
         if let Some(tap) = &self.tap

@@ -7,12 +7,12 @@ use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic}
 use bytes::Bytes;
 use fulcrum_node::ReplicaView;
 use fulcrum_replication::Message;
-use fulcrum_replication::leaderless::{self, Outline, PortableValue, Purpose};
+use fulcrum_replication::leaderless::{self, Outline, Purpose, VisibleValue};
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{
-    Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, MoveOperation,
-    MoveRequest, MoveStep, Mutation, Operation, Payload, Query, RequestError, TransactionAnswer, TransactionOperation,
-    TransactionState, Verdict, Vote, WriteOp, WriteOutcome,
+    Answer, Answered, Command, Decision, Entry, Epoch, GroupConfiguration, KeyWrite, LogPosition, Mutation, Operation,
+    Payload, Query, RequestError, TransactionAnswer, TransactionOperation, TransactionState, Verdict, Vote, WriteOp,
+    WriteOutcome,
 };
 
 /// The keys of the lab's workload begin with this text.
@@ -120,7 +120,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),
-        Body::MoveProbe(_) => content(Kind::Move, "confirm"),
+        Body::Split(_) => Content { kind: Kind::Split, ..heartbeat() },
         _ => content(Kind::Other, ""),
     };
 
@@ -156,7 +156,7 @@ fn log_entries(kind: Kind, mut previous_epoch: Epoch, entries: &[Entry]) -> Cont
 fn command(command: Command) -> Content {
     let step = match command {
         Command::Write(requests) => return writes(requests.iter().flat_map(|request| &request.ops)),
-        Command::Move(step) => return slot_move(&step),
+        Command::Split(step) => return content(Kind::Split, if step.plan.is_some() { "seal" } else { "settle" }),
         Command::Upgrade(_) => return content(Kind::Other, "upgrade"),
         Command::Cut(_) => return content(Kind::Other, "backup cut"),
         Command::Transact { request, .. } => TransactionOperation::Transact(request),
@@ -183,7 +183,7 @@ fn outline(body: &Outline) -> Content {
     };
 
     // A body without keys counts as background traffic.
-    let values_suffix = |values: &[PortableValue]| match values {
+    let values_suffix = |values: &[VisibleValue]| match values {
         [] => String::new(),
         _ => format!(" = {}", list(values.iter().map(|value| truncated(&value.sibling.value)))),
     };
@@ -198,11 +198,11 @@ fn outline(body: &Outline) -> Content {
 }
 
 /// Returns the first values outside the workload, each with the id of its write (its dot).
-fn dotted_values(keys: &[(Bytes, Vec<PortableValue>)]) -> Vec<DottedValue> {
+fn dotted_values(keys: &[(Bytes, Vec<VisibleValue>)]) -> Vec<DottedValue> {
     let values = keys.iter().filter(|(key, _)| !is_workload(key)).flat_map(|(key, values)| {
         values.iter().map(move |value| {
-            let PortableValue { sibling, origin, .. } = value;
-            let dot = origin.unwrap_or_default();
+            let VisibleValue { sibling, dot } = value;
+            let dot = dot.unwrap_or_default();
             DottedValue {
                 key: truncated(key),
                 text: truncated(&sibling.value),
@@ -227,7 +227,6 @@ pub(super) fn request(operation: &Operation) -> Content {
         },
         Operation::Write(_) => writes(operation.write_ops()),
         Operation::Transaction(step) => Content { is_read: step.is_read(), ..transaction(step) },
-        Operation::Move(step) => slot_move(step),
         Operation::Outcome { .. } | Operation::Cut(_) => content(Kind::Other, ""),
     }
 }
@@ -250,23 +249,6 @@ fn transaction(step: &TransactionOperation) -> Content {
         Step::Validate { reads, .. } => with_keys(Kind::Read, reads.iter().map(|read| (&read.key, String::new()))),
         Step::Heartbeat(_) | Step::List { .. } => heartbeat(),
     }
-}
-
-fn slot_move(operation: &MoveOperation) -> Content {
-    let text = match &operation.request {
-        MoveRequest::Pull { .. } => "pull",
-        MoveRequest::Step(MoveStep::Begin { .. }) => "begin",
-        MoveRequest::Step(MoveStep::Open { .. }) => "open",
-        MoveRequest::Step(MoveStep::Confirm { .. }) => "confirm",
-        MoveRequest::Step(MoveStep::Import { .. }) => "import",
-        MoveRequest::Step(MoveStep::Seal { .. }) => "seal",
-        MoveRequest::Step(MoveStep::Unseal { .. }) => "unseal",
-        MoveRequest::Step(MoveStep::Adopt { .. }) => "adopt",
-        MoveRequest::Step(MoveStep::Release { .. }) => "release",
-        MoveRequest::Step(MoveStep::End { .. }) => "end",
-        MoveRequest::Step(MoveStep::Purge { .. }) => "purge",
-    };
-    content(Kind::Move, text)
 }
 
 /// Describes the response to a request.

@@ -97,8 +97,8 @@ pub enum Kind {
     Resolve,
     /// Tells the home group that all participants know the decision.
     Forget,
-    /// A step of a slot move.
-    Move,
+    /// A step of a split, or a replica's report on it.
+    Split,
     /// Asks the metadata store to change a group's configuration.
     CompareAndSwap,
     /// Answers a request.

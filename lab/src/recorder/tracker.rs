@@ -98,7 +98,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
             message.body,
             Body::NodeHeartbeat(_)
                 | Body::Leaderless(_)
-                | Body::MoveProbe(_)
+                | Body::Split(_)
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
                 | Body::DiskFull { .. }

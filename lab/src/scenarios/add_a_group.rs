@@ -1,4 +1,4 @@
-//! `add-a-group`: a new group takes its share of the keys, and no key moves between the old groups.
+//! `add-a-group`: a group splits, and no key of another group changes its owner.
 
 use super::stage::{Failure, Stage, Wait};
 use super::words::{self, span};
@@ -6,25 +6,20 @@ use super::{Chapter, Scenario};
 use crate::lab::spec;
 use crate::recorder::{Kind, Message};
 use fulcrum_client::{Keyspace, KeyspaceSpec};
-use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_types::{GroupId, Mode};
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     id: "add-a-group",
-    title: "Keys move to a new group",
+    title: "A group splits",
     chapter: Chapter::Basics,
     concept: "Consistent hashing",
-    text: "A key's hash selects one of 1,024 slots, and each slot belongs to a group. With consistent hashing, a new \
-           group takes only its share of the slots, and all other keys stay. With the hash modulo the number of \
-           groups, most keys would move. Slots move in batches: copy, seal, adopt, release.",
-    steps: &[
-        "Create a keyspace with 2 groups of 1 replica, and write 120 keys",
-        "Add a third group",
-        "Read every key again",
-    ],
-    expected: "About a third of the keys move, all to the new group. Every key keeps its value.",
+    text: "A key's hash selects one of 1,024 slots on a ring, and each slot belongs to a group. A split gives half of \
+           one group's slots to a new group, and all other keys stay. The new group begins on the same nodes, so no \
+           data is copied. With the hash modulo the number of groups, most keys would change their group.",
+    steps: &["Create a keyspace with 2 groups, and write 120 keys", "Split one of the groups", "Read every key again"],
+    expected: "About a quarter of the keys go from one group to the new one. Every key keeps its value.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -34,9 +29,11 @@ const KEYS: usize = 120;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
-    // Backups would only add their appends to the diagram.
-    stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(1), ..spec(Mode::Raft, 2) }).await?;
+    // A third replica would only repeat the messages of the second one.
+    stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(2), ..spec(Mode::Sync, 2) }).await?;
     stage.lab.settle().await?;
+    let created = layout(stage).await?;
+    stage.draw_ring(&created, &created);
 
     let parts = stage.lab.client().keyspace(KEYSPACE);
     let keys: Vec<String> = (0..KEYS).map(|number| format!("part-{number}")).collect();
@@ -47,63 +44,54 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let before: Vec<GroupId> = try_join_all(writes).await?.into_iter().map(|written| written.receipt.group).collect();
 
     stage.next_step();
-    let began = Instant::now();
-    let groups = stage.lab.client().admin().scale_keyspace(KEYSPACE, 3).await?.groups;
-    let [first, second, new] = groups[..] else {
-        return Err(Failure::not_shown(format!("{KEYSPACE} has {} groups instead of 3", groups.len())));
-    };
-    stage.draw(&[first, second, new]);
-    follow_scale(stage, new).await?;
-    let took = span(began.elapsed());
-    stage.open_diagram_at("a seal", |message: &Message| message.kind == Kind::Move && message.text == "seal").await?;
+    stage.linger().await;
+    let (parent, child) = split(stage, &created).await?;
 
     stage.next_step();
     let after = groups_of(&parts, &keys).await?;
-    for group in groups {
-        let had = before.iter().filter(|owner| **owner == group).count();
-        let has = after.iter().filter(|owner| **owner == group).count();
-        stage.note(format!("{group} had {had} keys and has {has}"));
+    let changes: Vec<_> = before.into_iter().zip(after).filter(|(old, new)| old != new).collect();
+    if let Some((old, new)) = changes.iter().find(|change| **change != (parent, child)) {
+        return Err(Failure::broken(format!("{parent} has split, but a key went from {old} to {new}")));
+    }
+    let result = format!("{} of {KEYS} keys went from {parent} to {child}", changes.len());
+    if !(KEYS / 8..KEYS * 3 / 8).contains(&changes.len()) {
+        return Err(Failure::not_shown(result));
     }
 
-    // The new group must have about a third of the keys, and no other key may have moved.
-    let moved = before.iter().zip(&after).filter(|(old, new)| old != new).count();
-    let at_new = after.iter().filter(|group| **group == new).count();
-    if moved != at_new || !(KEYS / 5..KEYS / 2).contains(&moved) {
-        return Err(Failure::not_shown(format!("{moved} of {KEYS} keys moved, {at_new} of them to {new}")));
-    }
-
-    let slots = keys.iter().map(|key| slot_of(key.as_bytes(), Partitioning::default()).0);
+    let slots = keys.iter().map(|key| created.slot_of(key.as_bytes()).0);
     let by_modulo = slots.filter(|slot| slot % 2 != slot % 3).count();
-
     Ok(format!(
-        "{moved} of {KEYS} keys moved in {took}, all to {new}, and every key kept its value. The hash modulo the \
-         number of groups would have moved {by_modulo}."
+        "{result}, and every key kept its value. The hash modulo the number of groups would have moved {by_modulo}."
     ))
 }
 
-/// Waits until the scale has ended. Marks in the diagram how the new group grows.
-async fn follow_scale(stage: &Stage<'_>, new: GroupId) -> Result<(), Failure> {
-    let condition = "progress of the scale";
-    let mut wait = Wait::new(condition);
-    let mut slots = 0;
+/// Returns the keyspace as the cluster map has it now.
+async fn layout(stage: &Stage<'_>) -> Result<fulcrum_cluster::Keyspace, Failure> {
+    let map = stage.lab.map().await?;
+    let found = map.keyspace_by_name(KEYSPACE).ok_or_else(|| Failure::not_shown(format!("{KEYSPACE} was dropped")))?;
+    Ok(fulcrum_cluster::Keyspace::clone(found))
+}
+
+/// Requests a third group, and draws the split. Returns the parent and the child.
+async fn split(stage: &Stage<'_>, created: &fulcrum_cluster::Keyspace) -> Result<(GroupId, GroupId), Failure> {
+    // The recording must begin before the child exists. The child gets the next id.
+    let mut groups: Vec<GroupId> = created.slots.sets().keys().copied().collect();
+    groups.extend(groups.last().map(|last| last.next()));
+    stage.draw(&groups);
+
+    let began = Instant::now();
+    stage.lab.client().admin().scale_keyspace(KEYSPACE, 3).await?;
+    let is_seal = |message: &Message| message.kind == Kind::Append && message.text == "seal";
+    stage.open_diagram_at("a seal", is_seal).await?;
+
+    let wait = Wait::new("a decision of the split");
     loop {
-        let has_ended = stage.lab.client().admin().show_keyspace(KEYSPACE).await?.scaling.is_none();
-        let map = stage.lab.map().await?;
-        let keyspace = map.keyspace_of(new).ok_or_else(|| Failure::not_shown(format!("{new} was removed")))?;
-        let owned = keyspace.slots.slots_of(new).count();
-
-        // Progress restarts the time limit.
-        if owned > slots {
-            for node in map.replicas(new).iter() {
-                stage.mark(*node, format!("{new} owns {owned} slots"));
-            }
-            wait = Wait::new(condition);
-            slots = owned;
-        }
-
-        if has_ended {
-            stage.note(format!("{new} has {slots} of 1,024 slots"));
-            return Ok(());
+        let current = layout(stage).await?;
+        if let Some((&child, &parent)) = current.scaling.parents.first_key_value() {
+            let slots = current.slots.set_of(child).len();
+            stage.note(format!("{child} has {slots} slots of {parent} after {}", span(began.elapsed())));
+            stage.draw_ring(created, &current);
+            return Ok((parent, child));
         }
         wait.pause().await?;
     }
@@ -117,7 +105,7 @@ async fn groups_of(parts: &Keyspace, keys: &[String]) -> Result<Vec<GroupId>, Fa
     }
     let reads = try_join_all(reads).await?;
     if let Some((key, got)) = keys.iter().zip(&reads).find(|(key, got)| words::value(got) != **key) {
-        return Err(Failure::broken(format!("after the scale, {key} has {}", words::value(got))));
+        return Err(Failure::broken(format!("after the split, {key} has {}", words::value(got))));
     }
     Ok(reads.iter().map(|got| got.receipt.group).collect())
 }

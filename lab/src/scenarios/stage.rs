@@ -10,6 +10,7 @@ use super::{Outcome, Report, Scenario, StepReport, Verdict};
 use crate::recorder::{Message, Party};
 use crate::{Lab, LabError, Zone, lock};
 use fulcrum_client::{Client, KeyspaceSpec};
+use fulcrum_cluster::Keyspace;
 use fulcrum_types::GroupId;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -153,6 +154,11 @@ impl Stage<'_> {
     /// Adds a diagram of these groups. The page opens the first diagram, and hides the keyspaces that have none.
     pub(super) fn draw(&self, groups: &[GroupId]) {
         self.lab.recorder().add_diagram(groups);
+    }
+
+    /// Makes the ring show the slots that have changed their group between two states of a keyspace.
+    pub(super) fn draw_ring(&self, before: &Keyspace, after: &Keyspace) {
+        *lock(&self.lab.inner.shown_split) = Some([before.clone(), after.clone()]);
     }
 
     /// Makes the page open the diagram at the present moment.

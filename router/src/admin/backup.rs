@@ -21,7 +21,7 @@
 //! A cut affects other keyspaces than the saved ones. The cut of a caller that cannot read all keyspaces is therefore
 //! *restricted*: routers make few such cuts per second, and replicas pin few of them.
 //!
-//! Slot moves continue during a cut. If the snapshots do not hold every slot exactly once, the router cuts again.
+//! Groups can split at any time. [`begin`] also pauses the children, and [`reader`] takes each slot from one snapshot.
 //!
 //! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 
@@ -51,7 +51,7 @@ use fulcrum_types::{
     RequestError, Right,
 };
 use futures::future::join_all;
-use reader::CutReader;
+use reader::{CutReader, slots_at_cut};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -343,7 +343,16 @@ impl BackupService {
         let found = cut.points.iter().find(|(participant, _)| participant.group == group);
         let (participant, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
 
+        let map = self.table.view().map.clone();
+        if request.cut.is_some_and(|wire| MapVersion(wire.map_version) > map.version()) {
+            return Err(no_backup_error("this router's cluster map is older than the backup"));
+        }
+        let keyspace =
+            map.keyspace(participant.keyspace).ok_or_else(|| to_status(RequestError::BackupCutExpired { group }))?;
+
         let reader = CutReader {
+            slots: slots_at_cut(keyspace, &cut, group),
+            keyspace: keyspace.clone(),
             groups: self.groups.clone(),
             table: self.table.clone(),
             participant: *participant,

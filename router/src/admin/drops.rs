@@ -133,13 +133,8 @@ impl KeyspaceDrops {
         }
     }
 
-    /// Whether a running backup has pinned a snapshot of the group.
-    pub(crate) async fn is_pinned(&self, group: Participant) -> Result<bool, DropError> {
-        Ok(matches!(self.ask(group, Operation::Cut(CutOperation::Probe)).await?, Answer::Cut(CutAnswer::Pinned)))
-    }
-
     /// Succeeds if all participants have resolved every transaction that the group committed.
-    pub(crate) async fn check_resolved(&self, group: Participant) -> Result<(), DropError> {
+    async fn check_resolved(&self, group: Participant) -> Result<(), DropError> {
         let list = TransactionOperation::List { limit: LISTED_MAX };
         let Answer::Transaction(TransactionAnswer::List(pending)) =
             self.ask(group, Operation::Transaction(list)).await?

@@ -157,15 +157,6 @@ impl LossLedger {
         certificates
     }
 
-    /// Whether an operator has yet to replay or dismiss a loss of the group.
-    pub(crate) async fn has_open(&self, group: GroupId) -> Result<bool, StoreError> {
-        if let Some((stored, _)) = self.store.known_losses().await?.get(&group) {
-            self.add(group, stored);
-        }
-        let certificates = assemble(Vec::new(), self.copies.lock().get(&group).into_iter());
-        Ok(certificates.iter().any(|certificate| certificate.acknowledged_lost > 0 && !certificate.closed))
-    }
-
     /// Sets the metrics of lost writes.
     pub(crate) fn measure(&self, map: &ClusterMap, metrics: &Metrics) {
         let mut sums: BTreeMap<(String, GroupId), LostWrites> = BTreeMap::new();
@@ -335,13 +326,17 @@ mod tests {
         assert_eq!(ledger.known_certificates(&older), []);
         ledger.follow(&map, Vec::new());
         assert_eq!(ledger.known_certificates(&map)[0].acknowledged_lost, 5);
-        assert_eq!(ledger.has_open(GROUP).await, Ok(true));
+        assert!(!ledger.known_certificates(&map)[0].closed);
     }
 
     #[tokio::test]
     async fn closing_a_loss_leaves_later_losses_open() {
         let (store, map) = cluster().await;
-        let is_open = async || LossLedger::new(store.clone()).has_open(GROUP).await.unwrap();
+        let is_open = async || {
+            let ledger = LossLedger::new(store.clone());
+            ledger.add(GROUP, &store.known_losses().await.unwrap()[&GROUP].0);
+            ledger.known_certificates(&map).iter().any(|loss| loss.acknowledged_lost > 0 && !loss.closed)
+        };
         reported(&store, &map, &[loss(1, 5)]).await;
         let ledger = LossLedger::new(store.clone());
         assert_eq!(ledger.close(GROUP, &[1, 2]).await, Ok(false));

@@ -89,25 +89,13 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::ScaleKeyspaceRequest>,
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = deadline_of(&request, self.default_deadline);
-        let wanted = request.get_ref();
-        self.audited(&request, Verb::ScaleKeyspace, Some(&wanted.name), self.scale(wanted, until)).await
-    }
+        let v1::ScaleKeyspaceRequest { name, groups } = request.get_ref();
 
-    async fn list_moves(
-        &self,
-        request: Request<v1::ListMovesRequest>,
-    ) -> Result<Response<v1::ListMovesResponse>, Status> {
-        let caller = visible::reader_of(&request)?;
-        let only = request.into_inner().keyspace;
-        if !only.is_empty() {
-            visible::require_read(&caller, &only)?;
-            self.keyspace(&only)?;
-        }
-
-        let wanted = |name: &str| caller.sees(name) && (only.is_empty() || only == name);
-        let _reserved_memory = reserve_reports().await?;
-        let scales = self.scales(wanted).await;
-        Ok(Response::new(v1::ListMovesResponse { scales }))
+        let work = async {
+            let begun = in_time(until, self.store.begin_scale(name, *groups)).await?.map_err(store_error)?;
+            self.changed_keyspace(&begun, name, until).await
+        };
+        self.audited(&request, Verb::ScaleKeyspace, Some(name), work).await
     }
 
     async fn list_keyspaces(
@@ -122,7 +110,7 @@ impl v1::admin_server::Admin for AdminService {
             .keyspaces()
             .values()
             .filter(|keyspace| caller.sees(&keyspace.name))
-            .map(|keyspace| map::keyspace_to_wire(keyspace, view.map.active_groups_of(keyspace.id)));
+            .map(|keyspace| map::keyspace_to_wire(keyspace, view.map.groups_of(keyspace.id)));
         Ok(Response::new(v1::ListKeyspacesResponse { keyspaces: keyspaces.collect() }))
     }
 
@@ -134,7 +122,7 @@ impl v1::admin_server::Admin for AdminService {
         }
 
         let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
-        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.active_groups_of(keyspace.id))))
+        Ok(Response::new(map::keyspace_to_wire(&keyspace, view.map.groups_of(keyspace.id))))
     }
 
     async fn drop_keyspace(

@@ -13,9 +13,10 @@ use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Pr
 use fulcrum_cluster::map::NodeSurvey;
 use fulcrum_cluster::placement::{ClusterState, Measurements, PlacementTimeouts, assess};
 use fulcrum_metadata::{PlacementView, StoreError};
-use fulcrum_server::routing::{IsolatedNodes, isolated_nodes};
+use fulcrum_server::routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use fulcrum_types::NodeId;
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -50,6 +51,15 @@ impl AdminService {
         let (isolated, answers) =
             tokio::join!(self.isolated_among(&live, time_limit), self.node_statuses(&view, &live, time_limit));
         Ok(NodeSurvey { isolated: isolated.into_keys().collect(), measured: measurements_in(&answers) })
+    }
+
+    /// Asks these nodes for their status, all at once.
+    async fn node_statuses(&self, view: &RoutingView, nodes: &BTreeSet<NodeId>, time_limit: Duration) -> NodeAnswers {
+        let asked = nodes.iter().copied().map(|node| async move {
+            let answer = tokio::time::timeout(time_limit, self.node_status(view, node)).await;
+            (node, answer.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
+        });
+        join_all(asked).await.into_iter().collect()
     }
 
     /// Returns the running routers and coordinators. Returns none if the metadata store does not answer.
@@ -121,6 +131,9 @@ impl AdminService {
         if let Some(rebuilds) = request.rebuilds {
             settings.rebuilds = rebuilds as usize;
         }
+        settings.split_min_bytes = request.split_min_bytes.unwrap_or(settings.split_min_bytes);
+        settings.split_max_bytes = request.split_max_bytes.unwrap_or(settings.split_max_bytes);
+        settings.split_load = request.split_load.unwrap_or(settings.split_load);
 
         if settings != before {
             self.store.set_placement_settings(&settings).await.map_err(store_error)?;
@@ -136,6 +149,9 @@ pub(crate) fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSet
         rebalance_interval_ms: millis(settings.rebalance_interval),
         failover_cooldown_ms: millis(settings.failover_cooldown),
         rebalance_after_ms: millis(settings.rebalance_after),
+        split_min_bytes: settings.split_min_bytes,
+        split_max_bytes: settings.split_max_bytes,
+        split_load: settings.split_load,
     }
 }
 
@@ -175,9 +191,18 @@ fn placement_to_wire(cluster_state: &ClusterState, acting: Option<u64>) -> Place
         replicas: count(left.replicas),
         primaries: count(left.primaries),
     });
+    let without_leader = acting.is_none().then(|| "no shard-node runs placement".to_owned());
+    let scales = assessment.scales.iter().map(|scale| placement::Scale {
+        keyspace: scale.keyspace.clone(),
+        groups: count(scale.groups),
+        target_groups: count(scale.target_groups),
+        waiting: scale.waiting.map(|obstacle| obstacle.to_string()).or_else(|| without_leader.clone()),
+    });
 
     Placement {
         acting,
+        scales: scales.collect(),
+        splitting: assessment.splitting.iter().map(|group| group.0).collect(),
         under_replicated: assessment.under_replicated.iter().map(|group| group.0).collect(),
         rebuilds: rebuilds.collect(),
         narrow: assessment.narrow.iter().map(|group| group.0).collect(),

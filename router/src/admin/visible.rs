@@ -40,6 +40,8 @@ pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1
     placement.under_replicated.retain(|group| is_visible(*group));
     placement.sharing_machine.retain(|group| is_visible(*group));
     placement.groups_without_room.retain(|group| is_visible(*group));
+    placement.splitting.retain(|group| is_visible(*group));
+    placement.scales.retain(|scale| caller.sees(&scale.keyspace));
     placement.narrow.retain(|group| is_visible(*group));
     placement.outside_primary_zone.retain(|group| is_visible(*group));
     placement.rebuilds.retain(|rebuild| is_visible(rebuild.group));

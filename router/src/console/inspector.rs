@@ -6,7 +6,6 @@
 
 use crate::admin::AdminService;
 use crate::admin::cluster_status::{NodeAnswers, status_response};
-use crate::admin::scaling::running_scales;
 use crate::kv::KvService;
 use crate::timers::CONSOLE_DEADLINE;
 use bytes::Bytes;
@@ -82,12 +81,6 @@ impl Inspector {
     #[must_use]
     pub fn merge(&self, view: &RoutingView, answers: &NodeAnswers) -> v1::StatusResponse {
         v1::StatusResponse { metadata_rollback: self.admin.store.rollback(), ..status_response(view, None, answers) }
-    }
-
-    /// Reports the scales in progress as `Admin.ListMoves` does.
-    #[must_use]
-    pub fn scales(&self, view: &RoutingView, answers: &NodeAnswers) -> Vec<v1::list_moves_response::Report> {
-        running_scales(view, answers, self.wall_ms())
     }
 
     /// Reads the state of placement from the metadata store. Returns `None` if the store does not answer within 2 s.

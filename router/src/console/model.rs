@@ -1,9 +1,9 @@
 //! The result of one poll. The serialized fields are the JSON that pages receive.
 //!
-//! Nodes, groups, scales and certificates are messages of the API, with the fields that the console computes.
+//! Nodes, groups and certificates are messages of the API, with the fields that the console computes.
 //! Fields that end with `_ms` and name a moment are milliseconds since the Unix epoch, on the router's clock.
 
-use fulcrum_api::wire::v1::{failover_report_response, list_moves_response, status_response};
+use fulcrum_api::wire::v1::{failover_report_response, status_response};
 use fulcrum_types::DataSize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -84,22 +84,14 @@ pub(crate) struct Keyspace {
     pub(crate) lost: u64,
     /// Whether the extent of a loss is still unknown.
     pub(crate) lost_unknown: bool,
-    /// The scale in progress.
-    pub(crate) scale: Option<Scale>,
-    /// Groups that a scale has left without slots. They appear nowhere else.
-    pub(crate) retired: Vec<u64>,
+    /// The number of groups that a scale in progress requests.
+    pub(crate) scale_target: Option<u32>,
+    /// The groups with a planned split.
+    pub(crate) splitting: Vec<u64>,
+    /// How long the polls have seen a scale or a planned split, but no new group.
+    pub(crate) split_wait_ms: u64,
     /// The slots with the most requests, if they receive far more than their share.
     pub(crate) hot_slots: Vec<HotSlot>,
-}
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Scale {
-    #[serde(flatten)]
-    pub(crate) report: list_moves_response::Report,
-    /// Why the current move makes no progress. Empty while it does.
-    pub(crate) waiting: String,
-    /// How long the polls have seen the move wait.
-    pub(crate) waiting_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -138,8 +138,7 @@ impl Poller {
         let certificates = self.history.certificates();
         let groups = self.cluster.groups(map, &status, time_ms);
         let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
-        let scales = inspector.scales(&view, &answers);
-        self.slots.add(&mut keyspaces, &status, &scales, time_ms);
+        self.slots.add(&mut keyspaces, &status, time_ms);
         let counters = Counters::read(&source.registry.gather(), &status.nodes);
         let in_doubt = self.in_doubt.last().and_then(Option::as_ref);
 

@@ -108,7 +108,7 @@ pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
     problems.extend(groups::under_replicated(view));
     problems.extend(groups::lagging(view));
     problems.extend(groups::repair_backlogs(view));
-    problems.extend(groups::stuck_moves(view));
+    problems.extend(groups::stuck_splits(view));
     problems.extend(processes::disk_shortage(view));
     problems.extend(processes::full_disks(view));
     problems.extend(requests::by_keyspace(view));

@@ -183,7 +183,7 @@ fn check_operation(table: &RoutingTable, request: &RoutedRequest, position: usiz
         Operation::Outcome { .. } => {
             check_with_options(table, request, claims, |options| check_write_level(options, claims))
         }
-        Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => Ok(()),
+        Operation::Transaction(_) | Operation::Cut(_) => Ok(()),
     }
 }
 

@@ -5,8 +5,8 @@
 //!
 //! | result of the group | next step | counted in the metrics |
 //! | --- | --- | --- |
-//! | the slot of a one-key request has moved | resend to the new owner, with the same idempotency key | later |
-//! | a slot of a request for several keys has moved | return `WrongGroup`; the caller splits | only the parts |
+//! | a child now owns the key of a one-key request | resend to the child, with the same idempotency key | later |
+//! | a child now owns some keys of a request | return `WrongGroup`; the caller splits | only the parts |
 //! | an error that may concern only one coalesced operation | return it; the caller splits | only the parts |
 //! | anything else | return it | now |
 
@@ -135,7 +135,7 @@ impl<D: RequestCallback> Requester<D> {
     /// Starts the request again, after [`RoutedRequest::follow_slot`] has addressed it to the new owner of its slot.
     fn resend(mut self, request: RoutedRequest, view: &RoutingView) {
         let group = request.group;
-        self.span.event(|| format!("the slot moved to {group}").into());
+        self.span.event(|| format!("a split gave the slot to {group}").into());
         let dispatch = self.permit.dispatch.clone();
         self.send(request, &dispatch, view, Instant::now());
     }

@@ -1,7 +1,7 @@
 //! Serves batches. The router splits a batch by group, sends the parts in parallel and returns the results in the
 //! requested order. If a group fails, only its own items fail.
 //!
-//! If slots move meanwhile, the router splits the affected part again. All parts have the same idempotency key, and
+//! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key, and
 //! groups recognise a retry slot by slot.
 
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
@@ -68,7 +68,7 @@ async fn run_parts(
         };
 
         // Split the part by the newest map. `WrongGroup` would tell the client that nothing was applied, so a part that
-        // may have been applied (`in_doubt`) is resent even if this map shows no move.
+        // may have been applied (`in_doubt`) is resent even if this map shows no child.
         let view = dispatch.table.view();
         let newest = view.map.keyspace(keyspace.id);
         let owners = by_group(newest.map_or(keyspace, Arc::as_ref), keys, &positions);
@@ -79,11 +79,7 @@ async fn run_parts(
         }
 
         for (owner, positions) in owners {
-            let mut request = RoutedRequest { in_doubt, ..create_request(owner, &positions) };
-            // Only the newest keyspace knows the mode of a new owner.
-            if let Some(newest) = newest {
-                request.keyspace = newest.clone();
-            }
+            let request = RoutedRequest { in_doubt, ..create_request(owner, &positions) };
             in_flight.push(send(request, positions));
         }
     }

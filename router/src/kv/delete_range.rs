@@ -4,7 +4,7 @@
 //!
 //! **Protocol.** The router scans a page of keys and deletes them in one batch. Each delete has the version of its row
 //! as its condition, or the causal context of its row in a `leaderless` keyspace. The batch has an idempotency key, so
-//! a retry after a failover or a slot move returns the first outcomes. The resume token is that of the scan.
+//! a retry after a failover or a split returns the first outcomes. The resume token is that of the scan.
 //!
 //! If a part of a batch fails, the router reports the other deletes with the token of the previous page, and then the
 //! error. A resumed call reads that page again, and no longer finds the deleted keys.

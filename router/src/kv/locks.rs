@@ -185,7 +185,7 @@ impl Waiter {
             is_alone = false;
             match result {
                 Ok(None) => {}
-                // The lock's slot has moved. The next check goes to its new owner.
+                // The lock's group has split. The next check goes to the child.
                 Err(RequestError::WrongGroup { .. })
                     if self.service.dispatch.table.view().map.version() > map_version => {}
                 result => return result,
@@ -275,7 +275,7 @@ impl Waiter {
             };
 
             match reply.and_then(into_answer).map(|answered| answered.answer) {
-                Ok(Answer::Changes { changes, reached, ownership: None, .. }) if changes.is_empty() => cursor = reached,
+                Ok(Answer::Changes { changes, reached, split: None, .. }) if changes.is_empty() => cursor = reached,
                 Ok(_) => break,
                 // The next read reports an error that lasts.
                 Err(_) => {

@@ -6,7 +6,7 @@
 //!
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
-//! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
+//! Each read names the slots that its group owns in one version of the cluster map. If the group has split, the read
 //! fails, and the scan continues with the new map.
 //!
 //! A *boundary* separates the keys that the scan has covered from the rest of its range.
@@ -237,7 +237,7 @@ impl Scan {
             responses.push(async move { (read, dispatch.ask(request, trace).await) });
         }
 
-        // If the slots of a read have moved, the next round repeats it with the new map.
+        // If the group of a read has split, the next round repeats it with the new map.
         while let Some((read, response)) = responses.next().await {
             let Answered { answer, receipt } = match response {
                 Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,

@@ -15,8 +15,8 @@
 //! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
 //! later message contains the new position of one group.
 //!
-//! **Slot moves.** The changes of a key stay in order when its slot moves to another group. `WatchFrontier` decides
-//! when the watch switches groups. The router then sends the whole token again.
+//! **Splits.** A watch follows a child only after it has passed the split in the parent's log, so the changes of each
+//! key stay in order. The router then sends the whole token again.
 
 mod current;
 mod fan_out;
@@ -87,7 +87,7 @@ pub(crate) async fn open(
         return Err(RequestError::Invalid { reason: "set either `from` or `include_current`, but not both".into() });
     }
     if let Some(token) = &from {
-        service.catch_up(token.map_version, until).await?;
+        start::await_groups(service, token, until).await?;
     }
 
     let keyspace = keyspace_with_log(service, &request.keyspace)?;
@@ -101,28 +101,25 @@ pub(crate) async fn open(
 
     // Find the position at which the watch starts in each group.
     let mut opening = None;
-    let (keyspace, mut token) = match from {
-        Some(token) => {
-            let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
-            (keyspace, token)
-        }
+    let mut token = match from {
+        Some(token) => start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?,
         None => {
             let new = start::NewWatch {
                 service,
-                name: &request.keyspace,
+                keyspace: &keyspace,
                 selection: &selection,
                 include_current: request.include_current,
                 trace,
             };
             let token = async {
                 opening = service.watches.openings.begin(keyspace.id, group_count / GROUPS_PER_PERMIT).await;
-                Box::pin(new.token(keyspace.id, group_count)).await
+                Box::pin(new.token(group_count)).await
             };
             tokio::time::timeout(WATCH_GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
         }
     };
     // The token of a watch within one partition key names its slot, so that the watch follows only that slot.
-    token.slot = if token.groups.len() == 1 { keyspace.slot_of_range(&selection.range()) } else { None };
+    token.slot = keyspace.slot_of_range(&selection.range());
 
     let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
     let watch = Watch {

@@ -1,13 +1,16 @@
 //! The parts of a node that its replicas share: the store, the outputs, the cluster map, and the limits on memory and
 //! work. The node lends them to one replica at a time.
 
+mod forks;
 mod requests;
 mod settings;
 
+pub(crate) use forks::ForkId;
 pub use settings::{NodeSettings, ScrubSettings};
 
 use crate::event::{Observation, Output, RequestId};
 use crate::log::{LogLoad, NodeIo};
+use forks::Forks;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::Body;
@@ -20,7 +23,6 @@ use fulcrum_types::{
 use requests::{PendingCalls, Requests};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
@@ -32,8 +34,6 @@ const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 const WORK_PER_ITERATION: usize = 32_768;
 /// Each replica may do this much work in every iteration, so that other groups cannot starve it.
 const WORK_RESERVED: usize = 64;
-/// Clients count as writing for this long after a write.
-const WRITING_FOR: Duration = Duration::from_secs(2);
 /// The journal may lag by the spare disk space divided by this number, so that the admitted writes fit.
 const STAGED_SPACE_DIVISOR: u64 = 4;
 /// It may always lag by this many bytes.
@@ -58,8 +58,7 @@ pub(crate) struct NodeContext {
     pub(crate) requests: Requests,
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
-    /// When the node last completed a write of a client.
-    pub(crate) last_write: Option<Mono>,
+    pub(crate) forks: Forks,
     /// Number of internal ids issued so far.
     internal_ids: u64,
     /// The memory for large results of reads.
@@ -91,7 +90,7 @@ impl NodeContext {
             map: None,
             requests: Default::default(),
             calls: Default::default(),
-            last_write: None,
+            forks: Forks::default(),
             internal_ids: 0,
             work: 0,
             full_peers: BTreeMap::new(),
@@ -179,17 +178,6 @@ impl NodeContext {
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
     pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
         done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
-    }
-
-    /// Whether the disk keeps up well enough for a page of a slot move.
-    ///
-    /// Without recent client writes, a move may stage half of the limit, so that new writes find room. With them, it
-    /// may exceed the limit by half. Otherwise clients that keep the journal at its limit would starve the move.
-    pub(crate) fn may_import(&self, group: GroupId, now: Mono) -> bool {
-        let max = self.settings.staged_bytes_max;
-        let has_writes = self.last_write.is_some_and(|last| now.since(last) <= WRITING_FOR);
-        let limit = if has_writes { max + max / 2 } else { max / 2 };
-        self.full_node(group).is_none() && self.io.store.pending_bytes() <= limit
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {

@@ -173,6 +173,15 @@ pub enum Output {
         /// The node to check.
         node: NodeId,
     },
+    /// Decide or abort a split in the cluster map. The node repeats the request until an [`Event::Map`] lacks the plan.
+    EndSplit {
+        /// The group that splits.
+        parent: GroupId,
+        /// The new group.
+        child: GroupId,
+        /// The first configuration of the child, or `None` to abort the split.
+        configuration: Option<GroupConfiguration>,
+    },
     /// Record this node's disk version in the metadata store. The version is already durable on the disk.
     RecordDiskVersion {
         /// The version.
@@ -200,7 +209,7 @@ pub struct FailoverPhases {
     pub catch_up: Duration,
     /// Time from the end of `catch_up` until the new primary acknowledges its first client write.
     pub first_acknowledgement: Duration,
-    /// Whether the old primary asked this replica to take over. Nothing has failed then.
+    /// Whether the old primary or a split asked this replica to lead. Nothing has failed then.
     pub is_planned: bool,
 }
 
@@ -365,6 +374,22 @@ pub enum Observation {
     ReplicaRemoved {
         /// The group.
         group: GroupId,
+    },
+    /// The cluster map decided a split that this node has led.
+    SplitDecided {
+        /// The group that has split.
+        group: GroupId,
+        /// The new group.
+        child: GroupId,
+        /// Time from the first attempt to seal the child's slots.
+        took: Duration,
+    },
+    /// This node gave up a split, and asks the cluster map to abort it.
+    SplitAbandoned {
+        /// The group that should have split.
+        group: GroupId,
+        /// The reason.
+        reason: String,
     },
     /// A request finished waiting for a lock.
     LockWaited {

@@ -26,6 +26,10 @@ pub struct GroupStatus {
     pub core: Status,
     /// How much data the replica holds, as of the last entry applied.
     pub size: DataSize,
+    /// The part of `size` in the largest slot.
+    pub largest_slot: DataSize,
+    /// Whether the replica's tables still hold keys that a split has given to another group.
+    pub has_foreign_keys: bool,
     /// The requests that the replica has served recently.
     pub traffic: Traffic,
     /// The group's transactions.
@@ -63,5 +67,5 @@ pub struct ReplicaView {
     /// The writes that a leaderless replica has seen without a gap.
     pub clock: VersionVector,
     /// The values that a leaderless replica has for the requested keys.
-    pub values: Vec<(Bytes, Vec<leaderless::PortableValue>)>,
+    pub values: Vec<(Bytes, Vec<leaderless::VisibleValue>)>,
 }

@@ -30,12 +30,12 @@ mod intent_reads;
 mod lock_queue;
 mod lock_turns;
 mod lock_waits;
-mod moves;
 mod pending_reads;
 mod read_table;
 mod reads;
 mod replica;
 mod scrub;
+mod splits;
 pub mod state_machine;
 mod status;
 mod transaction_reads;
@@ -76,8 +76,9 @@ use write_table::{Acknowledgement, Writes};
 pub(crate) struct KeyValueService {
     replica: LocalReplica,
 
-    /// The earliest time of the next [`KeyValueService::repair_slots`].
-    next_repair: Mono,
+    /// The earliest times at which the primary proposes the steps of a split again.
+    next_seal: Mono,
+    next_settle: Mono,
     /// The earliest time at which the primary proposes an upgrade again.
     next_upgrade: Mono,
     /// The work of the entries that were applied in this iteration of the event loop.
@@ -125,7 +126,8 @@ impl KeyValueService {
         Self {
             transactions: TransactionTasks::new(log.id()),
             replica: LocalReplica::new(keyspace, log, machine),
-            next_repair: Mono::default(),
+            next_seal: Mono::default(),
+            next_settle: Mono::default(),
             next_upgrade: Mono::default(),
             apply_work: 0,
             apply_fetch: None,
@@ -145,6 +147,13 @@ impl KeyValueService {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
         self.scrub.postpone(node, now.mono);
         self.watches.resume(&mut self.replica.log, node, now.mono);
+        if self.replica.predates_group() {
+            self.replica.log.mark_late_fork();
+        }
+        if self.replica.machine.ownership().is_fork() {
+            // Watches of the parent will continue in this log.
+            self.watches.count_as_watched(&mut self.replica.log, node, now.mono);
+        }
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
@@ -174,7 +183,7 @@ impl KeyValueService {
     /// Runs the tasks that can propose commands.
     fn run_background_tasks(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         self.tick_transactions(node, now);
-        self.repair_slots(node, now.mono);
+        self.settle(node, now.mono);
         self.tick_upgrade(node, now.mono);
         // On a node with many groups, turns are so far apart that they would look like jumps, and prolong leases.
         if self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {

@@ -8,13 +8,13 @@
 //! message to each peer. The core itself holds back acknowledgements until the service reports that write as durable.
 //!
 //! `admission` checks requests, and `responses` adds receipts. `membership` follows the group's configuration in the
-//! metadata store. `moves` takes part in slot moves.
+//! metadata store. `splits` seals, forks and gives up slots.
 
 mod admission;
 mod membership;
-mod moves;
 mod records;
 mod responses;
+mod splits;
 mod status;
 
 use crate::context::NodeContext;
@@ -25,15 +25,15 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::Message;
 use fulcrum_replication::leaderless::{self, Core, Counts, DiskRoom, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
-use fulcrum_types::{ConfigVersion, DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
+use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
 use membership::Membership;
-use moves::Moves;
 use records::Records;
 use responses::EvaluatedRead;
+use splits::Splits;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(crate) struct LeaderlessService {
     keyspace: Arc<Keyspace>,
     /// The slots that `keyspace` assigns to this group.
     mapped_slots: SlotSet,
-    /// The mapped slots, without those that a slot move has sealed in order to hand them over.
+    /// The mapped slots, without those that a split has sealed.
     served_slots: SlotSet,
 
     core: Core,
@@ -57,7 +57,7 @@ pub(crate) struct LeaderlessService {
     pub(crate) storage: GroupStore,
     records: Records,
     membership: Membership,
-    moves: Moves,
+    splits: Splits,
 
     /// The requests that the core has not answered yet.
     requests: HashMap<RequestId, PendingRequest, RandomState>,
@@ -103,22 +103,27 @@ impl LeaderlessService {
         let storage = opened.storage;
         let id = storage.group();
         let options = options(node, id, &keyspace, is_disk_unchecked);
+        let is_late_fork = opened.hard_state.as_ref().is_some_and(|state| state.data == DataId::ZERO);
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
+        let splits = Splits::open(&node.io.store, &storage)?;
         let mut records = Records::new(id, storage.generation(), node.cache_share);
-        let core =
+        let mut core =
             records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
+        if is_late_fork {
+            core.forget_membership(now.mono);
+        }
 
         let mut service = Self {
             id,
             mapped_slots: keyspace.slots.set_of(id),
-            served_slots: keyspace.served_slots(id),
+            served_slots: SlotSet::default(),
             keyspace,
             core,
             options,
             storage,
             records,
             membership,
-            moves: Moves::default(),
+            splits,
             requests: HashMap::default(),
             large_gets: LargeRequests::default(),
             large_writes: LargeRequests::default(),
@@ -136,8 +141,8 @@ impl LeaderlessService {
             is_stopping: false,
         };
 
-        // Restore the state of slot moves and the membership. The flush writes what the start has changed.
-        service.load_oldest_map(node)?;
+        // Restore the slots and the membership. The flush writes what the start has changed.
+        service.follow_map(node);
         service.resume_membership(node, now)?;
         service.run_periodic_checks(node, now)?;
         service.flush(node, now)?;
@@ -156,7 +161,6 @@ impl LeaderlessService {
             self.core.share_thread(tick.replicas);
             self.step(node, now, Input::Tick)?;
         }
-        self.clean_up_ended_move(node)?;
         self.flush(node, now)
     }
 
@@ -188,18 +192,9 @@ impl LeaderlessService {
         // so the service drops messages. Repair fetches the writes later.
         let is_disk_behind = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
 
-        // A slot move can require a newer cluster map than the sender has.
-        self.raise_oldest_map_if_joining(node);
-        if !self.accepts_sender(node, from, &message.header) {
-            return Ok(());
-        }
-
         match message.body {
-            Body::MoveProbe(probe) => {
-                self.receive_probe(from, probe);
-                Ok(())
-            }
             Body::Leaderless(bytes) if !is_disk_behind => {
+                self.learn_seal(node, &message.header);
                 let message = leaderless::Message(bytes);
                 self.step(node, now, Input::Message { from, message })
             }
@@ -234,7 +229,6 @@ impl LeaderlessService {
 
     /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
-        self.send_probe_reply(node, done);
         self.send_proposal(node, done);
 
         // The last durable write stands for all earlier ones.
@@ -248,9 +242,7 @@ impl LeaderlessService {
 
     /// Ends an iteration of the event loop. Returns whether the loop must iterate again even without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
-        // A slot move must see the writes of this iteration, and can add writes of its own.
-        self.flush(node, now)?;
-        self.continue_moves(node, now)?;
+        self.follow_map(node);
         self.flush(node, now)?;
         self.release(node, now.mono);
         Ok(false)
@@ -301,11 +293,9 @@ impl LeaderlessService {
         Ok(())
     }
 
-    /// Sends a message to a peer. The header names this replica's data and the version of its cluster map.
+    /// Sends a message to a peer. The header names the group's last seal.
     fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
-        // A leaderless group uses the header's version for that of the cluster map. See `moves/barrier.rs`.
-        let header =
-            Header { version: ConfigVersion(node.map_version().0), data: self.membership.data(), ..Header::default() };
+        let header = self.splits.header();
         node.emit(Output::Send { to, group: self.id, message: Message { header, body } });
     }
 
@@ -330,7 +320,6 @@ impl LeaderlessService {
 
     /// Fails all reads with `error`, because this replica is stopping. Writes get an unknown outcome.
     pub(crate) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
-        self.fail_waiting_step(node, error.clone());
         for EvaluatedRead { id, .. } in self.evaluated_reads.drain(..) {
             node.reply(id, Err(error.clone()));
         }
@@ -351,13 +340,8 @@ impl LeaderlessService {
     /// Applies changed options and slots of the keyspace. The core gets new options with the next tick.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.mapped_slots = keyspace.slots.set_of(self.id);
-        let served = keyspace.served_slots(self.id);
-        if !self.served_slots.is_subset(&served) {
-            // The replica may confirm the seal at once, and must not apply a write of a sealed slot afterwards.
-            self.core.cancel_attempts();
-        }
-        self.served_slots = served;
         self.keyspace = keyspace;
+        self.note_new_map();
         self.next_check = Mono::default();
     }
 
@@ -380,6 +364,7 @@ impl LeaderlessService {
 /// Returns the options of a replica's core.
 fn options(node: &NodeContext, group: GroupId, keyspace: &Keyspace, is_disk_unchecked: bool) -> Options {
     let mut options = node.settings.leaderless_options(group, keyspace);
+    options.root = splits::root_of(keyspace, group);
     options.wait_after_restart |= is_disk_unchecked;
     options.page_bytes = options.page_bytes.min(node.io.page_bytes(node.io.replicas));
     options

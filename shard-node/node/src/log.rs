@@ -87,6 +87,8 @@ pub(crate) struct LogStart {
     pub(crate) boot: BootId,
     /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule "data id").
     pub(crate) data: DataId,
+    /// See [`RestoredState::is_new_fork`].
+    pub(crate) is_new_fork: bool,
     /// The disk is an older copy of this node's disk.
     pub(crate) reverted: bool,
     /// The node could not compare its disk version with the metadata store yet.
@@ -114,6 +116,8 @@ pub(crate) struct ReplicatedLog {
     /// The highest index that the core has reported as committed.
     commit: Index,
     state_health: StateHealth,
+    /// The history is still that of a late fork. Only the ancestor's replica can tell whether a part of it was lost.
+    is_late_fork: bool,
 
     /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
     /// older copy.
@@ -150,9 +154,15 @@ impl ReplicatedLog {
         let unapplied: VecDeque<Entry> = log.iter().filter(is_unapplied).cloned().collect();
         let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |state| state.reverted_from);
 
+        let mut failover = Failover::new(now.mono);
+        if start.is_new_fork {
+            failover.note_split(base.position.epoch.next());
+        }
+
         let core = make_core(RestoredState {
             boot: start.boot,
             data: start.data,
+            is_new_fork: start.is_new_fork,
             reverted: start.reverted,
             unchecked: start.unchecked,
             dropped_tail: start.dropped_tail,
@@ -175,11 +185,12 @@ impl ReplicatedLog {
             unapplied,
             commit: start.applied,
             state_health: StateHealth::Intact,
+            is_late_fork: false,
             reverted_from,
             fsync: start.fsync,
             pending: PendingWrites::default(),
             delayed_progress: None,
-            failover: Failover::new(now.mono),
+            failover,
             contacts: VoterContacts::new(start.grace),
             has_heard_serving_primary: false,
             inputs: VecDeque::new(),
@@ -189,6 +200,11 @@ impl ReplicatedLog {
 
     pub(crate) fn id(&self) -> GroupId {
         self.id
+    }
+
+    /// Notes that the applied state is that of an ancestor.
+    pub(crate) fn mark_late_fork(&mut self) {
+        self.is_late_fork = self.unapplied.is_empty();
     }
 
     /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.

@@ -25,6 +25,7 @@ mod disk_version;
 mod full_disk;
 mod hosted;
 mod hosting;
+mod late_forks;
 mod leaving;
 mod parked;
 mod quiescence;
@@ -32,6 +33,7 @@ mod readiness;
 mod restart;
 mod scrub;
 mod snapshot_admission;
+mod splits;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -89,6 +91,9 @@ pub struct Node {
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
     scrubs: scrub::ScrubSchedule,
+    /// The planned splits, by parent.
+    splits: BTreeMap<GroupId, splits::RunningSplit>,
+    late_forks: late_forks::LateForks,
 
     // What the node needs to open a replica.
     cores: Cores,
@@ -148,6 +153,8 @@ impl Node {
             verifications: Default::default(),
             parked: Default::default(),
             scrubs: Default::default(),
+            splits: BTreeMap::new(),
+            late_forks: Default::default(),
             cores,
             entropy: Box::new(entropy),
             clean: boot.clean,
@@ -180,6 +187,7 @@ impl Node {
             Event::DiskVersionUnknown => self.disk_version.mark_unchecked(),
             Event::Map(map) => self.adopt_map(now, map),
             Event::Configuration { group, configuration } => {
+                self.note_store_response(now.mono, group);
                 self.control(now, group, Input::Configuration { configuration });
             }
             Event::CasOutcome { group, attempt, outcome } => {
@@ -222,6 +230,7 @@ impl Node {
         self.context.work = 0;
         if self.fatal.is_none() {
             self.unpark(now);
+            self.continue_splits(now);
             self.for_each_active(now, |replica, node| {
                 has_work |= replica.end_iteration(node, now)?;
                 Ok(())
@@ -277,6 +286,7 @@ impl Node {
 
         // The tasks of the node itself.
         self.dismiss_retained();
+        self.tick_late_forks(now);
         self.tick_damage(now);
         self.full_disk.tick(&mut self.context, now.mono);
         self.tick_snapshots(now);
@@ -306,8 +316,16 @@ impl Node {
             Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
+            Body::Split(report) if report.is_empty() => {
+                return self.late_forks.note_announcement(now.mono, from, group);
+            }
+            Body::Split(report) => return self.note_split_report(now.mono, from, group, &report),
+            Body::Leaderless(_) if !self.replicas.contains_key(&group) => {
+                return self.keep_for_fork(from, group, message);
+            }
             Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull { is_exhausted } => return self.note_full_peer(now.mono, from, is_exhausted),
+            _ if self.context.forks.has_begun(group) => return self.hold_early_message(from, group, message),
             _ => {}
         }
 
@@ -353,11 +371,13 @@ impl Node {
         Ok(())
     }
 
-    /// Passes the result of a call to the replica that made it, unless the node made it for a damaged replica.
+    /// Passes the result of a call to the replica that made it, unless the node made it as a probe.
     fn on_call_result(&mut self, now: Now, call: CallId, result: Result<Answered, RequestError>) {
         let Some(group) = self.context.calls.close(call) else { return };
         if self.is_quorum_probe(group, call) {
             self.on_quorum_probe(now, group, &result);
+        } else if self.late_forks.contains(group) && result.is_ok() {
+            self.delete_spare(group);
         } else {
             self.with_active(now, group, |replica, node| replica.answered(node, now, call, result));
         }
@@ -396,6 +416,7 @@ impl Node {
             return self.stop_node(error.to_string());
         }
         self.context.io.store.persisted(done.id);
+        self.context.forks.batch_done(done.id);
         self.disk_version.batch_done(&mut self.context, done.id);
         self.for_each_active(now, |replica, node| replica.batch_done(node, now, done.id));
     }

@@ -91,3 +91,15 @@ pub(crate) const FULL_FOR: Duration = Duration::from_secs(1);
 
 const _: () = assert!(3 * ms(ANNOUNCE_DAMAGE_EVERY) < ms(REPORT_LIFETIME), "a report must survive two lost messages");
 const _: () = assert!(3 * ms(ANNOUNCE_FULL_EVERY) < ms(FULL_FOR), "a report must survive two lost messages");
+
+/// A replica reports its stage of a split at this interval.
+pub(crate) const REPORT_SPLIT_EVERY: Duration = Duration::from_millis(20);
+/// A replica without such a report for this long counts as silent.
+pub(crate) const SPLIT_REPORT_FOR: Duration = Duration::from_millis(500);
+/// A replica repeats a split's request to the metadata store after this time.
+pub(crate) const SPLIT_RETRY_AFTER: Duration = Duration::from_millis(500);
+/// A replica abandons a split if its group is not ready within this time. The plan is the last proof that the
+/// metadata store accepts writes, and only such a write ends a seal.
+pub(crate) const PREPARE_SPLIT_WITHIN: Duration = Duration::from_secs(5);
+/// A replica abandons a split that is not decided this long after the seal.
+pub(crate) const SEAL_FOR: Duration = Duration::from_secs(3);

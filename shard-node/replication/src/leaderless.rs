@@ -13,7 +13,7 @@
 //!
 //! - `contract` - inputs, effects, options and status.
 //! - `object`, `counter`, `context` and `clock` - the data, and how it merges.
-//! - `core` - the step function, and the procedures that involve several parts: repair, full copies and retirement.
+//! - `core` - the step function, and the procedures that involve several parts: repair, copies, retirement, splits.
 //! - `replica` - what all parts share. It consists of `state`, `actor`, `peers`, `dot_index` and `transfer`.
 //! - `attempts`, `apply`, `mutation` and `writes` - the path of a write.
 //! - `reads` and `read_repair` - the path of a read.
@@ -55,6 +55,7 @@ mod reads;
 mod records;
 mod replica;
 mod scrub;
+mod slot_totals;
 mod state;
 mod step;
 mod takeover;
@@ -63,11 +64,10 @@ mod timeline;
 mod transfer;
 mod writes;
 
-pub use self::core::{Core, StoredBytes};
+pub use self::core::{Core, PeerTimes, StoredBytes};
 pub use clock::Clock;
 pub use context::context_entries;
 pub use contract::*;
-pub use marks::Request;
 pub use memory::MemoryStore;
-pub use object::{Object, PortableValue};
+pub use object::{Object, VisibleValue};
 pub use outline::{Outline, Purpose};

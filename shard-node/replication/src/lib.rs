@@ -9,11 +9,10 @@
 //! that no replica acknowledges an entry before it is on disk.
 //!
 //! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. [`leaderless`] implements the mode of that name.
-//! It has no log, and therefore its own contract. [`slot_move`] moves slots between groups.
+//! It has no log, and therefore its own contract.
 
 pub mod contract;
 pub mod leaderless;
 pub mod ordered;
-pub mod slot_move;
 
 pub use contract::*;

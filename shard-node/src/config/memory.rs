@@ -36,8 +36,6 @@ pub(crate) struct MemoryShares {
     /// Limit for large requests that are not answered yet. Their log entries, journal batches and messages to peers
     /// need several times as much, on top of the setting.
     pub(crate) large_requests: usize,
-    /// Limit for the pages that a slot move has in flight. Several moves run at once, and each holds several copies.
-    pub(crate) move_burst_bytes: u32,
     /// HTTP/2 window of a stream. One stream carries at most one window per round trip. The window of each waiting
     /// client counts towards `direct_calls`, so a small node has a small window.
     pub(crate) window_bytes: u32,
@@ -67,7 +65,6 @@ impl MemoryShares {
             },
             direct_calls: memory.max(REQUEST_MEMORY_MIN).min(ByteSize(512 * MIB)),
             large_requests: bytes((memory.0 / 16).clamp(8 * MIB, 32 * MIB)),
-            move_burst_bytes: u32::try_from(memory.0 / 64).unwrap_or(u32::MAX),
             window_bytes: (memory.0 / 128).clamp(MIB, 4 * MIB) as u32,
         }
     }

@@ -15,13 +15,13 @@ mod exclusions;
 
 use super::with_deadline;
 use crate::telemetry::metrics::PlacementMetrics;
-use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE, SURVEY_INTERVAL_MAX};
+use crate::timers::{CONNECTION_CHECKS_PER_LEASE, STORE_DEADLINE};
 use exclusions::{Addresses, Exclusions};
 use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_api::wire::placement::measurements;
-use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, assess};
+use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, assess};
 use fulcrum_metadata::{ClusterStore, StoreError};
-use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement};
+use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement, SplitEnd};
 use fulcrum_os::Clock;
 use fulcrum_server::routing::{Backends, RoutingTable, isolated_nodes};
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
@@ -34,13 +34,13 @@ use tokio::sync::watch;
 /// Placement checks the cluster this many times per node lease, and at least once per [`CHECK_INTERVAL_MAX`].
 const CHECKS_PER_LEASE: u32 = 10;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The longest interval between two checks while splits are in progress.
+const SPLIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
 /// node has been without a lease.
 const MISSED_CHECKS_MAX: u32 = 5;
-/// Number of times that the service asks the nodes for their status within `rebalance_after`.
-const SURVEYS_PER_PERIOD: u32 = 6;
 /// Timeout for a node to report its status.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -85,10 +85,11 @@ impl Placer {
         // Placement forgets its measurements of absent nodes if its checks are further apart than `gap_max`.
         let interval = (self.lease_duration / CHECKS_PER_LEASE).min(CHECK_INTERVAL_MAX);
         let gap_max = (interval + STORE_DEADLINE) * MISSED_CHECKS_MAX;
-        let mut active = None;
+        let mut active: Option<ActivePlacement> = None;
         let mut candidacy = Candidacy::default();
         loop {
-            tokio::time::sleep(interval).await;
+            let is_splitting = active.as_ref().is_some_and(|active| active.core.is_splitting());
+            tokio::time::sleep(if is_splitting { interval.min(SPLIT_CHECK_INTERVAL) } else { interval }).await;
             let Some(store) = self.store.borrow().clone() else { continue };
 
             // A node that becomes active starts with a new core, because an old one has missed the changes in between.
@@ -179,12 +180,7 @@ impl Placer {
     /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.
     async fn refresh_survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
         let now = self.clock.now().mono;
-        let settings = &cluster_state.settings;
-        let mut interval = SURVEY_INTERVAL_MAX;
-        if settings.relocates() {
-            interval = interval.min(settings.rebalance_after / SURVEYS_PER_PERIOD);
-        }
-
+        let interval = cluster_state.settings.survey_interval();
         let is_due = survey.asked_at.is_none_or(|asked_at| now.since(asked_at) >= interval);
         if is_due {
             survey.asked_at = Some(now);
@@ -251,6 +247,28 @@ impl Placer {
                     }
                 }
             }
+
+            Effect::PlanSplits(proposals) => self.plan_splits(store, leader, &proposals).await,
+            Effect::AbortSplit { parent, child } => {
+                tracing::warn!(group = %parent, %child, "aborting a split that its replicas have not ended");
+                let known = self.table.view().map.clone();
+                let abort = [SplitEnd { parent, child, configuration: None }];
+                if let Err(error) = with_deadline(store.end_splits(&known, &abort)).await {
+                    tracing::warn!(group = %parent, %error, "cannot abort a split; the next check retries");
+                }
+            }
+        }
+    }
+
+    async fn plan_splits(&self, store: &ClusterStore, leader: Leader, proposals: &[SplitProposal]) {
+        match with_deadline(store.plan_splits(leader, proposals)).await {
+            Ok(planned) => {
+                for split in planned {
+                    tracing::info!(group = %split.parent, reason = ?split.reason, "planned a split");
+                    self.metrics.count_change("split");
+                }
+            }
+            Err(error) => tracing::warn!(%error, "cannot plan splits; a later check retries"),
         }
     }
 

@@ -12,6 +12,7 @@ use crate::telemetry::traces::Traces;
 use crate::transport::Transport;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::SplitEnd;
 use fulcrum_node::event::{CallId, Event, Observation, Output, RequestId};
 use fulcrum_server::fair_queue::{Ticket, answer_cost};
 use fulcrum_server::routing::GroupClient;
@@ -145,6 +146,9 @@ impl Effects {
             Output::Call { call, to, operation, deadline } => self.group_caller.call(call, to, operation, deadline),
             Output::ReadConfiguration { group } => self.metadata.call(Call::ReadConfiguration { group }),
             Output::ReadLease { group, node } => self.metadata.call(Call::ReadLease { group, node }),
+            Output::EndSplit { parent, child, configuration } => {
+                self.metadata.end_split(SplitEnd { parent, child, configuration });
+            }
             Output::RecordDiskVersion { version } => self.metadata.record_disk_version(version),
             Output::Observed(observation) => {
                 self.failovers.observe(now, &observation);

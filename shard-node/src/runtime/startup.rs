@@ -6,7 +6,6 @@
 use super::{NodeTasks, StopSignals, run_until_stopped};
 use crate::config::ShardNodeConfig;
 use crate::config::memory::MemoryShares;
-use crate::metadata::slot_moves::{MoveRunner, ScaleReports};
 use crate::metadata::version_file::VersionFile;
 use crate::metadata::{Followers, Membership, MetadataConnection, PlacementContext};
 use crate::runtime::disk_watch::{DiskWatch, WatchedBackend, notifier};
@@ -17,7 +16,7 @@ use crate::runtime::inbox::{Bounds, Inbox};
 use crate::server::StartFacts;
 use crate::service::listen::serve;
 use crate::service::{RequestBudgets, ServiceContext};
-use crate::telemetry::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
+use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_api::sockets::ReservedPort;
@@ -99,7 +98,6 @@ pub(crate) async fn start(
     };
     let connection = Arc::new(parts.connect_metadata(metadata, advertised, followers));
     let groups = groups.unwrap_or_else(|| parts.group_client());
-    let slot_moves = tokio::spawn(parts.move_runner(groups.clone()).run(connection.store.clone()));
     let effects = parts.effects(connection.clone(), groups);
 
     // Incoming connections.
@@ -113,7 +111,7 @@ pub(crate) async fn start(
     // The event loop, and the tasks that live as long as it does.
     let SharedParts { config, local, clock, network, metrics, guard, inbox, map, .. } = parts;
     let event_loop = EventLoop::new(node, effects, inbox.clone(), clock, disk, metrics, ready_sender);
-    let background = [slot_moves, tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map))];
+    let background = [tokio::spawn(guard.end_expired()), tokio::spawn(tick(inbox.clone(), map))];
     let tasks = NodeTasks {
         inbox,
         metadata: connection,
@@ -156,7 +154,6 @@ struct SharedParts {
     // What the node knows about the cluster.
     map: watch::Receiver<Arc<ClusterMap>>,
     table: Arc<RoutingTable>,
-    scales: Arc<ScaleReports>,
 }
 
 impl SharedParts {
@@ -191,7 +188,6 @@ impl SharedParts {
             },
             dialer: Dialer::of(tls.as_ref()).through(config.detour.clone()),
             inbox: Arc::new(Inbox::new(Bounds::new(config.limits.queued_requests))),
-            scales: Arc::default(),
             config,
             clock,
             network,
@@ -293,18 +289,6 @@ impl SharedParts {
         Arc::new(StreamedGroupClient::with_relays(self.table.clone(), backends))
     }
 
-    fn move_runner(&self, groups: Arc<dyn GroupClient>) -> MoveRunner {
-        MoveRunner {
-            node: self.local.node,
-            table: self.table.clone(),
-            groups,
-            clock: self.clock.clone(),
-            reports: self.scales.clone(),
-            metrics: MoveMetrics::new(self.metrics.served()),
-            burst_bytes: self.memory.move_burst_bytes,
-        }
-    }
-
     fn effects(&self, metadata: Arc<MetadataConnection>, groups: Arc<dyn GroupClient>) -> Effects {
         let transport = Transport::new(
             self.local.clone(),
@@ -332,7 +316,6 @@ impl SharedParts {
             inbox: self.inbox.clone(),
             map: self.map.clone(),
             metadata,
-            scales: self.scales.clone(),
             clock: self.clock.clone(),
             default_deadline: self.config.times.default_deadline,
             budgets: RequestBudgets::new(self.memory.large_requests),

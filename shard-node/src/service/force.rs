@@ -36,6 +36,17 @@ pub(super) fn may_force(
     check_log_is_longest(group, replica, dead)
 }
 
+/// Fails if a replica has no keys, while the node `holder` has those from before the split that created the group.
+pub(super) fn check_no_spare(group: GroupId, keys: u64, holder: Option<&NodeId>) -> Result<(), String> {
+    match holder {
+        Some(holder) if keys == 0 => Err(format!(
+            "{group} was not started: this replica is empty, but {holder} has the group's keys from before its split, \
+             and would delete them. See \"Disks from before a split\" in docs/runbooks/group-without-primary.md"
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// A primary has every acknowledged write. It needs a forced start only to give up members that `min_in_sync` needs.
 fn may_force_primary(group: GroupId, replica: &Status, dead: &BTreeSet<NodeId>) -> Result<(), String> {
     if replica.missing_members.is_empty() {
@@ -177,6 +188,7 @@ mod tests {
             boot: BootId(1),
             data: DataId(3),
             reverted: false,
+            is_new_fork: false,
             unchecked: false,
             dropped_tail: 0,
             hard_state: None,

@@ -7,8 +7,8 @@
 
 use super::certificates::CertificateEncoder;
 use super::duplex::Duplex;
-use super::force::may_force;
-use super::status::{scale_to_wire, status_to_wire};
+use super::force::{check_no_spare, may_force};
+use super::status::status_to_wire;
 use super::{ServiceContext, exchange};
 use crate::runtime::inbox::Notice;
 use crate::runtime::inquiry::Inquiry;
@@ -88,12 +88,12 @@ impl internal::shard_server::Shard for ShardService {
         &self,
         _: Request<internal::NodeStatusRequest>,
     ) -> Result<Response<internal::NodeStatusResponse>, Status> {
+        let map = self.context.map.borrow().clone();
         let status = self.context.inquire(Inquiry::Status);
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
 
-        let scales = self.context.scales.lock().iter().map(scale_to_wire).collect();
         let metadata_problem = self.context.metadata.as_ref().and_then(|metadata| metadata.connection_problem());
-        Ok(Response::new(status_to_wire(&node, &groups, &health, scales, metadata_problem)))
+        Ok(Response::new(status_to_wire(&node, &groups, &health, &map, metadata_problem)))
     }
 
     async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
@@ -151,7 +151,9 @@ impl internal::shard_server::Shard for ShardService {
         let dead = dead.into_iter().map(NodeId).collect();
 
         let (node, replica) = self.context.replica(group).await?;
+        let (status, _) = self.context.inquire(Inquiry::Status).await?;
         may_force(group, replica.mode, node, &replica.core, &dead)
+            .and_then(|()| check_no_spare(group, replica.size.keys, status.spares_elsewhere.get(&group)))
             .map_err(|reason| error_to_status(&RequestError::Invalid { reason }))?;
 
         // The check holds only for this version of the configuration.

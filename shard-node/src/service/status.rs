@@ -1,24 +1,27 @@
 //! Converts the status of the node and its replicas to wire types. A router combines the reports of all nodes.
 
-use crate::metadata::slot_moves::ScaleProgress;
 use crate::runtime::inquiry::NodeHealth;
 use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
+use fulcrum_cluster::ClusterMap;
 use fulcrum_node::{GroupStatus, NodeStatus};
-use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId, Release, Role, Traffic};
+use fulcrum_types::{GroupId, Mono, NodeId, Release, Role, Traffic};
 
-/// Assembles the whole report of a node.
+/// Assembles the whole report of a node. `map` must not be newer than the sizes in `groups`.
 pub(super) fn status_to_wire(
     node: &NodeStatus,
     groups: &[GroupStatus],
     health: &NodeHealth,
-    scales: Vec<internal::node_status_response::Scale>,
+    map: &ClusterMap,
     metadata_problem: Option<String>,
 ) -> internal::NodeStatusResponse {
-    let running = groups.iter().map(|group| group_to_wire(group, node.node, node.damaged.contains_key(&group.group)));
+    let running = groups.iter().map(|group| Group {
+        slots: map.keyspace(group.keyspace).map_or(0, |keyspace| keyspace.slots.set_of(group.group).len() as u32),
+        ..group_to_wire(group, node.node, node.damaged.contains_key(&group.group))
+    });
     let stopped = node.stopped.keys().map(|group| stopped_group_to_wire(*group, node.node));
     let failovers = health.failovers.iter().map(|failover| failover_to_wire(failover, node.node, health.now));
 
@@ -27,7 +30,7 @@ pub(super) fn status_to_wire(
         groups: running.chain(stopped).collect(),
         failovers: failovers.collect(),
         commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
-        scales,
+        largest_slot_bytes: groups.iter().map(|group| (group.group.0, group.largest_slot.with_overhead())).collect(),
         disk: disk_to_wire(health),
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
     }
@@ -52,24 +55,6 @@ fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) 
         invalid_aborts: health.invalid_aborts,
         release: Some(Release::current().into()),
         ..Node::default()
-    }
-}
-
-pub(super) fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::node_status_response::Scale {
-    let driver = scale.driver.as_ref();
-    internal::node_status_response::Scale {
-        keyspace: keyspace.0,
-        first_move: scale.first_move.0,
-        keys: scale.keys,
-        bytes: scale.bytes,
-        pauses_us: scale.pauses.iter().copied().map(micros).collect(),
-        driver: driver.map(|(id, progress)| internal::node_status_response::Driver {
-            move_id: id.0,
-            phase: progress.phase.name().to_owned(),
-            examined: progress.examined,
-            waiting: progress.waiting.clone(),
-            waiting_ms: progress.waiting.as_ref().map(|_| micros(progress.waiting_for) / 1000),
-        }),
     }
 }
 
@@ -115,6 +100,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         staleness_us: core.staleness.map(micros),
         keys: status.size.keys,
         data_bytes: status.size.bytes,
+        has_foreign_keys: status.has_foreign_keys,
         cluster_version: status.cluster_version.map(|version| version.0),
         traffic: if status.traffic == Traffic::default() { None } else { Some((&status.traffic).into()) },
         ..Replica::default()

@@ -7,12 +7,10 @@ mod leaderless;
 mod placement;
 mod refresh;
 mod requests;
-mod slot_moves;
 mod traffic;
 
 pub(crate) use placement::PlacementMetrics;
 pub(crate) use requests::{RequestLabels, RequestMetrics};
-pub(crate) use slot_moves::MoveMetrics;
 
 use crate::telemetry::failover_history::is_failover;
 use fulcrum_node::event::{FailoverPhases, Observation};
@@ -53,6 +51,10 @@ fulcrum_server::declare_metrics! {
         rebuilds_total: IntCounterVec[keyspace] =
             "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
         applied_entries_total: IntCounterVec[keyspace] = "Log entries applied.",
+        splits_total: IntCounterVec[keyspace, outcome] =
+            "Splits that this node has led to their decision (decided), or has given up (abandoned).",
+        split_seconds: Histogram(PHASE_BUCKETS) =
+            "Time from the first attempt to seal the slots of a split to its decision. Their requests wait meanwhile.",
 
         lock_wait_seconds: HistogramVec[keyspace, outcome] =
             "Time that requests waited for locks, until the node retried or rejected them.",
@@ -193,6 +195,19 @@ impl NodeMetrics {
             Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds_total, 1),
             Observation::Applied { entries, .. } => count(&self.applied_entries_total, *entries),
 
+            // Splits.
+            Observation::SplitDecided { took, .. } => {
+                self.splits_total.with_label_values(&[keyspace, "decided"]).inc();
+                self.split_seconds.observe(took.as_secs_f64());
+            }
+            Observation::SplitAbandoned { .. } => self.splits_total.with_label_values(&[keyspace, "abandoned"]).inc(),
+            // The series begin at 0, so that the first split shows as an increase.
+            Observation::ReplicaAdded { .. } => {
+                for outcome in ["decided", "abandoned"] {
+                    self.splits_total.with_label_values(&[keyspace, outcome]);
+                }
+            }
+
             // Transactions.
             Observation::LockWaited { took, timed_out, .. } => {
                 let outcome = if *timed_out { "refused" } else { "tried_again" };
@@ -229,7 +244,6 @@ impl NodeMetrics {
             | Observation::MembersLostData { .. }
             | Observation::MajorityChanged { .. }
             | Observation::WaitsAfterRestart { .. }
-            | Observation::ReplicaAdded { .. }
             | Observation::ReplicaRemoved { .. } => {}
         }
     }
@@ -312,6 +326,8 @@ mod tests {
             core,
             missing_voters: Vec::new(),
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
+            largest_slot: DataSize::default(),
+            has_foreign_keys: false,
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
             cluster_version: None,

@@ -38,6 +38,14 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             tracing::error!(%group, keyspace, %id, "received an abort for a committed transaction; this is a bug");
         }
 
+        // Splits.
+        Observation::SplitDecided { group, child, took } => {
+            tracing::info!(%group, keyspace, %child, ?took, "split a group");
+        }
+        Observation::SplitAbandoned { group, reason } => {
+            tracing::warn!(%group, keyspace, reason, "requesting the abort of a split; placement then plans another one");
+        }
+
         // Roles and elections.
         Observation::RoleChanged { group, was, role, epoch } => {
             tracing::info!(%group, keyspace, %was, %role, %epoch, "role changed");
@@ -128,6 +136,8 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::MembersLostData { group }
         | Observation::ReplicaAdded { group }
         | Observation::ReplicaRemoved { group }
+        | Observation::SplitDecided { group, .. }
+        | Observation::SplitAbandoned { group, .. }
         | Observation::LockWaited { group, .. }
         | Observation::TransactionCommitted { group }
         | Observation::TransactionAborted { group, .. }

@@ -13,15 +13,11 @@
 //!          kept_after                     base
 //! ```
 
-use fulcrum_types::Command;
-use fulcrum_types::{Entry, Index, Payload};
+use fulcrum_types::{Entry, Index};
 use std::collections::VecDeque;
 
 /// Approximate distance between two marks, in bytes.
 const MARK_BYTES: u64 = 64 * 1024;
-/// The steps of a slot move count with their size divided by this number. Imports arrive much faster than client
-/// writes. At their full size, they would push a watch out of the backlog in a fraction of a second.
-const MOVE_DISCOUNT: usize = 8;
 
 /// A point of the log, and the bytes that were appended through it since the log was opened.
 #[derive(Debug)]
@@ -76,11 +72,7 @@ impl Backlog {
 
     /// Counts an entry that was appended to the log.
     pub(super) fn append(&mut self, entry: &Entry) {
-        let size = match &entry.payload {
-            Payload::Command(command) if Command::is_move(command) => entry.size() / MOVE_DISCOUNT,
-            _ => entry.size(),
-        };
-        self.appended_bytes += size as u64;
+        self.appended_bytes += entry.size() as u64;
 
         if self.appended_bytes >= self.marked_bytes() + MARK_BYTES {
             self.marks.push_back(Mark { index: entry.position.index, bytes: self.appended_bytes });
@@ -132,7 +124,7 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{LogPosition, MoveId, MoveOperation, MovePage, MoveRequest, MoveStep, ReplicatedTime};
+    use fulcrum_types::{LogPosition, Payload, ReplicatedTime};
 
     fn entry(index: u64) -> Entry {
         Entry {
@@ -163,23 +155,6 @@ mod tests {
         assert_eq!(backlog.trim(Index(61)), Index(28));
         backlog.keep_for_watches(0);
         assert_eq!(backlog.trim(Index(62)), Index(62));
-    }
-
-    #[test]
-    fn imports_count_with_an_eighth_of_their_size() {
-        let import = MoveStep::Import {
-            page: MovePage { records: vec![0; 1024 * 1024].into(), ..MovePage::default() },
-            copy_start: None,
-            after: Index::ZERO,
-        };
-        let command = Command::Move(Box::new(MoveOperation { id: MoveId(1), request: MoveRequest::Step(import) }));
-        let (payload, mut backlog) = (Payload::Command(command.encode()), appended(0));
-        for index in 1..=20 {
-            let payload = payload.clone();
-            backlog.append(&Entry { payload, ..entry(index) });
-        }
-        backlog.keep_for_watches(1024 * 1024);
-        assert_eq!(backlog.trim(Index(20)), Index(12));
     }
 
     #[test]

@@ -56,12 +56,10 @@ pub enum StateKind {
     TransactionDue = 8,
     /// The last backup cut of the group.
     Cut = 9,
-    /// The slots that the group owns, its current slot move, and its version bases.
+    /// The slots that the group owns, the seal of a split, and its version bases.
     Slots = 10,
-    /// Index of (slot, version, key). It lists the keys of moving slots that changed since the move began.
-    Touched = 11,
-    /// Transaction -> its marker from a group whose slots this group has imported.
-    ImportedMarker = 12,
+    /// The size of each slot.
+    SlotSizes = 11,
     /// In `leaderless`: key -> its values and their causal context.
     Object = 13,
     /// In `leaderless`: the writes that the replica has seen.
@@ -86,7 +84,7 @@ pub enum StateKind {
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 18] = [
+    pub const ALL: [StateKind; 17] = [
         StateKind::KeptSlots,
         StateKind::Applied,
         StateKind::Value,
@@ -98,8 +96,7 @@ impl StateKind {
         StateKind::TransactionDue,
         StateKind::Cut,
         StateKind::Slots,
-        StateKind::Touched,
-        StateKind::ImportedMarker,
+        StateKind::SlotSizes,
         StateKind::ClientDue,
         StateKind::OpenTransaction,
         StateKind::LargeValue,

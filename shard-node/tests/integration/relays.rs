@@ -1,28 +1,29 @@
 //! Calls between two groups whose primaries cannot reach each other.
 
 use crate::support::Cluster;
+use crate::transactions::{ask, begun_now, participant, prepare};
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_os::{Clock, SystemClock};
+use fulcrum_os::SystemClock;
 use fulcrum_server::tls::Detour;
 use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
 use fulcrum_test_support::eventually;
-use fulcrum_types::{GroupId, Mode};
+use fulcrum_types::{GroupId, KeyspaceId, Mode, Participant, TransactionAnswer, TransactionOperation, Vote};
 use futures::future::BoxFuture;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 
-/// Refuses new connections to some addresses.
+/// Refuses new connections to one address.
 #[derive(Debug)]
 struct Firewall {
-    blocked: Mutex<Vec<String>>,
+    blocked: String,
 }
 
 impl Detour for Firewall {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<DuplexStream>> {
         let address = address.to_owned();
-        let is_blocked = self.blocked.lock().unwrap().contains(&address);
+        let is_blocked = self.blocked == address;
         Box::pin(async move {
             if is_blocked {
                 return Err(io::ErrorKind::ConnectionRefused.into());
@@ -38,33 +39,29 @@ impl Detour for Firewall {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_ends_although_its_driver_reaches_the_destination_only_through_a_third_node() {
+async fn a_participant_learns_the_decision_of_its_home_group_through_a_third_node() {
     let mut cluster = Cluster::start(3).await;
     cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
-    let source = cluster.write("users", "k", "v").await;
+    cluster.create("orders", KeyspaceOptions::of(Mode::Sync, 1)).await;
+    let map = cluster.store.load_map().await.unwrap();
+    let [own_node, home_node] = [1, 2].map(|group| map.replicas(GroupId(group))[0].0);
+    assert_ne!(own_node, home_node);
 
-    // The node of the source restarts without a route to the other nodes.
-    cluster.nodes.remove(&source).unwrap().shutdown().await.unwrap();
-    let others = cluster.nodes.values().map(|node| node.local_addr().to_string());
-    let firewall = Arc::new(Firewall { blocked: Mutex::new(others.collect()) });
-    let config = ShardNodeConfig { detour: Some(firewall.clone()), ..cluster.config(source) };
+    // The node of the participant restarts without a route to the home group.
+    cluster.nodes.remove(&own_node).unwrap().shutdown().await.unwrap();
+    let firewall = Arc::new(Firewall { blocked: cluster.nodes[&home_node].local_addr().to_string() });
+    let config = ShardNodeConfig { detour: Some(firewall), ..cluster.config(own_node) };
     let metadata = Arc::new(cluster.metadata.clone());
     let started = ShardNode::start_in(cluster.network.clone(), config, metadata, Arc::new(SystemClock));
-    cluster.nodes.insert(source, started.await.unwrap());
-    eventually!("the node has its lease", cluster.store.live_nodes().await.unwrap().len() == 3);
+    cluster.nodes.insert(own_node, started.await.unwrap());
+    cluster.write("users", "k", "v").await;
 
-    let map = cluster
-        .store
-        .begin_scale("users", 2, Default::default(), SystemClock.now().wall_ms, &Default::default())
-        .await
-        .unwrap();
-    let keyspace = map.keyspace_of(GroupId(1)).unwrap();
-    let destination = map.replicas(keyspace.scaling.current.as_ref().unwrap().to)[0];
-    assert_ne!(destination.0, source);
-    *firewall.blocked.lock().unwrap() = vec![cluster.nodes[&destination.0].local_addr().to_string()];
-
-    eventually!("the move has ended", {
-        let map = cluster.store.load_map().await.unwrap();
-        map.keyspace(keyspace.id).unwrap().scaling.current.is_none()
+    let TransactionOperation::Prepare(mut request) = prepare(begun_now()) else { panic!("expected a prepare") };
+    request.home = Participant::new(KeyspaceId(2), GroupId(2));
+    request.participants = vec![participant(GroupId(1)), request.home];
+    let vote = ask(&cluster, TransactionOperation::Prepare(request)).await.unwrap();
+    assert!(matches!(vote, TransactionAnswer::Vote(Vote::Prepared { .. })), "{vote:?}");
+    eventually!("the participant has resolved the transaction", {
+        ask(&cluster, TransactionOperation::List { limit: 10 }).await.unwrap() == TransactionAnswer::List(vec![])
     });
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 const GROUP: GroupId = GroupId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-fn participant(group: GroupId) -> Participant {
+pub(crate) fn participant(group: GroupId) -> Participant {
     Participant::new(KEYSPACE, group)
 }
 
@@ -90,7 +90,7 @@ async fn node(groups: Arc<dyn GroupClient>) -> Cluster {
     cluster
 }
 
-async fn ask(cluster: &Cluster, operation: TransactionOperation) -> Result<TransactionAnswer, RequestError> {
+pub(crate) async fn ask(cluster: &Cluster, operation: TransactionOperation) -> Result<TransactionAnswer, RequestError> {
     let request = GroupRequest {
         keyspace: KEYSPACE,
         group: GROUP,
@@ -100,7 +100,8 @@ async fn ask(cluster: &Cluster, operation: TransactionOperation) -> Result<Trans
     };
     let mut batch = BatchBuilder::default();
     push_request(&mut batch, 1, &request.as_ref(), false);
-    let mut shard = ShardClient::new(channel(cluster.nodes[&1].local_addr()).await);
+    let node = cluster.store.load_map().await.unwrap().replicas(GROUP)[0];
+    let mut shard = ShardClient::new(channel(cluster.nodes[&node.0].local_addr()).await);
     let answers = shard.exchange(futures::stream::iter([batch.take()])).await.unwrap();
     let batch = answers.into_inner().message().await.unwrap().unwrap();
     let response = batch.items().next().unwrap().unwrap();
@@ -113,7 +114,7 @@ async fn ask(cluster: &Cluster, operation: TransactionOperation) -> Result<Trans
     }
 }
 
-fn prepare(id: TransactionId) -> TransactionOperation {
+pub(crate) fn prepare(id: TransactionId) -> TransactionOperation {
     let (here, home) = (participant(GROUP), participant(GroupId(9)));
     let value = "paid".into();
     TransactionOperation::Prepare(Box::new(PrepareRequest {
@@ -134,7 +135,7 @@ fn prepare(id: TransactionId) -> TransactionOperation {
     }))
 }
 
-fn begun_now() -> TransactionId {
+pub(crate) fn begun_now() -> TransactionId {
     TransactionId::new(SystemClock.now().wall_ms, 1, 1)
 }
 

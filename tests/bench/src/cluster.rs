@@ -11,11 +11,13 @@ pub(crate) mod failover;
 pub(crate) mod floors;
 pub(crate) mod growth;
 pub(crate) mod levels;
-pub(crate) mod scale;
+pub(crate) mod scale_out;
+pub(crate) mod split;
 pub(crate) mod ycsb;
 
 mod credentials;
 mod driver;
+mod plot;
 mod processes;
 mod records;
 mod report;
@@ -68,10 +70,11 @@ pub(crate) struct ClusterOptions {
     /// run without delays by default.
     #[arg(long, value_name = "AB,AC,BC")]
     round_trips: Option<RoundTrips>,
-    /// The setting `memory` of each shard-node, in MiB. The scenario `ycsb` has a default of 32, `day` of 256, and
+    /// The setting `memory` of each shard-node, in MiB. `ycsb` and `scale-out` have a default of 32, `day` of 256, and
     /// `growth` of 1,024.
     #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20), default_value_if("only", "ycsb", "32"))]
     #[arg(default_value_if("only", "day", "256"), default_value_if("only", "growth", "1024"))]
+    #[arg(default_value_if("only", "scale-out", "32"))]
     memory_mib: Option<u64>,
 }
 

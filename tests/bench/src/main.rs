@@ -5,7 +5,7 @@
 //!
 //! The default scenario is [`cluster`]. It compares real processes with etcd, Redis Cluster and PostgreSQL.
 //!
-//! The scenarios `scale` and `copy` ([`cluster::scale`]) move slots between the groups of real processes.
+//! The scenario [`cluster::scale_out`] lets a cluster grow by itself, and [`cluster::split`] measures one split.
 //!
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
@@ -24,7 +24,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{day, failover, floors, growth, scale, ycsb};
+use cluster::{day, failover, floors, growth, scale_out, split, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -57,7 +57,7 @@ struct Options {
     /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
     data_factor: u64,
-    /// Change the defaults to 100,000 keys and 1 round. The scenario `day` gets less data.
+    /// Change the defaults to 100,000 keys and 1 round. The scenarios `day` and `scale-out` get less data.
     #[arg(long)]
     short: bool,
     /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `ycsb` also accepts async and leaderless.
@@ -72,7 +72,9 @@ struct Options {
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
-    scale: scale::ScaleOptions,
+    scale_out: scale_out::ScaleOutOptions,
+    #[command(flatten)]
+    split: split::SplitOptions,
     #[command(flatten)]
     day: day::DayOptions,
     #[command(flatten)]
@@ -83,10 +85,10 @@ struct Options {
 enum Scenario {
     /// Compares Fulcrum with etcd, Redis and PostgreSQL
     Cluster,
-    /// Changes the number of groups under load
-    Scale,
-    /// Measures a slot move between idle groups
-    Copy,
+    /// Grows the data under a checked load, while 9 nodes join 3. Needs Linux
+    ScaleOut,
+    /// Measures one split, and the cost of a short scan by the number of groups
+    Split,
     /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
@@ -124,8 +126,9 @@ fn main() -> Result<ExitCode> {
     let mut is_correct = true;
     let rows = match options.only {
         Scenario::Cluster => return cluster::run(plan, cluster, options.json).map(|()| ExitCode::SUCCESS),
-        Scenario::Scale | Scenario::Copy => {
-            let verdict = scale::run(options.only, plan, cluster, &options.scale)?;
+        Scenario::Split => split::run(plan, cluster, &options.split)?,
+        Scenario::ScaleOut => {
+            let verdict = scale_out::run(plan, cluster, &options.scale_out)?;
             is_correct = verdict.is_correct;
             verdict.rows
         }

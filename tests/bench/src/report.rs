@@ -39,6 +39,13 @@ impl Row {
     }
 }
 
+/// The result of a scenario with checks.
+pub(crate) struct Verdict {
+    pub(crate) rows: Vec<Row>,
+    /// Whether no check has found a violation.
+    pub(crate) is_correct: bool,
+}
+
 /// Formats the rows. Without rows, it omits the headings too, because `cost` parses the output of such a run.
 pub(crate) fn table(rows: &[Row]) -> String {
     if rows.is_empty() {

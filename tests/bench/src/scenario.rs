@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
+use fulcrum_client::{Client, Error, GroupStatus, Keyspace, KeyspaceSpec, Mode, Mutation, Range, WriteOp};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -14,6 +14,8 @@ pub(crate) const CALLERS: usize = 64;
 pub(crate) const VALUE_BYTES: usize = 100;
 /// The value of every key.
 pub(crate) const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
+/// The prefix of each [`key`].
+pub(crate) const PREFIX: &str = "user";
 /// Number of keys in a small keyspace.
 pub(crate) const FEW_KEYS: u64 = 10_000;
 
@@ -24,7 +26,11 @@ const LOADERS: u64 = 8;
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) fn key(number: u64) -> String {
-    format!("user{number:012}")
+    numbered(PREFIX, number)
+}
+
+pub(crate) fn numbered(prefix: &str, number: u64) -> String {
+    format!("{prefix}{number:012}")
 }
 
 pub(crate) fn value() -> Bytes {
@@ -51,9 +57,7 @@ pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpe
     let until = Instant::now() + READY_WITHIN;
     loop {
         let status = client.admin().status(Some(name)).await?;
-        let all_in_sync =
-            |group: &fulcrum_client::GroupStatus| group.ready && group.in_sync.len() == group.replicas.len();
-        if !status.groups.is_empty() && status.groups.iter().all(all_in_sync) {
+        if !status.groups.is_empty() && status.groups.iter().all(is_healthy) {
             return Ok(client.keyspace(name));
         }
         if Instant::now() > until {
@@ -61,6 +65,11 @@ pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpe
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Whether the group serves requests, and all its replicas are reachable and in sync.
+pub(crate) fn is_healthy(group: &GroupStatus) -> bool {
+    group.ready && group.in_sync.len() == group.replicas.len() && group.replicas.iter().all(|replica| replica.reachable)
 }
 
 /// Writes the keys with numbers from 0 to `count`, exclusive.
@@ -102,6 +111,17 @@ pub(crate) async fn fill_random(keyspace: &Keyspace, keys: u64, size: u64) -> Re
     let batches = stream::iter((0..keys).step_by(batch as usize))
         .map(|first| write_batch(keyspace, (first..keys.min(first + batch)).map(put).collect()));
     batches.buffer_unordered(LOADERS as usize).try_collect().await
+}
+
+/// Scans numbered keys that each have their [`random_value`]. Returns how many are wrong, missing or surplus.
+pub(crate) async fn wrong_rows(keyspace: &Keyspace, prefix: &str, keys: u64, size: u64) -> Result<u64> {
+    let mut rows = Box::pin(keyspace.scan(Range::prefix(prefix)).rows());
+    let (mut number, mut wrong) = (0, 0);
+    while let Some(row) = rows.try_next().await.map_err(annotate)? {
+        wrong += u64::from(row.key != numbered(prefix, number) || row.value.value != random_value(number, size));
+        number += 1;
+    }
+    Ok(wrong + keys.abs_diff(number))
 }
 
 async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {

@@ -18,7 +18,7 @@ Examples:
   cargo xtask chaos --scenario short-stalls --run-time 10m   a longer run
   cargo xtask chaos --scenario random --runs 50              random faults
   cargo xtask chaos --mode raft --scenario all               with raft keyspaces only
-  cargo xtask chaos --mode leaderless --scenario scale       scales during random faults, also without a leader
+  cargo xtask chaos --mode leaderless --scenario split       splits during random faults, also without a leader
   cargo xtask chaos --release --scenario all --runs 20       with an optimised build
   cargo xtask chaos --backend kubernetes --scenario machine-pause  in pods, on a new Kubernetes cluster
 
@@ -73,7 +73,7 @@ pub struct Options {
     /// keyspace beside two `sync` ones. `leaderless` adds three keyspaces to these [default: async]
     #[arg(long, value_name = "MODE")]
     pub mode: Option<Mode>,
-    /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `scale` and `alter`
+    /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `split` and `alter`
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub run_time: Option<Duration>,
     /// Only report missed requirements, such as time limits. A violation, a stall, or a scenario without a valid run

@@ -139,7 +139,7 @@ pub async fn run(
         load.add_clients_of_first_router(cluster, &context, &grounds).await?;
     }
     let repeat = |change| changes::repeat(context.clone(), cluster.client.admin(), grounds.names.clone(), change);
-    let changing: JoinSet<Check> = scenario.change.map(repeat).into_iter().collect();
+    let changing: JoinSet<Vec<Check>> = scenario.change.map(repeat).into_iter().collect();
     let began = now();
     let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
     context.stop();
@@ -148,7 +148,7 @@ pub async fn run(
     let (injected, events) = conducted?;
     records.join(grounds.records);
 
-    let mut checks = changing.join_all().await;
+    let mut checks = changing.join_all().await.concat();
     cluster.until_led(&grounds.names, LED_WITHIN).await.context(Stall)?;
     let in_doubt = until_decided(&cluster.client, TransactionStage::Decided, DOUBT_AT_MOST).await.context(Stall)?;
     let certificates =

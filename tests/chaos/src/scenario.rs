@@ -226,8 +226,8 @@ pub const ALL: &[Scenario] = &[
     },
     scenario("random", "random faults at random times, some simultaneous", RANDOM, NONE, random),
     Scenario {
-        change: Some(Change::Scale),
-        ..scenario("scale", "all keyspaces grow and shrink during random faults", RANDOM, NONE, random)
+        change: Some(Change::Split),
+        ..scenario("split", "groups of all keyspaces split during random faults", RANDOM, NONE, random_with_gaps)
     },
     Scenario {
         change: Some(Change::Alter),

@@ -42,6 +42,25 @@ pub fn random(rng: &mut Rng, load: Duration) -> Plan {
     Plan { events, load }
 }
 
+/// Creates a schedule of single faults, with 3 to 6 s between them. A split needs all replicas of its group, so splits
+/// resume in these gaps, and the next fault hits them.
+#[must_use]
+pub fn with_gaps(rng: &mut Rng, load: Duration) -> Plan {
+    let mut events = Vec::new();
+    let mut at = Duration::from_millis(FIRST_AT + rng.u64(..1_500));
+    while at + Duration::from_millis(CALM) < load {
+        let (target, fault) = match rng.u8(..6) {
+            0 => (FaultTarget::Etcd, Fault::Kill),
+            1 | 2 => (FaultTarget::Backup, fault(rng)),
+            _ => (FaultTarget::Primary, fault(rng)),
+        };
+        let lasts = Duration::from_millis(rng.u64(300..CALM));
+        events.push(Event { at, fault, target, lasts: Some(lasts) });
+        at += lasts + Duration::from_millis(rng.u64(3_000..6_000));
+    }
+    Plan { events, load }
+}
+
 fn fault(rng: &mut Rng) -> Fault {
     let way = [Direction::Both, Direction::In, Direction::Out][rng.usize(..3)];
     match rng.u64(..11) {

@@ -147,7 +147,7 @@ class Recovery(WithCluster):
 
 
 class Faults(WithCluster):
-    """Each backup has 1 MB in 4 groups. At `RATE`, it takes 10 s."""
+    """Each backup has 1 MB in 4 to 8 groups. At `RATE`, it takes 10 s."""
 
     RATE = 100_000
 
@@ -177,11 +177,11 @@ class Faults(WithCluster):
         self.assert_restores(name)
 
     def test_a_backup_keeps_its_cut_through_restarts_and_changes_of_keyspaces(self):
-        self.cluster.load("shrunk", "--groups 2", noise(20, 10))
+        self.cluster.load("grown", "--groups 2", noise(20, 10))
         self.cluster.load("unwanted", "--groups 2", noise(20, 10))
         process, name = self.begin_slowly(self.RATE, "--verify")
         process.send_signal(signal.SIGSTOP)
-        for change in ("drop unwanted --yes", "create unwanted", "scale shrunk --groups 1", "alter shrunk --mode raft"):
+        for change in ("drop unwanted --yes", "create unwanted", "scale grown --groups 3", "alter grown --mode raft"):
             self.cluster.run(f"keyspace {change}")
         for restarted in ("n1", "n2", "n3", "r1", "r2"):
             self.cluster.running[restarted].terminate()
@@ -193,11 +193,11 @@ class Faults(WithCluster):
         self.assertNotIn("new cut", errors)
         self.assertIn("'unwanted' was dropped", errors)
         self.assert_restores(name)
-        for keyspace in ("shrunk", "unwanted"):
+        for keyspace in ("grown", "unwanted"):
             self.cluster.run(f"keyspace drop {keyspace} --yes")
 
-    def test_a_backup_survives_a_slot_move(self):
-        for groups in (7, 4):
+    def test_a_backup_survives_splits(self):
+        for groups in (5, 8):
             process, name = self.begin_slowly(self.RATE, "--verify")
             self.cluster.run(f"keyspace scale orders --groups {groups} --no-wait")
             during = self.create("--verify")

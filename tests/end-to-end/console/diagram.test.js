@@ -79,8 +79,8 @@ test("the ring names the group that serves a key, and the keys that a new group 
     await eventually(async () => assert.equal(await page.textContent(`${consistent} code`), key));
     await shows(page, `${consistent} .located`, new RegExp(`slot \\d+, and is in g${receipt.group}$`));
   }
-  await button("Add a group").click();
-  await shows(page, `${consistent} .total`, /^25 %$/);
+  await button("Split a group").click();
+  await shows(page, `${consistent} .total`, /^1[78] %$/);
   await shows(page, `${modulo} .total`, /^75 %$/);
   await inBothThemes("#ring", "ring");
   await page.click(`${consistent} button.moves`);

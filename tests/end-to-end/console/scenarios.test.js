@@ -43,6 +43,11 @@ test("one command and one click play the first scenario within 10 s", async (t) 
   assert.ok(playing < 10_000, `${playing} ms`);
 });
 
+test("the first scenario shows its split on the ring", async () => {
+  await shows(page, "#ring", /real slots.*2\d %.*0 → 2\d\d slots/);
+  for (const selector of ["#ring", ".result"]) await isInView(selector);
+});
+
 /** Waits until an element is completely in the window. */
 function isInView(selector) {
   return eventually(async () => {

@@ -329,7 +329,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     assert_eq!(needs(calls.admin.create_keyspace(create).await).unwrap(), "new:admin");
     let alter = v1::AlterKeyspaceRequest { name: "a".into(), spec: None };
     assert_eq!(needs(calls.admin.alter_keyspace(alter).await).unwrap(), "a:admin");
-    let scale = v1::ScaleKeyspaceRequest { name: "a".into(), groups: 2, cancel: false };
+    let scale = v1::ScaleKeyspaceRequest { name: "a".into(), groups: 2 };
     assert_eq!(needs(calls.admin.scale_keyspace(scale).await).unwrap(), "a:admin");
     let drop = v1::DropKeyspaceRequest { name: "a".into(), force: false };
     assert_eq!(needs(calls.admin.drop_keyspace(drop.clone()).await).unwrap(), "a:admin");

@@ -14,9 +14,9 @@ use crate::environment::network::{Quality, Zones};
 use crate::environment::time::{MS, SEC, Time};
 use crate::faults::Fault;
 use crate::workloads::leaderless::plan::LeaderlessPlan;
-use crate::workloads::moves::plan::MovePlan;
+use crate::workloads::splits::plan::SplitSettings;
 use crate::workloads::transactions::plan::TransactionPlan;
-use crate::workloads::{applications, leaderless, moves, transactions};
+use crate::workloads::{applications, leaderless, splits, transactions};
 use bytes::Bytes;
 use features::{Feature, Features};
 use fulcrum_cluster::map::ClusterMap;
@@ -58,14 +58,14 @@ pub enum Profile {
 /// What the clients of a run do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Workload {
-    /// They read and write single keys. The mode `leaderless` has no other workload.
+    /// They read and write single keys.
     #[default]
     SingleKeys,
     /// They run transactions. No keyspace uses `async`.
     Transactions,
-    /// They use single keys or transactions, while keyspaces grow and shrink.
-    Moves,
-    /// They use ranges, counters and locks, with transactions and slot moves.
+    /// They use single keys or transactions, while groups split.
+    Splits,
+    /// They use ranges, counters and locks, with transactions and splits.
     Applications,
 }
 
@@ -240,8 +240,8 @@ pub struct Plan {
     pub load: Load,
     /// Coordinators and their clients, in runs with transactions.
     pub transactions: Option<TransactionPlan>,
-    /// The operator and the drivers, in runs with slot moves.
-    pub moves: Option<MovePlan>,
+    /// Placement and its faults, in runs with splits.
+    pub splits: Option<SplitSettings>,
     /// Whether the clients are [`applications`].
     pub applications: bool,
     /// The clients and the placement, in runs in the mode `leaderless`.
@@ -261,10 +261,10 @@ impl Plan {
         let selection = Selection { mode, profile: options.profile, features };
 
         let mut plan = match options.workload {
+            Workload::Splits => splits::plan::draw(seed, selection, features.contains(Feature::Transactions)),
             _ if mode == Some(Mode::Leaderless) => leaderless::plan::draw(seed, selection),
             Workload::SingleKeys => parameters::draw(seed, selection),
             Workload::Transactions => transactions::plan::draw(seed, selection),
-            Workload::Moves => moves::plan::draw(seed, selection, features.contains(Feature::Transactions)),
             Workload::Applications => applications::draw_plan(seed, selection),
         };
         for feature in features.iter() {
@@ -332,11 +332,7 @@ impl Plan {
     /// Returns the replication mode of a group. With [`Feature::ModeChanges`], returns its first mode.
     #[must_use]
     pub fn mode_of(&self, group: GroupId) -> Mode {
-        let of_removed_group = || {
-            let mut groups = self.moves.as_ref()?.removed_groups.iter();
-            self.map.keyspace(groups.find(|plan| plan.group == group)?.keyspace)
-        };
-        match self.map.keyspace_of(group).or_else(of_removed_group) {
+        match self.map.keyspace_of(group) {
             Some(keyspace) if self.has(Feature::ModeChanges) => keyspace.initial_mode(),
             Some(keyspace) => keyspace.options.mode,
             None => self.mode,
@@ -346,7 +342,7 @@ impl Plan {
     /// Returns the groups at the start of the run, with the keys that clients use.
     #[must_use]
     pub fn first_groups(&self) -> &[GroupPlan] {
-        self.moves.as_ref().map_or(&self.groups, |moves| &moves.first_groups)
+        self.splits.as_ref().map_or(&self.groups, |splits| &splits.first_groups)
     }
 
     /// Returns the limits of the state machines, which a node derives from the keyspace.

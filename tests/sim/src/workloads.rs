@@ -2,7 +2,7 @@
 
 pub mod applications;
 pub mod leaderless;
-pub mod moves;
 pub mod single_keys;
+pub mod splits;
 pub mod transactions;
 pub mod watches;

@@ -34,8 +34,8 @@ use crate::run::record::RunRecord;
 use crate::run::situations::Situation;
 use crate::workloads::applications::Applications;
 use crate::workloads::leaderless::Leaderless;
-use crate::workloads::moves::Moves;
 use crate::workloads::single_keys::{Process, Session};
+use crate::workloads::splits::Splits;
 use crate::workloads::transactions::Transactions;
 use crate::workloads::watches::Watcher;
 use fulcrum_types::{ClientId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
@@ -73,7 +73,7 @@ impl RunFailure {
 
 /// The simulated cluster, its clients and its environment.
 pub struct World {
-    /// The plan. In runs with moves, its map and its groups follow the metadata store.
+    /// The plan. In runs with splits, its map and its groups follow the metadata store.
     pub plan: Plan,
     /// The true time.
     pub now: Time,
@@ -100,8 +100,8 @@ pub struct World {
     pub(crate) watchers: Vec<Watcher>,
     /// Coordinators, their clients, and backups.
     pub transactions: Transactions,
-    /// Cluster maps, drivers of slot moves, and batch clients.
-    pub(crate) moves: Moves,
+    /// Cluster maps, splits, and their clients.
+    pub(crate) splits: Splits,
     /// The clients that use ranges, counters and locks.
     pub(crate) applications: Applications,
     /// The clients and the ledger of a leaderless keyspace.
@@ -155,7 +155,7 @@ impl World {
             has_load: true,
             watchers: Watcher::all_of(&plan),
             transactions: Transactions::new(&plan),
-            moves: Moves::new(&plan),
+            splits: Splits::new(&plan),
             applications: Applications::new(&plan),
             leaderless: Leaderless::new(&plan),
             group_calls: GroupCalls::new(Rng::named(plan.seed, "group calls")),
@@ -186,7 +186,7 @@ impl World {
         }
 
         self.begin_transactions();
-        self.begin_moves();
+        self.begin_splits();
         self.begin_applications();
         self.change_modes();
         self.begin_leaderless();
@@ -202,7 +202,7 @@ impl World {
                 return;
             };
             self.now = at.max(self.now);
-            self.moves.entries.set_true_time(self.now);
+            self.splits.entries.set_true_time(self.now);
             self.dispatch(event);
 
             if self.queue.len() > QUEUED_MAX {

@@ -43,8 +43,8 @@ struct Survival {
 pub(super) fn run(shell: &Shell, args: UpArgs, at_least: Duration, has_go: bool) -> Result<()> {
     let mut survival = Survival::start(shell, args, has_go)?;
     let began = now();
-    for groups in ["4", "3"].into_iter().cycle() {
-        survival.cause_faults(groups)?;
+    for groups in 4..=1024 {
+        survival.cause_faults(&groups.to_string())?;
         if began.elapsed() >= at_least {
             break;
         }

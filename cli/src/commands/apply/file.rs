@@ -44,6 +44,7 @@ impl Declaration {
             min_in_sync: spec.min_in_sync,
             wait_after_restart: spec.wait_after_restart,
             primary_zone: spec.primary_zone,
+            max_groups: spec.max_groups,
             ..KeyspaceSpec::default()
         }
     }

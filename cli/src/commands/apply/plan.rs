@@ -13,6 +13,7 @@
 
 use super::file::Declaration;
 use crate::commands::keyspace::{options_of, state, summary, target_of, weakenings};
+use crate::commands::scale::final_groups;
 use fulcrum_client::{ClusterStatus, KeyspaceInfo};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
 use fulcrum_cluster::placement::count_machines;
@@ -152,16 +153,17 @@ impl<'a> Step<'a> {
         }
 
         // Compute the target as the cluster would: an alter changes the options, and a scale the groups.
-        let groups = target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32);
+        let groups = final_groups(keyspace);
         let before = KeyspaceOptions { groups, ..target_of(keyspace).clone() };
         let altered = altered(&before, &declaration.alteration()).map_err(|error| error.to_string())?;
-        let target = KeyspaceOptions { groups: declaration.spec.groups.unwrap_or(groups), ..altered };
+        let target = KeyspaceOptions { groups: declaration.spec.groups.unwrap_or(0).max(groups), ..altered };
+        target.validate().map_err(|error| error.to_string())?;
         check_fixed_options(declaration, &target)?;
         check_durability(keyspace, &before, &target)?;
 
-        // A scale in progress matters only if the file declares the number of groups.
+        // A scale in progress matters only until the keyspace has the declared number of groups.
         let changes: Vec<Change> = differences(&before, &target).collect();
-        let must_wait = keyspace.becoming.is_some() || (keyspace.scaling.is_some() && declaration.sets("groups"));
+        let must_wait = keyspace.becoming.is_some() || keyspace.options.groups < declaration.spec.groups.unwrap_or(0);
         let action = if !changes.is_empty() {
             Action::Change
         } else if must_wait {
@@ -170,7 +172,7 @@ impl<'a> Step<'a> {
             Action::Keep
         };
 
-        let is_changing = keyspace.becoming.is_some() || keyspace.scaling.is_some();
+        let is_changing = keyspace.becoming.is_some() || keyspace.target_groups.is_some();
         let in_progress = if is_changing { Some(state(keyspace)) } else { None };
         Ok(Step { name: &declaration.name, action, changes, in_progress, declaration, target })
     }
@@ -183,7 +185,7 @@ impl<'a> Step<'a> {
     /// Number of groups that the step creates.
     fn added_groups(&self, current: Option<&KeyspaceInfo>) -> usize {
         let groups_before = match current {
-            Some(keyspace) => target_groups(keyspace).unwrap_or(keyspace.groups.len() as u32),
+            Some(keyspace) => final_groups(keyspace),
             None => 0,
         };
         self.target.groups.saturating_sub(groups_before) as usize
@@ -196,17 +198,9 @@ impl<'a> Step<'a> {
 
         // New replicas need enough machines, even if some of them are down.
         let adds_replicas = current.is_none_or(|keyspace| target_of(keyspace).replication_factor < replication_factor);
-        let machines = count_machines(usable.clone().map(|node| node.machine.as_deref()));
+        let machines = count_machines(usable.map(|node| node.machine.as_deref()));
         if adds_replicas && machines < replication_factor as usize {
             return Err(MapError::TooFewNodes { replication_factor, nodes: machines }.to_string());
-        }
-
-        // The new groups of a scale need machines that are up.
-        let scales_up = current.is_some() && self.added_groups(current) > 0;
-        let live = usable.filter(|node| node.leased != Some(false));
-        let live_machines = count_machines(live.map(|node| node.machine.as_deref()));
-        if scales_up && live_machines < replication_factor as usize {
-            return Err(MapError::TooFewLiveNodes { replication_factor, nodes: live_machines }.to_string());
         }
         Ok(())
     }
@@ -231,7 +225,8 @@ impl<'a> Step<'a> {
 
 /// Fails if a declared option differs from `target`, the result of the alter and the scale. It can never change.
 fn check_fixed_options(declaration: &Declaration, target: &KeyspaceOptions) -> Result<(), String> {
-    if let Some(fixed) = differences(target, &declaration.options).find(|fixed| declaration.sets(fixed.option)) {
+    let declared = KeyspaceOptions { groups: target.groups, ..declaration.options.clone() };
+    if let Some(fixed) = differences(target, &declared).find(|fixed| declaration.sets(fixed.option)) {
         let Change { option, from, to } = fixed;
         return Err(format!(
             "{option} cannot change from {from} to {to}; declare {from}, or copy the keys to a new keyspace with \
@@ -251,15 +246,6 @@ fn check_durability(keyspace: &KeyspaceInfo, before: &KeyspaceOptions, target: &
         return Err(format!("{weaker}; if you accept that, make the change with `fulcrum keyspace alter {name}`"));
     }
     Ok(())
-}
-
-/// Returns the number of groups after the scale in progress, if any. `None` while a cancelled scale is ending.
-pub(super) fn target_groups(keyspace: &KeyspaceInfo) -> Option<u32> {
-    match keyspace.scaling {
-        None => Some(keyspace.options.groups),
-        Some(scale) if scale.cancelled => None,
-        Some(scale) => Some(scale.to_groups),
-    }
 }
 
 /// Returns the options that `fulcrum keyspace alter` would lead to, by the rules that the metadata store applies.

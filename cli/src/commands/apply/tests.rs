@@ -2,7 +2,7 @@
 
 use super::file::parse;
 use super::plan::{Action, Plan};
-use fulcrum_client::{ClusterStatus, GroupStatus, KeyspaceInfo, NodeStatus, ScaleInfo};
+use fulcrum_client::{ClusterStatus, GroupStatus, KeyspaceInfo, NodeStatus};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_types::{GroupId, KeyspaceId, Mode};
@@ -16,8 +16,7 @@ fn existing(mode: Mode) -> KeyspaceInfo {
         groups: (1..=8).map(GroupId).collect(),
         dropping: false,
         becoming: None,
-        scaling: None,
-        retired: Vec::new(),
+        target_groups: None,
     }
 }
 
@@ -68,8 +67,8 @@ fn the_difference_has_implied_changes_and_ignores_omitted_options() {
     assert_eq!(plan(&keyspace, "").unwrap().0, Action::Keep);
     assert_eq!(plan(&keyspace, "delimiter = '/', lease = '1000ms'").unwrap().0, Action::Keep);
     assert_eq!(
-        plan(&keyspace, "mode = 'raft', groups = 4").unwrap().1,
-        "~ a: mode async -> raft, groups 16 -> 4, default_level session -> linearizable, min_in_sync 1 -> 2"
+        plan(&keyspace, "mode = 'raft', groups = 20").unwrap().1,
+        "~ a: mode async -> raft, groups 16 -> 20, default_level session -> linearizable, min_in_sync 1 -> 2"
     );
 }
 
@@ -105,25 +104,31 @@ fn wait_after_restart_is_set_but_never_cleared() {
 }
 
 #[test]
-fn only_new_groups_need_running_nodes_and_room() {
+fn only_new_groups_need_room() {
     let (mut status, keyspaces) = (five_nodes(), [existing(Mode::Sync)]);
     status.groups = vec![GroupStatus::default(); MAX_CLUSTER_GROUPS - 1];
     assert!(plan_in(&status, &keyspaces, "groups = 9").is_ok());
     assert!(plan_in(&status, &[], "groups = 2").unwrap_err().contains("would have 10001 groups"));
-    status.nodes[..3].iter_mut().for_each(|node| node.leased = Some(false));
-    assert!(plan_in(&status, &keyspaces, "groups = 9").unwrap_err().contains("only 2 are running"));
     assert!(plan_in(&status, &keyspaces, "groups = 4").is_ok());
 }
 
 #[test]
 fn a_scale_in_progress_is_compared_by_its_target() {
-    let scale = ScaleInfo { from_groups: 8, to_groups: 12, ..ScaleInfo::default() };
-    let keyspace = KeyspaceInfo { scaling: Some(scale), ..existing(Mode::Sync) };
-    assert_eq!(plan(&keyspace, "groups = 12").unwrap().0, Action::Wait);
-    assert_eq!(plan(&keyspace, "").unwrap().0, Action::Keep);
-    assert!(plan(&keyspace, "groups = 8").unwrap().1.starts_with("~ a: groups 12 -> 8 (now scaling from 8 to 12"));
-    let cancelled = KeyspaceInfo { scaling: Some(ScaleInfo { cancelled: true, ..scale }), ..keyspace };
-    assert_eq!(plan(&cancelled, "groups = 12").unwrap().0, Action::Change);
+    let keyspace = KeyspaceInfo { target_groups: Some(12), ..existing(Mode::Sync) };
+    assert_eq!(plan(&keyspace, "groups = 10").unwrap().0, Action::Wait);
+    assert_eq!(plan(&keyspace, "groups = 8").unwrap().0, Action::Keep);
+    assert!(plan(&keyspace, "groups = 16").unwrap().1.starts_with("~ a: groups 12 -> 16 (now scaling from 8 to 12"));
+}
+
+#[test]
+fn groups_is_a_minimum_and_max_groups_a_limit() {
+    let mut keyspace = existing(Mode::Sync);
+    keyspace.options.max_groups = 10;
+    assert_eq!(plan(&keyspace, "groups = 2").unwrap().0, Action::Keep);
+    assert_eq!(plan(&keyspace, "groups = 12, max_groups = 16").unwrap().1, "~ a: groups 8 -> 12, max_groups 10 -> 16");
+    for refused in ["groups = 12", "max_groups = 4"] {
+        assert!(plan(&keyspace, refused).unwrap_err().contains("use max_groups >= groups"));
+    }
 }
 
 #[test]

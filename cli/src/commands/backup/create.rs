@@ -306,7 +306,7 @@ async fn copy_new_cut(
     let mut cut_guard = CutGuard::new(client, background);
     let cut = cut_guard.begin(&args.keyspace).await?;
 
-    // Only a backup of all keyspaces contains the tokens and the placement timeouts.
+    // Only a backup of all keyspaces contains the tokens and the placement settings.
     let all_keyspaces = args.keyspace.is_empty();
     let metadata = client.admin().backup_metadata().await;
     let mut metadata =

@@ -14,6 +14,7 @@ use crate::args::{AbsentKeys, BackupRestoreArgs};
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::commands::keyspace::options_of;
+use crate::commands::scale::final_groups;
 use crate::context::{Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;
@@ -227,16 +228,17 @@ async fn existing_options(
         Err(error) if matches!(error.request_error(), Some(RequestError::UnknownKeyspace { .. })) => return Ok(None),
         found => found.or_fail(format!("cannot read the options of keyspace '{name}'"))?,
     };
-    check_compatible(args, entry, name, &found.options)?;
-    Ok(Some(found.options))
+    let options = KeyspaceOptions { groups: final_groups(&found), ..found.options };
+    check_compatible(args, entry, name, &options)?;
+    Ok(Some(options))
 }
 
 /// Names the options in which an existing keyspace differs from its backup. The restore does not change them.
 fn warn_of_other_options(args: &BackupRestoreArgs, entry: &KeyspaceEntry, name: &str, found: &KeyspaceOptions) {
     let Ok(saved) = entry.spec(args.groups, args.replication_factor).resolve() else { return };
-    // Both have the same mode, and therefore the same list of options.
+    // Both have the same mode, and therefore the same list of options. The number of groups follows the data.
     for ((option, kept), (_, saved)) in options_of(found).into_iter().zip(options_of(&saved)) {
-        if kept != saved {
+        if kept != saved && option != "groups" {
             note(format!("warning: the existing keyspace '{name}' keeps {option} {kept}; the backup has {saved}"));
         }
     }
@@ -275,8 +277,8 @@ fn check_compatible(
         return Err(refusal(why).remedy(RENAME));
     }
 
-    // These flags cannot change an existing keyspace.
-    if args.groups.is_some_and(|wanted| wanted != existing.groups) {
+    // These flags cannot change an existing keyspace. Its groups can have split during an interrupted restore.
+    if args.groups.is_some_and(|wanted| wanted > existing.groups) {
         let why = format!("it has {}", number_of(existing.groups.into(), "group"));
         return Err(refusal(why).remedy(format!("omit --groups, or {RENAME}")));
     }

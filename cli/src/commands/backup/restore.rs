@@ -102,7 +102,7 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
     if args.metadata {
         check_metadata_access(&client.admin(), manifest).await?;
         let tokens = number_of(manifest.metadata.tokens.len() as u64, "token");
-        show_plan(format!("overwrite the placement timeouts, and add {tokens}, even if revoked since the backup"));
+        show_plan(format!("overwrite the placement settings, and add {tokens}, even if revoked since the backup"));
     }
     if args.dry_run {
         return context.show(json!({"plan": steps, "metadata": args.metadata}), "nothing was changed\n");
@@ -222,6 +222,9 @@ async fn restore_metadata(admin: &Admin, saved: &v1::BackupMetadata) -> Result<v
             rebalance_interval_ms: Some(placement.rebalance_interval_ms),
             failover_cooldown_ms: Some(placement.failover_cooldown_ms),
             rebalance_after_ms: Some(placement.rebalance_after_ms),
+            split_min_bytes: Some(placement.split_min_bytes),
+            split_max_bytes: Some(placement.split_max_bytes),
+            split_load: Some(placement.split_load),
         };
         admin.placement(change).await.map_err(failed)?;
     }

@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
 /// Returns the id of the group that the user has named. An unknown group stays as it is, and the router rejects it.
 async fn full_group_id(client: &Client, named_home: GroupId) -> Result<GroupId, CliError> {
     let keyspaces = client.admin().list_keyspaces().await.or_fail("cannot read the keyspaces")?;
-    let mut groups = keyspaces.into_iter().flat_map(|keyspace| [keyspace.groups, keyspace.retired].concat());
+    let mut groups = keyspaces.into_iter().flat_map(|keyspace| keyspace.groups);
     Ok(groups.find(|group| group.is_named_by(named_home)).unwrap_or(named_home))
 }
 

@@ -10,10 +10,9 @@ pub use tokens::NewToken;
 use crate::dispatch::unary::Unary;
 use crate::handles::client::Client;
 use crate::values::error::Error;
-use fulcrum_api::wire::v1::list_moves_response::Report as ScaleReport;
 use fulcrum_api::wire::v1::{
     PlacementRequest as PlacementChange, PlacementSettings, PromoteResponse as GroupPrimary,
-    RepairMetadataResponse as MetadataRepair, Scale as ScaleInfo, StatusResponse as ClusterStatus,
+    RepairMetadataResponse as MetadataRepair, StatusResponse as ClusterStatus,
 };
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_cluster::keyspace::{KeyspaceOptions, KeyspaceSpec};
@@ -50,16 +49,14 @@ pub struct KeyspaceInfo {
     pub name: String,
     /// All options of the keyspace.
     pub options: KeyspaceOptions,
-    /// Shard groups of the keyspace, including the new groups of a scale in progress.
+    /// Shard groups of the keyspace.
     pub groups: Vec<GroupId>,
     /// The keyspace was dropped, but its data is not removed yet. Clients cannot use it.
     pub dropping: bool,
     /// The options that the keyspace is changing to. `None` if no change is in progress.
     pub becoming: Option<KeyspaceOptions>,
-    /// The scale in progress.
-    pub scaling: Option<ScaleInfo>,
-    /// Groups that a scale has left without slots. The cluster removes them after `idempotency_retention`.
-    pub retired: Vec<GroupId>,
+    /// The number of groups that the scale in progress requests.
+    pub target_groups: Option<u32>,
 }
 
 /// Loss certificates of past failovers.
@@ -93,8 +90,8 @@ pub struct Certificate {
     pub never_acknowledged: u64,
     /// Last log position that the lost and the surviving history have in common. `None` until a replica reports.
     pub common: Option<LogPosition>,
-    /// Add this number to the index of `common` or of a lost entry to get its version. 0 unless the group had adopted
-    /// slots. It can be too low in a report without entries, or if no replica of the group answers.
+    /// Add this number to the index of `common` or of a lost entry to get its version. It can be too low in a report
+    /// without entries, or if no replica of the group answers.
     pub version_base: u64,
     /// The lost entries, if requested.
     #[serde(skip)]
@@ -157,8 +154,8 @@ impl Admin {
         }
     }
 
-    /// Starts to change the mode, replication factor, default level, `min_in_sync`, `wait_after_restart` or
-    /// `primary_zone` of a keyspace. The cluster completes the change in the background.
+    /// Starts to change the mode, replication factor, default level, `min_in_sync`, `wait_after_restart`,
+    /// `primary_zone` or `max_groups` of a keyspace. The cluster completes the change in the background.
     /// [`KeyspaceInfo::becoming`] is `None` once the change is complete.
     ///
     /// # Errors
@@ -168,33 +165,13 @@ impl Admin {
         KeyspaceInfo::from_wire(self.call(request).await?)
     }
 
-    /// Starts to change the number of groups of a keyspace. The cluster moves the slots in the background.
-    /// [`KeyspaceInfo::scaling`] is `None` once the scale has ended. Repeating the call changes nothing.
+    /// Requests splits until a keyspace has this many groups. The present number cancels the scale in progress.
+    /// [`KeyspaceInfo::target_groups`] is `None` once the scale has ended. [`Admin::status`] tells what it waits for.
     ///
     /// # Errors
-    /// Another change of the keyspace is in progress, too few nodes are running, or a limit is exceeded.
+    /// The keyspace already has more groups, or a limit is exceeded.
     pub async fn scale_keyspace(&self, name: &str, groups: u32) -> Result<KeyspaceInfo, Error> {
-        let request = v1::ScaleKeyspaceRequest { name: name.to_owned(), groups, cancel: false };
-        KeyspaceInfo::from_wire(self.call(request).await?)
-    }
-
-    /// Cancels the scale of a keyspace, if one is in progress. Slots that have moved stay in their new groups.
-    /// [`KeyspaceInfo::scaling`] is `None` once the groups have deleted the unused copies.
-    ///
-    /// # Errors
-    /// No keyspace has this name.
-    pub async fn cancel_scale(&self, name: &str) -> Result<KeyspaceInfo, Error> {
-        let request = v1::ScaleKeyspaceRequest { name: name.to_owned(), groups: 0, cancel: true };
-        KeyspaceInfo::from_wire(self.call(request).await?)
-    }
-
-    /// Returns the scale in progress, or else the last scale, of one keyspace or of all keyspaces.
-    ///
-    /// # Errors
-    /// No keyspace has this name.
-    pub async fn list_moves(&self, keyspace: Option<&str>) -> Result<Vec<ScaleReport>, Error> {
-        let keyspace = keyspace.unwrap_or_default().to_owned();
-        Ok(self.call(v1::ListMovesRequest { keyspace }).await?.scales)
+        KeyspaceInfo::from_wire(self.call(v1::ScaleKeyspaceRequest { name: name.to_owned(), groups }).await?)
     }
 
     /// Lists the keyspaces that the client's token gives access to, in order of their ids.
@@ -388,8 +365,7 @@ impl KeyspaceInfo {
             groups: wire.groups.into_iter().map(GroupId).collect(),
             dropping: wire.dropping,
             becoming: wire.becoming.map(TryInto::try_into).transpose()?,
-            scaling: wire.scaling,
-            retired: wire.retired.into_iter().map(GroupId).collect(),
+            target_groups: wire.target_groups,
         })
     }
 }

@@ -87,7 +87,7 @@ impl Client {
 
     /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
     /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once. If
-    /// slots move during the cut, the router cuts again with another id. If that response is lost, the cut expires.
+    /// a group splits during the cut, the router cuts again with another id. If that response is lost, the cut expires.
     ///
     /// # Errors
     /// See [`Client::cut`].

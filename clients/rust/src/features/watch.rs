@@ -1,6 +1,6 @@
 //! Watches: stream every change of the selected keys exactly once, in log order within each group.
 //!
-//! - A watch follows keys that move to another group. The changes of each key stay in order.
+//! - A watch follows its keys across splits. The changes of each key stay in order.
 //! - If a stream breaks, the client opens a new one at the same position. The caller notices only a pause.
 //! - Every event advances the [token](WatchEvents::token). Another process, or this one after a restart, can resume
 //!   from the token without missing or repeating a change.
@@ -313,7 +313,7 @@ impl ActiveWatch {
             self.is_loading = false;
         }
 
-        // This is the first message, or slots have moved and groups may have joined or left the token.
+        // This is the first message, or a split may have added a group to the token.
         if let Some(start) = response.start {
             *self.token.lock() = Some(start.into());
             if response.current_complete {

@@ -499,7 +499,6 @@ not_needed!(
     create_keyspace(CreateKeyspaceRequest) -> Keyspace,
     alter_keyspace(AlterKeyspaceRequest) -> Keyspace,
     scale_keyspace(ScaleKeyspaceRequest) -> Keyspace,
-    list_moves(ListMovesRequest) -> ListMovesResponse,
     list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse,
     drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse,
     status(StatusRequest) -> StatusResponse,

@@ -1,6 +1,5 @@
 //! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
 
-use super::v1::list_moves_response::Report;
 use super::v1::status_response::{Group, Placement, Replica};
 use super::{types, v1};
 use fulcrum_types::{ClusterVersion, DataSize, Mode, Release, Role, Traffic};
@@ -62,14 +61,6 @@ impl Replica {
     #[must_use]
     pub fn data(&self) -> DataSize {
         DataSize { keys: self.keys, bytes: self.data_bytes }
-    }
-}
-
-impl Report {
-    /// The scale whose progress this is.
-    #[must_use]
-    pub fn scale(&self) -> v1::Scale {
-        self.scale.unwrap_or_default()
     }
 }
 

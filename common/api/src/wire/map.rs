@@ -6,7 +6,7 @@
 use super::leaderless::conflicts;
 use super::types::{fsync, millis, mode};
 use super::{Malformed, v1};
-use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, Scale, Timing};
+use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, Timing};
 use std::time::Duration;
 
 impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
@@ -16,6 +16,7 @@ impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
             mode: v1::Mode::from(options.mode).into(),
             replication_factor: options.replication_factor,
             groups: options.groups,
+            max_groups: options.max_groups,
             default_consistency: Some(options.default_level.into()),
             fsync: v1::Fsync::from(options.fsync).into(),
             min_in_sync: options.min_in_sync,
@@ -42,6 +43,7 @@ impl TryFrom<v1::KeyspaceOptions> for KeyspaceOptions {
             mode: mode(wire.mode)?,
             replication_factor: wire.replication_factor,
             groups: wire.groups,
+            max_groups: wire.max_groups,
             default_level: default_level.try_into()?,
             fsync: fsync(wire.fsync)?,
             min_in_sync: wire.min_in_sync,
@@ -68,6 +70,7 @@ impl From<KeyspaceSpec> for v1::KeyspaceSpec {
             mode: spec.mode,
             replication_factor: spec.replication_factor,
             groups: spec.groups,
+            max_groups: spec.max_groups,
             default_level: spec.default_level,
             fsync: spec.fsync,
             min_in_sync: spec.min_in_sync,
@@ -94,6 +97,7 @@ impl From<&KeyspaceOptions> for v1::KeyspaceSpec {
             mode: Some(options.mode.to_string()),
             replication_factor: Some(options.replication_factor),
             groups: Some(options.groups),
+            max_groups: Some(options.max_groups),
             default_level: Some(options.default_level.to_string()),
             fsync: Some(options.fsync.to_string()),
             min_in_sync: (!is_leaderless).then_some(options.min_in_sync),
@@ -118,6 +122,7 @@ impl From<v1::KeyspaceSpec> for KeyspaceSpec {
             mode: wire.mode,
             replication_factor: wire.replication_factor,
             groups: wire.groups,
+            max_groups: wire.max_groups,
             default_level: wire.default_level,
             fsync: wire.fsync,
             min_in_sync: wire.min_in_sync,
@@ -136,19 +141,6 @@ impl From<v1::KeyspaceSpec> for KeyspaceSpec {
     }
 }
 
-impl From<&Scale> for v1::Scale {
-    fn from(scale: &Scale) -> Self {
-        Self {
-            id: scale.first_move.0,
-            from_groups: scale.from_groups,
-            to_groups: scale.to_groups,
-            slots: scale.slots,
-            slots_moved: scale.slots_moved,
-            cancelled: scale.cancelled,
-        }
-    }
-}
-
 /// Converts a keyspace for operators.
 #[must_use]
 pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcrum_types::GroupId>) -> v1::Keyspace {
@@ -159,8 +151,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         groups: groups.map(|group| group.0).collect(),
         dropping: keyspace.dropping,
         becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
-        scaling: if keyspace.dropping { None } else { keyspace.scaling.running().map(Into::into) },
-        retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+        target_groups: keyspace.scaling.target,
         may_repeat_puts: keyspace.options.recognises_late_attempts(),
         may_repeat_increments: keyspace.options.may_repeat_increments(),
     }

@@ -1,8 +1,9 @@
 //! Converts the reports of shard-nodes to the input of placement.
 
 use super::internal::NodeStatusResponse;
-use fulcrum_cluster::placement::{DiskReport, Measurements, StoredReplica};
-use fulcrum_types::{GroupId, NodeId};
+use super::v1::status_response::Group;
+use fulcrum_cluster::placement::{Contents, DiskReport, Measurements, StoredReplica};
+use fulcrum_types::{GroupId, NodeId, Traffic};
 use std::collections::BTreeMap;
 
 /// Combines the reports. A group has the size of its largest member, and the request rate of all its replicas.
@@ -49,6 +50,7 @@ fn add_report(measured: &mut Measurements, node: NodeId, report: &NodeStatusResp
         if is_member {
             // The offer of a snapshot states the same size. It omits garbage, and allows for compression.
             usage.bytes = usage.bytes.max(bytes.min(group.data().with_overhead()));
+            add_contents(measured.contents.entry(GroupId(group.id)).or_default(), group, report);
         }
     }
 
@@ -57,12 +59,28 @@ fn add_report(measured: &mut Measurements, node: NodeId, report: &NodeStatusResp
     }
 }
 
+/// Adds the report of a member. The smallest size counts, because the other members may not have applied a split yet.
+fn add_contents(contents: &mut Contents, group: &Group, report: &NodeStatusResponse) {
+    let slots = group.slots as usize;
+    let bytes = group.data().with_overhead();
+    if contents.slots == 0 || (slots, bytes) < (contents.slots, contents.bytes) {
+        contents.slots = slots;
+        contents.bytes = bytes;
+        contents.largest_slot_bytes = report.largest_slot_bytes.get(&group.id).copied().unwrap_or(0);
+    }
+    contents.traffic = Traffic::sum([&contents.traffic, &group.traffic()]);
+
+    // A full disk may be unable to drop its foreign keys, and needs the relocation.
+    let is_full = report.disk.as_ref().is_some_and(|disk| disk.spare_bytes == 0);
+    contents.has_foreign_keys |= !is_full && group.replicas.iter().any(|replica| replica.has_foreign_keys);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::wire::internal::node_status_response::Disk;
     use crate::wire::v1::DiskSpace;
-    use crate::wire::v1::status_response::{Group, Node, Replica};
+    use crate::wire::v1::status_response::{Node, Replica};
 
     /// Nodes 1 to 3 report the same disk id and a group with 30 live bytes. Node 3 is a learner.
     fn measure(stored_bytes: [u64; 3], free_bytes: u64) -> Measurements {

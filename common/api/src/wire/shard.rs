@@ -241,7 +241,7 @@ mod tests {
             Answer::Rows { rows: rows.clone(), next: Some("next".into()) },
             Answer::Objects(vec![object.clone(), Siblings::default()]),
             Answer::ObjectRows { rows: vec![("secret".into(), object)], next: None },
-            Answer::Changes { changes, reached: Cursor::default(), time, ownership: None },
+            Answer::Changes { changes, reached: Cursor::default(), time, split: None },
             Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
             Answer::Cut(CutAnswer::Page(CutPage { rows, ..CutPage::default() })),
         ] {

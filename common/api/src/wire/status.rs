@@ -251,7 +251,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             Err(_) => error_from_action(error),
         },
 
-        // Transactions, moves and backups.
+        // Transactions, splits and backups.
         "ABORTED" => match error.abort.map(TryInto::try_into) {
             Some(Ok(cause)) => RequestError::Aborted { id: id(), cause },
             // This release does not know the abort cause. Fall back to the error's `action` field, which still says

@@ -21,8 +21,8 @@ use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 use serde::{Deserialize, Serialize};
 
 /// The advice for an option that is fixed when the keyspace is created.
-const COPY_INSTEAD: &str = "nothing was changed; create another keyspace, and copy the keys with `fulcrum export` and \
-                            `fulcrum import`";
+pub(crate) const COPY_INSTEAD: &str =
+    "nothing was changed; create another keyspace, and copy the keys with `fulcrum export` and `fulcrum import`";
 
 /// The state of a keyspace's option changes: the change in progress, if any, and earlier mode changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,11 +53,12 @@ impl KeyspaceSpec {
             min_in_sync: self.min_in_sync,
             wait_after_restart: self.wait_after_restart,
             primary_zone: self.primary_zone.clone(),
+            max_groups: self.max_groups,
             ..KeyspaceSpec::default()
         };
         if *self != changeable {
-            let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart and \
-                          primary_zone can be changed; `fulcrum keyspace scale` changes the number of groups";
+            let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart, \
+                          primary_zone and max_groups can be changed; `fulcrum keyspace scale` adds groups";
             return Err(invalid_value("options", reason));
         }
         Ok(())
@@ -70,6 +71,8 @@ impl KeyspaceSpec {
         let mode = spec.mode.get_or_insert_with(|| current.mode.to_string());
         let is_voting = mode.parse().is_ok_and(Mode::is_voting);
         spec.replication_factor.get_or_insert(current.replication_factor);
+        spec.groups = Some(current.groups);
+        spec.max_groups.get_or_insert(current.max_groups);
         if spec.primary_zone.is_none() {
             spec.primary_zone.clone_from(&current.primary_zone);
         }
@@ -104,6 +107,7 @@ impl KeyspaceSpec {
             min_in_sync: chosen.min_in_sync,
             wait_after_restart: self.wait_after_restart.unwrap_or(current.wait_after_restart),
             primary_zone: chosen.primary_zone,
+            max_groups: chosen.max_groups,
             ..current.clone()
         };
         options
@@ -138,13 +142,21 @@ impl Keyspace {
         self.alteration.mode_change.map_or(self.options.mode, |change| change.to)
     }
 
-    /// Begins a change, or amends the change in progress.
+    /// Begins a change, or amends the change in progress. Aborts the planned splits. A scale continues afterwards.
     ///
     /// # Errors
     /// The new options are invalid, or the groups cannot change to the new mode. The keyspace is then unchanged.
     pub fn begin_alter(&mut self, spec: &KeyspaceSpec) -> Result<(), OptionsError> {
         let target = spec.applied_to(self.target())?;
         let options = &mut self.options;
+
+        // A fork has the mode of its parent, and `becoming` has a fixed number of groups.
+        if *options != target {
+            self.scaling.plans.clear();
+        }
+        options.max_groups = target.max_groups;
+        let scale = self.scaling.target.map(|groups| groups.min(options.max_groups));
+        self.scaling.target = scale.filter(|groups| *groups > options.groups);
 
         // This option applies at once, because an operator clears it to end the wait of a group without a primary.
         options.wait_after_restart = target.wait_after_restart;

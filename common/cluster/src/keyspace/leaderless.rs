@@ -120,7 +120,7 @@ impl Keyspace {
             Operation::Transaction(_) if self.is_leaderless() => {
                 Err(RequestError::NoTransactions { keyspace: self.name.clone(), mode: Mode::Leaderless })
             }
-            Operation::Outcome { .. } | Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => Ok(()),
+            Operation::Outcome { .. } | Operation::Transaction(_) | Operation::Cut(_) => Ok(()),
         }
     }
 

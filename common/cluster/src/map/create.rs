@@ -1,10 +1,10 @@
 //! Adds keyspaces and groups to the cluster map.
 //!
 //! A new keyspace gets unused ids, a slot table from the [ring](crate::ring), and replicas from
-//! [placement](crate::placement). A scale adds its groups in the same way.
+//! [placement](crate::placement).
 
 use super::{ClusterMap, MapError, ShardGroup};
-use crate::keyspace::{Keyspace, KeyspaceOptions, validate_name};
+use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_INITIAL_GROUPS, Scaling, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES};
 use crate::placement::{Disks, Load, Measurements, count_replicas, place};
 use crate::ring::propose_slots;
@@ -33,7 +33,8 @@ pub struct NodeSurvey {
 }
 
 impl ClusterMap {
-    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas.
+    /// Adds a keyspace: allocates unused ids, assigns slots and places replicas. A scale adds the groups beyond
+    /// [`MAX_INITIAL_GROUPS`].
     pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
         self.add_keyspace_beside(name, options, &Unfit::default())
     }
@@ -42,7 +43,7 @@ impl ClusterMap {
     pub fn add_keyspace_beside(
         &mut self,
         name: &str,
-        options: KeyspaceOptions,
+        mut options: KeyspaceOptions,
         unfit: &Unfit,
     ) -> Result<KeyspaceId, MapError> {
         validate_name(name)?;
@@ -59,6 +60,9 @@ impl ClusterMap {
         self.check_room(options.groups as usize)?;
         self.check_primary_zone(&options)?;
 
+        let target = (options.groups > MAX_INITIAL_GROUPS).then_some(options.groups);
+        options.groups = options.groups.min(MAX_INITIAL_GROUPS);
+
         // Placing the groups is the first change of the map.
         let keyspace = self.next_keyspace;
         let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
@@ -73,14 +77,14 @@ impl ClusterMap {
             slots,
             dropping: false,
             alteration: Default::default(),
-            scaling: Default::default(),
+            scaling: Scaling { target, ..Scaling::default() },
             version_base: 0,
         });
         Ok(keyspace)
     }
 
     /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
-    pub(super) fn add_groups(
+    fn add_groups(
         &mut self,
         keyspace: KeyspaceId,
         count: usize,
@@ -163,11 +167,8 @@ impl ClusterMap {
         }
         Disks::reported(&unfit.measured).describe(&mut loads);
 
-        // Retired groups are about to be removed, so their replicas do not count.
-        for (id, group) in &self.groups {
-            if !self.is_retired(*id) {
-                count_replicas(&mut loads, &group.replicas);
-            }
+        for group in self.groups.values() {
+            count_replicas(&mut loads, &group.replicas);
         }
         loads
     }

@@ -1,7 +1,7 @@
 //! The reasons for which a change of the cluster map is rejected. Operators see these messages unchanged.
 
 use super::UnreadableKeyspace;
-use crate::keyspace::OptionsError;
+use crate::keyspace::{COPY_INSTEAD, OptionsError};
 use fulcrum_types::{ClusterVersion, NodeId};
 use thiserror::Error;
 
@@ -90,38 +90,12 @@ pub enum MapError {
         /// Names the zones that exist.
         advice: String,
     },
-    /// Too few nodes are running for the new groups of a scale.
-    #[error(
-        "each new group needs {replication_factor} nodes on different machines, but only {nodes} are running, \
-         reachable and not drained; nothing was changed; start more nodes (see `fulcrum status`)"
-    )]
-    TooFewLiveNodes {
-        /// The number of replicas per group.
-        replication_factor: u32,
-        /// The number of machines with nodes that have a lease, and are neither isolated nor drained.
-        nodes: usize,
-    },
-    /// A scale is in progress.
-    #[error(
-        "keyspace '{keyspace}' is being scaled to {groups} groups; nothing was changed; wait until the scale ends \
-         (see `fulcrum move list`), or run `fulcrum keyspace scale {keyspace} --cancel`"
-    )]
-    Scaling {
+    /// A scale has requested fewer groups than the keyspace has.
+    #[error("keyspace '{keyspace}' has {groups} groups, and groups never merge; {COPY_INSTEAD}")]
+    FewerGroups {
         /// The name of the keyspace.
         keyspace: String,
-        /// The number of groups after the scale.
+        /// The present number of groups.
         groups: u32,
     },
-    /// The last move of a cancelled scale has not finished yet.
-    #[error(
-        "the scale of keyspace '{0}' is being cancelled; nothing was changed; wait until its last move ends (see \
-         `fulcrum move list`)"
-    )]
-    CancellingScale(String),
-    /// An option change is in progress.
-    #[error(
-        "the options of keyspace '{0}' are being changed; nothing was changed by this request; wait until \
-         `fulcrum keyspace list` no longer shows the change"
-    )]
-    Altering(String),
 }

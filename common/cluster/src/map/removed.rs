@@ -13,7 +13,7 @@ use thiserror::Error;
 
 /// Maximum number of names of dropped keyspaces in the map. From this number on, every name counts as used.
 const DROPPED_NAMES_MAX: usize = 256;
-/// Maximum number of ranges of drained groups. Each drop can add one, and one metadata value lists them all.
+/// Maximum number of ranges of drained groups. A drop can add one for each split, and one metadata value lists them all.
 const DRAINED_MAX: usize = 4_096;
 
 /// A keyspace whose part of the stored map cannot be decoded. It serves nothing, but nodes keep its data.
@@ -84,7 +84,8 @@ impl ClusterMap {
     /// Returns whether a group existed and was removed. Group ids are never reused.
     #[must_use]
     pub fn is_removed(&self, group: GroupId) -> bool {
-        group < self.next_group && !self.groups.contains_key(&group) && !self.may_be_unreadable(group)
+        let is_absent = group.number() < self.next_group.number() && !self.groups.contains_key(&group);
+        is_absent && !self.may_be_unreadable(group) && !self.is_planned(group)
     }
 
     /// Returns whether a group was removed cleanly. A removal is clean if all participants had already resolved every
@@ -98,15 +99,19 @@ impl ClusterMap {
         offset < *length && first.advanced_by(offset) == group
     }
 
+    /// Forgets the ranges of earlier drops until `count` more fit. A forgotten group counts as removed by force, which
+    /// is safe.
+    pub(super) fn make_room_for_drained(&mut self, count: usize) {
+        for _ in DRAINED_MAX..self.drained.len() + count {
+            self.drained.pop_first();
+        }
+    }
+
     /// Records that a group was removed cleanly. Consecutive groups share one entry: the first id and their number.
     pub fn note_drained(&mut self, group: GroupId) {
         match self.drained.range_mut(..group).next_back() {
             Some((first, length)) if first.advanced_by(*length) == group => *length += 1,
             _ => {
-                // A forgotten group counts as removed by force, which is safe.
-                if self.drained.len() >= DRAINED_MAX {
-                    self.drained.pop_first();
-                }
                 self.drained.insert(group, 1);
             }
         }

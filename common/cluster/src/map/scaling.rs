@@ -1,156 +1,105 @@
-//! Begins, continues and cancels a scale in the cluster map. [`Scaling`](crate::keyspace::Scaling) holds its state.
+//! Plans, decides and aborts splits in the cluster map. [`Scaling`](crate::keyspace::Scaling) holds their state.
 //!
-//! A **scale** changes the number of groups of a keyspace. It adds empty groups if it needs more, and then moves slots,
-//! one **move** at a time. The **driver** of a move copies the keys, and reports each step with
-//! [`ClusterMap::change_move`]. A group that ends without slots is **retired**, and is removed later.
+//! A decision and an abort both remove the plan, so only one of them succeeds. Each replica of the parent must have
+//! forked before the decision. A change of these replicas or of their mode therefore aborts the split.
 
-use super::plan::plan;
-use super::{ClusterMap, MapError, Unfit};
-use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS, PlannedMove, Scale};
-use crate::limits::{MAX_CLUSTER_GROUPS, MAX_TXN_OPS};
-use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
+use super::{ClusterMap, MapError};
+use crate::keyspace::{Keyspace, KeyspaceOptions};
+use crate::limits::MAX_CLUSTER_GROUPS;
+use fulcrum_types::{GroupId, KeyspaceId, SlotSet, SplitPlan};
 use std::sync::Arc;
 
-/// Maximum number of groups of a keyspace, including retired ones.
-const MAX_GROUPS_WITH_RETIRED: usize = 2 * MAX_GROUPS as usize;
-/// One transaction of the metadata store removes a dropped keyspace with the configurations of all its groups.
-const _: () = assert!(MAX_GROUPS_WITH_RETIRED + 2 <= MAX_TXN_OPS);
-
-/// The input of [`ClusterMap::begin_scale`].
-#[derive(Clone, Debug, Default)]
-pub struct ScaleRequest {
-    /// The number of groups after the scale.
-    pub groups: u32,
-    /// Nodes that get no replicas of new groups.
-    pub unfit: Unfit,
-    /// The recent requests of the keyspace. The scale spreads its hot slots over the groups.
-    pub traffic: Traffic,
-    /// The current time, in milliseconds since the Unix epoch.
-    pub now_ms: u64,
-}
-
 impl ClusterMap {
-    /// Returns the groups of a keyspace that are not retired, in order.
-    pub fn active_groups_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = GroupId> {
-        self.groups_of(keyspace).filter(|group| !self.is_retired(*group))
+    /// Plans to give `slots` of `parent` to a new group, and returns the id of that group. Returns `None` if a half
+    /// would have no slot, if a limit of groups is reached, or if the group or its keyspace is already changing.
+    pub fn plan_split(&mut self, parent: GroupId, slots: SlotSet) -> Option<GroupId> {
+        let child = self.next_group;
+        let keyspace = self.keyspace_of(parent)?;
+        let has_room = self.groups.len() + self.split_plans().count() < MAX_CLUSTER_GROUPS
+            && keyspace.planned_groups() < keyspace.options.max_groups;
+        let owned = keyspace.slots.set_of(parent);
+        let has_two_halves = !slots.is_empty() && slots != owned && slots.is_subset(&owned);
+        let is_changing = keyspace.alteration.becoming.is_some() || keyspace.scaling.plans.contains_key(&parent);
+        if !has_room || !has_two_halves || is_changing {
+            return None;
+        }
+
+        self.keyspace_mut(keyspace.id)?.scaling.plans.insert(parent, SplitPlan { child, slots });
+        self.next_group = child.advanced_by(1);
+        Some(child)
     }
 
-    /// Returns whether a scale has left a group without slots, and the group still exists.
+    /// Returns the planned splits of all keyspaces, with their parents.
+    pub fn split_plans(&self) -> impl Iterator<Item = (GroupId, &SplitPlan)> {
+        let plans = self.keyspaces.values().flat_map(|keyspace| &keyspace.scaling.plans);
+        plans.map(|(parent, plan)| (*parent, plan))
+    }
+
+    /// Whether a planned split can still create this group.
     #[must_use]
-    pub fn is_retired(&self, group: GroupId) -> bool {
-        let keyspace = self.keyspace_of(group);
-        keyspace.is_some_and(|keyspace| keyspace.scaling.retired.contains(&group))
+    pub fn is_planned(&self, group: GroupId) -> bool {
+        self.split_plans().any(|(_, plan)| plan.child == group)
     }
 
-    /// Plans a scale, adds its new groups without slots, and starts its first move. If there are too many groups, those
-    /// with the highest ids give up their slots.
-    ///
-    /// Returns the new groups. Returns `None` if the same scale is in progress, or if no slot needs to move.
-    ///
-    /// # Errors
-    /// Another change of the keyspace is in progress, or the cluster has no room. The map is then unchanged.
-    pub fn begin_scale(&mut self, id: KeyspaceId, request: &ScaleRequest) -> Result<Option<Vec<GroupId>>, MapError> {
-        let found = self.keyspace(id).filter(|keyspace| !keyspace.dropping);
-        let mut keyspace = Keyspace::clone(found.ok_or_else(|| MapError::NoSuchKeyspace(id.to_string()))?);
-        let wanted = KeyspaceOptions { groups: request.groups, ..keyspace.options.clone() };
-        wanted.validate()?;
-
-        // A repeated request succeeds. Any other change in progress must end first.
-        let running = keyspace.scaling.running();
-        if running.is_some_and(|scale| scale.to_groups == request.groups && !scale.cancelled) {
-            return Ok(None);
-        }
-        keyspace.check_not_scaling()?;
-        if keyspace.alteration.becoming.is_some() {
-            return Err(MapError::Altering(keyspace.name));
-        }
-
-        // Plan the moves to the final set of groups. A scale keeps the oldest groups, and adds or omits the newest.
-        let kept: Vec<GroupId> = self.active_groups_of(id).take(request.groups as usize).collect();
-        let added = self.add_empty_groups(&keyspace, request.groups as usize - kept.len(), &request.unfit)?;
-        let groups = [&kept[..], &added].concat();
-        let moves = plan(&keyspace.slots, &groups, keyspace.scaling.uneven, &request.traffic);
-        if moves.is_empty() {
-            return Ok(None);
-        }
-
-        keyspace.start_scale(request, moves);
-        self.insert_keyspace(keyspace);
-        Ok(Some(added))
-    }
-
-    /// Adds `count` groups without slots, if the limits and the live nodes allow it.
-    fn add_empty_groups(&mut self, keyspace: &Keyspace, count: usize, unfit: &Unfit) -> Result<Vec<GroupId>, MapError> {
-        if count == 0 {
-            return Ok(Vec::new());
-        }
-
-        // Check the limits of the cluster and of the keyspace.
-        let check_room = |what, present: usize, limit: usize, advice| {
-            if present + count <= limit { Ok(()) } else { Err(MapError::Full { what, present, limit, advice }) }
-        };
-        let advice = "drop unused keyspaces, or choose a smaller --groups";
-        check_room("groups in all keyspaces", self.groups.len(), MAX_CLUSTER_GROUPS, advice)?;
-        let present = self.groups_of(keyspace.id).count();
-        let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
-        check_room("active and retired groups in this keyspace", present, MAX_GROUPS_WITH_RETIRED, advice)?;
-
-        // The new groups receive data at once, so their replicas need live nodes.
-        let replication_factor = keyspace.options.replication_factor;
-        let nodes = self.machines_without(&(&unfit.dead | &unfit.drained));
-        if nodes < replication_factor as usize {
-            return Err(MapError::TooFewLiveNodes { replication_factor, nodes });
-        }
-        self.add_groups(keyspace.id, count, &keyspace.options, unfit)
-    }
-
-    /// Cancels the scale in progress. Slots that have moved stay in their new groups. The scale ends when the driver
-    /// has finished the current move. Returns whether the map has changed.
-    pub fn cancel_scale(&mut self, id: KeyspaceId) -> bool {
-        let Some(keyspace) = self.keyspace_mut(id) else { return false };
-        keyspace.scaling.cancel()
-    }
-
-    /// Applies a driver's change to the move `id`, if that move is in progress and in `round`. Returns whether the map
-    /// has changed.
-    pub fn change_move(&mut self, keyspace: KeyspaceId, id: MoveId, round: u64, change: &MoveChange) -> bool {
-        let groups: Vec<GroupId> = self.active_groups_of(keyspace).collect();
-        let Some(keyspace) = self.keyspace_mut(keyspace) else { return false };
-        match &keyspace.scaling.current {
-            Some(record) if record.id == id && record.round == round => keyspace.change_move(change, &groups),
-            _ => false,
-        }
-    }
-
-    /// Removes a retired group, and records it as [drained](Self::is_drained). All participants must have resolved the
-    /// transactions that the group committed. Returns whether the map has changed.
-    pub fn remove_retired(&mut self, group: GroupId) -> bool {
-        let id = self.groups.get(&group).map(|found| found.keyspace);
-        let Some(keyspace) = id.and_then(|id| self.keyspace_mut(id)) else {
-            return false;
-        };
-        if !keyspace.scaling.retired.remove(&group) {
-            return false;
-        }
-
-        keyspace.scaling.last_moves.remove(&group);
-        self.groups.remove(&group);
-        self.note_drained(group);
+    /// Adds the child of a planned split on the nodes of its parent, and assigns its slots. The same transaction must
+    /// store the child's configuration. Returns whether the split was still planned.
+    pub fn decide_split(&mut self, parent: GroupId, child: GroupId) -> bool {
+        let Some(placed) = self.groups.get(&parent).cloned() else { return false };
+        let Some((keyspace, plan)) = self.take_plan(parent, child) else { return false };
+        keyspace.slots = keyspace.slots.assigned(plan.slots, child);
+        keyspace.options.groups += 1;
+        keyspace.scaling.parents.insert(child, parent);
+        keyspace.scaling.target.take_if(|target| *target <= keyspace.options.groups);
+        self.groups.insert(child, placed);
         true
     }
 
-    /// Cancels the move in progress if `group` is leaderless and takes part in it. Call this when the replicas of the
-    /// group change, because each step of the move relies on the same replicas. The scale then repeats the move.
-    pub(super) fn restart_move_of(&mut self, keyspace: KeyspaceId, group: GroupId) {
-        let takes_part = |found: &Arc<Keyspace>| {
-            let mut parties = found.scaling.current.iter().flat_map(|record| [record.from, record.to]);
-            found.is_leaderless() && parties.any(|party| party == group)
-        };
-        if self.keyspace(keyspace).is_some_and(takes_part)
-            && let Some(found) = self.keyspace_mut(keyspace)
-        {
-            found.scaling.cancel_move();
+    /// Removes the plan of a split. Returns whether the split was still planned.
+    pub fn abort_split(&mut self, parent: GroupId, child: GroupId) -> bool {
+        self.take_plan(parent, child).is_some()
+    }
+
+    /// Aborts the split of a group, if one is planned.
+    pub(super) fn abort_split_of(&mut self, parent: GroupId) {
+        if let Some(plan) = self.keyspace_of(parent).and_then(|keyspace| keyspace.scaling.plans.get(&parent)) {
+            self.abort_split(parent, plan.child);
         }
+    }
+
+    fn take_plan(&mut self, parent: GroupId, child: GroupId) -> Option<(&mut Keyspace, SplitPlan)> {
+        let keyspace = self.keyspace_of(parent)?;
+        let plan = *keyspace.scaling.plans.get(&parent).filter(|plan| plan.child == child)?;
+        let keyspace = self.keyspace_mut(keyspace.id)?;
+        keyspace.scaling.plans.remove(&parent);
+        Some((keyspace, plan))
+    }
+
+    /// Requests splits until a keyspace has this many groups. The present number cancels a scale. Returns whether the
+    /// map has changed.
+    ///
+    /// # Errors
+    /// The keyspace cannot have this many groups. The map is then unchanged.
+    pub fn begin_scale(&mut self, id: KeyspaceId, groups: u32) -> Result<bool, MapError> {
+        let present = self.groups.len();
+        let keyspace = self.keyspace_mut(id).ok_or_else(|| MapError::NoSuchKeyspace(id.to_string()))?;
+        KeyspaceOptions { groups, ..keyspace.options.clone() }.validate()?;
+        let Some(added) = groups.checked_sub(keyspace.options.groups) else {
+            return Err(MapError::FewerGroups { keyspace: keyspace.name.clone(), groups: keyspace.options.groups });
+        };
+        if present + added as usize > MAX_CLUSTER_GROUPS {
+            let advice = "drop keyspaces that are not needed, or request fewer groups";
+            return Err(MapError::Full { what: "groups in all keyspaces", present, limit: MAX_CLUSTER_GROUPS, advice });
+        }
+
+        let target = (added > 0).then_some(groups);
+        if keyspace.scaling.target == target {
+            return Ok(false);
+        }
+        keyspace.scaling.target = target;
+        if keyspace.planned_groups() > groups {
+            keyspace.scaling.plans.clear();
+        }
+        Ok(true)
     }
 
     /// Returns a keyspace to change it, unless it was dropped.
@@ -161,27 +110,9 @@ impl ClusterMap {
 }
 
 impl Keyspace {
-    /// Records a scale and starts its first move.
-    fn start_scale(&mut self, request: &ScaleRequest, moves: Vec<PlannedMove>) {
-        self.scaling.scale = Some(Scale {
-            first_move: self.scaling.newest_move.next(),
-            from_groups: self.options.groups,
-            to_groups: request.groups,
-            slots: moves.iter().map(|planned| planned.slots.len() as u32).sum(),
-            slots_moved: 0,
-            started_ms: request.now_ms,
-            cancelled: false,
-            moves,
-        });
-        self.scaling.start_move();
-    }
-
-    /// Returns an error while a scale is in progress.
-    pub fn check_not_scaling(&self) -> Result<(), MapError> {
-        match self.scaling.running() {
-            None => Ok(()),
-            Some(scale) if scale.cancelled => Err(MapError::CancellingScale(self.name.clone())),
-            Some(scale) => Err(MapError::Scaling { keyspace: self.name.clone(), groups: scale.to_groups }),
-        }
+    /// The number of groups after all planned splits.
+    #[must_use]
+    pub fn planned_groups(&self) -> u32 {
+        self.options.groups + self.scaling.plans.len() as u32
     }
 }

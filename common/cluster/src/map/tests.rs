@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::SlotTable;
-use crate::ring::propose_slots;
+use crate::ring::{propose_slots, split_slots};
 use fulcrum_types::Mode;
 
 fn map(nodes: u64) -> ClusterMap {
@@ -16,23 +16,33 @@ fn map(nodes: u64) -> ClusterMap {
 }
 
 #[test]
-fn another_replica_of_a_leaderless_group_ends_the_seal_and_repeats_the_move() {
-    use fulcrum_types::{Mode, MoveChange};
-    let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-    map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
-    let id = map.add_keyspace("a", KeyspaceOptions::of(Mode::Leaderless, 1)).unwrap();
-    let request = ScaleRequest { groups: 9, ..ScaleRequest::default() };
-    map.begin_scale(id, &request).unwrap();
-    let record = |map: &ClusterMap| map.keyspaces[&id].scaling.current.clone().unwrap();
-    let first = record(&map);
-    let served = |map: &ClusterMap| map.keyspaces[&id].served_slots(first.from) & first.remaining;
-    assert!(map.change_move(id, first.id, 0, &MoveChange::Seal(Box::new(first.remaining))));
-    assert!(served(&map).is_empty());
-    map.set_replicas(first.from, vec![NodeId(2)]);
-    assert_eq!(served(&map), first.remaining);
-    assert!(map.change_move(id, first.id, record(&map).round, &MoveChange::Finish));
-    let second = record(&map);
-    assert_eq!((second.id, second.remaining), (first.id.next(), first.remaining));
+fn a_change_of_replicas_aborts_a_split() {
+    let mut map = map(2);
+    map.add_keyspace("a", KeyspaceOptions::of(Mode::Leaderless, 1)).unwrap();
+    let child = plan_split(&mut map, GroupId(1));
+    assert!(!map.is_removed(child));
+    map.set_replicas(GroupId(1), vec![NodeId(1), NodeId(2)]);
+    assert!(!map.decide_split(GroupId(1), child) && map.is_removed(child));
+}
+
+fn plan_split(map: &mut ClusterMap, parent: GroupId) -> GroupId {
+    let slots = split_slots(&map.keyspace_of(parent).unwrap().slots.set_of(parent));
+    map.plan_split(parent, slots).unwrap()
+}
+
+#[test]
+fn a_full_list_of_drained_groups_takes_all_scattered_ids_of_an_old_keyspace() {
+    let mut map = map(3);
+    let id = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
+    for random in [9, 8, 7] {
+        let older = map.clone();
+        map.randomize_group_ids(random);
+        let child = plan_split(&mut map, GroupId(1));
+        assert!(map.decide_split(GroupId(1), child) && !older.is_removed(child));
+    }
+    (100..4196).for_each(|number| map.note_drained(GroupId(number).with_suffix(number)));
+    assert!(map.finish_drop(id, true).iter().all(|group| map.is_drained(*group)));
+    assert!(map.drained.len() <= 4096);
 }
 
 #[test]

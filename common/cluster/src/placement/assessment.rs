@@ -6,6 +6,7 @@
 use crate::placement::choose::zone_counts;
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::shortage::DiskShortage;
+use crate::placement::splits::{ScaleStatus, running_scales};
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +33,10 @@ pub struct Assessment {
     pub draining: BTreeMap<NodeId, Draining>,
     /// Why the cluster needs more disks.
     pub disk_shortage: DiskShortage,
+    /// Groups with a planned split.
+    pub splitting: Vec<GroupId>,
+    /// The scales in progress.
+    pub scales: Vec<ScaleStatus>,
 }
 
 /// A learner that is replacing another replica.
@@ -60,6 +65,7 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         zones: zones.len(),
         wanted: cluster_state.groups.values().map(|group| group.wanted).max().unwrap_or(0),
         disk_shortage: DiskShortage::of(cluster_state),
+        scales: running_scales(cluster_state),
         ..Assessment::default()
     };
     let drained = cluster_state.nodes.iter().filter(|(_, node)| node.draining);
@@ -71,6 +77,7 @@ pub fn assess(cluster_state: &ClusterState) -> Assessment {
         }
         let rebuilt = rebuilds_of(cluster_state, group).map(|node| Rebuild { group: *id, node });
         assessment.rebuilds.extend(rebuilt);
+        assessment.splitting.extend(group.planned_child.map(|_| *id));
 
         // These faults of the layout matter when a zone or a machine fails.
         if is_narrow(cluster_state, group, zones.len()) {

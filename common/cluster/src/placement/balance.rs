@@ -97,7 +97,8 @@ impl Balancer {
         while let Some(shift) = next
             && max_starts > 0
             && !turn.changed_groups.contains(&shift.group)
-            && !turn.receiving.contains(&shift.to)
+            && turn.copies.may_send(shift.group)
+            && turn.may_receive(shift.to)
         {
             max_starts -= 1;
             self.relocations.insert(shift.group, shift);
@@ -146,16 +147,18 @@ impl Balancer {
 
         let mut search = Search::new(turn, &totals, targets);
         for (id, group) in &cluster_state.groups {
-            if self.may_rebalance(*id, group) && self.is_healthy(cluster_state, group) {
+            // A copy consists of whole tables, so it would include the foreign keys.
+            let has_foreign_keys = cluster_state.measured.contents.get(id).is_some_and(|found| found.has_foreign_keys);
+            if !has_foreign_keys && self.may_rebalance(*id, turn) && self.is_healthy(cluster_state, group) {
                 search.consider(*id, group, self.weights.of_replica(*id));
             }
         }
         search.best()
     }
 
-    /// Whether the group takes part in neither a slot move nor a relocation.
-    fn may_rebalance(&self, id: GroupId, group: &GroupEntry) -> bool {
-        !group.moving && !self.relocations.contains_key(&id)
+    /// Whether the group takes part in neither a split nor a relocation.
+    fn may_rebalance(&self, id: GroupId, turn: &Turn) -> bool {
+        !turn.splitting.contains(&id) && !self.relocations.contains_key(&id)
     }
 
     /// Returns the members to which balancing may transfer the primary role of `from`.
@@ -174,7 +177,9 @@ impl Balancer {
 
     /// Finds the primary transfer that most improves the balance of primaries. No transfer enters or leaves a
     /// primary zone.
-    pub(crate) fn best_transfer(&self, cluster_state: &ClusterState) -> Option<Shift> {
+    pub(crate) fn best_transfer(&self, turn: &Turn) -> Option<Shift> {
+        let cluster_state = turn.cluster_state;
+
         // Sum the weights of the primaries on each node, and list the possible transfers.
         let mut totals = Totals::default();
         let mut shifts = Vec::new();
@@ -185,7 +190,7 @@ impl Balancer {
             totals.add(from, self.weights.of_primary(*id));
             let required_members = group.wanted.min(group.configuration.replicas.len());
             let is_complete = living_members(cluster_state, group).count() >= required_members;
-            if is_complete && self.may_rebalance(*id, group) && cluster_state.is_alive(from) {
+            if is_complete && self.may_rebalance(*id, turn) && cluster_state.is_alive(from) {
                 let successors = self.possible_primaries(cluster_state, group, from);
                 shifts.extend(successors.map(|to| Shift { group: *id, from, to }));
             }

@@ -10,7 +10,7 @@
 
 use crate::placement::choose::{Load, count_machines};
 use fulcrum_types::codec::millis;
-use fulcrum_types::{GroupConfiguration, GroupId, NodeId, Rate};
+use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, NodeId, Rate, SlotSet, Traffic};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,6 +19,10 @@ use std::time::Duration;
 const REBUILDS_MAX: usize = 10_000;
 /// Upper limit of each time in [`PlacementTimeouts`]: 3,650 days.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+/// Placement asks the nodes for their disks, sizes and loads at least this often.
+pub const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Placement asks the nodes at least this many times within `rebalance_after`.
+const SURVEYS_PER_PERIOD: u32 = 6;
 
 /// Nodes, groups and settings at one revision of the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +30,8 @@ pub struct ClusterState {
     /// All nodes of the cluster map. Also contains nodes that appear only in a group's configuration, and marks them as
     /// dead.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
+    /// The keyspaces, except those that are being dropped.
+    pub keyspaces: BTreeMap<KeyspaceId, KeyspaceEntry>,
     /// All groups.
     pub groups: BTreeMap<GroupId, GroupEntry>,
     /// Placement timeouts and limits.
@@ -39,6 +45,8 @@ pub struct ClusterState {
 pub struct Measurements {
     /// Size and load of the groups. A missing group counts as empty and idle.
     pub groups: BTreeMap<GroupId, Usage>,
+    /// What the members of each group hold and serve. A missing group splits only for a scale.
+    pub contents: BTreeMap<GroupId, Contents>,
     /// The disk of each node. A missing node counts as unlimited.
     pub disks: BTreeMap<NodeId, DiskReport>,
 }
@@ -80,6 +88,21 @@ pub struct Usage {
     pub rate: Rate,
 }
 
+/// The measurements of a group that concern splits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Contents {
+    /// The number of slots at the time of the report. It reveals a report from before a split.
+    pub slots: usize,
+    /// Size of the keys and values with their overhead, without compression and garbage.
+    pub bytes: u64,
+    /// The part of `bytes` in the largest slot.
+    pub largest_slot_bytes: u64,
+    /// The requests that the members serve together.
+    pub traffic: Traffic,
+    /// Whether a member is still dropping the keys that a split has given to another group.
+    pub has_foreign_keys: bool,
+}
+
 impl Measurements {
     /// The space that a replica of the group needs.
     pub(crate) fn bytes_of(&self, group: GroupId) -> u64 {
@@ -110,6 +133,21 @@ pub struct NodeEntry {
     pub draining: bool,
 }
 
+/// A keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceEntry {
+    /// The name that clients use.
+    pub name: String,
+    /// The present number of groups.
+    pub groups: usize,
+    /// Groups do not split beyond this number.
+    pub max_groups: usize,
+    /// The number of groups that the scale in progress requests.
+    pub target_groups: Option<usize>,
+    /// Whether its options are changing. Splits wait for that.
+    pub is_altering: bool,
+}
+
 /// A group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupEntry {
@@ -121,8 +159,14 @@ pub struct GroupEntry {
     pub placed: Vec<NodeId>,
     /// The current configuration of the group.
     pub configuration: GroupConfiguration,
-    /// Whether slots are moving in the group's keyspace. Balancing then skips the group.
-    pub moving: bool,
+    /// The keyspace that the group belongs to.
+    pub keyspace: KeyspaceId,
+    /// The slots that the cluster map assigns to the group.
+    pub slots: SlotSet,
+    /// The group whose split has created this one.
+    pub parent: Option<GroupId>,
+    /// The child of the group's planned split.
+    pub planned_child: Option<GroupId>,
     /// The write quorum of a `leaderless` group. `None` in all other modes.
     pub write_quorum: Option<usize>,
     /// The zone in which the keyspace wants its primaries.
@@ -136,7 +180,7 @@ pub struct PlacementTimeouts {
     /// How long a node may lack a lease before placement rebuilds its replicas on other nodes.
     #[serde(with = "millis")]
     pub rebuild_after: Duration,
-    /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one.
+    /// Maximum number of replicas that a machine sends at a time, and that it receives. A node receives at most one.
     pub rebuilds: usize,
     /// Minimum time between two transfers that balance primaries. Zero disables all balancing.
     #[serde(with = "millis")]
@@ -148,16 +192,25 @@ pub struct PlacementTimeouts {
     /// this long to count. With zero, replicas stay on their nodes and primaries are balanced by their number.
     #[serde(with = "millis")]
     pub rebalance_after: Duration,
+    /// No group splits for a size below this.
+    pub split_min_bytes: u64,
+    /// A group above this size splits, however large its keyspace is.
+    pub split_max_bytes: u64,
+    /// No group splits for a load below this many requests per second.
+    pub split_load: u64,
 }
 
 impl Default for PlacementTimeouts {
     fn default() -> Self {
         Self {
             rebuild_after: Duration::from_secs(300),
-            rebuilds: 3,
+            rebuilds: 2,
             rebalance_interval: Duration::from_secs(10),
             failover_cooldown: Duration::from_secs(30),
             rebalance_after: Duration::from_secs(60),
+            split_min_bytes: 64 << 20,
+            split_max_bytes: 4 << 30,
+            split_load: 5_000,
         }
     }
 }
@@ -167,6 +220,15 @@ impl PlacementTimeouts {
     #[must_use]
     pub fn relocates(&self) -> bool {
         !self.rebalance_interval.is_zero() && !self.rebalance_after.is_zero()
+    }
+
+    /// How often the caller must renew the [`Measurements`].
+    #[must_use]
+    pub fn survey_interval(&self) -> Duration {
+        if !self.relocates() {
+            return SURVEY_INTERVAL_MAX;
+        }
+        SURVEY_INTERVAL_MAX.min(self.rebalance_after / SURVEYS_PER_PERIOD)
     }
 
     /// Checks that the values are usable.
@@ -186,7 +248,16 @@ impl PlacementTimeouts {
             return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
         }
 
+        for (setting, value) in [("split_min_bytes", self.split_min_bytes), ("split_load", self.split_load)] {
+            if value == 0 {
+                return Err(format!("{setting}: use 1 or more; the keyspace option max_groups prevents splits"));
+            }
+        }
+
         // Upper limits.
+        if self.split_min_bytes > self.split_max_bytes {
+            return Err(format!("split_min_bytes: use at most split_max_bytes, which is {}", self.split_max_bytes));
+        }
         if self.rebuilds > REBUILDS_MAX {
             return Err("rebuilds: use at most 10000".into());
         }

@@ -4,8 +4,9 @@
 //!
 //! 1. to release the data of former replicas, and to remove surplus replicas;
 //! 2. to **rebuild** the replicas of lost or draining nodes elsewhere;
-//! 3. to **relocate** replicas, which evens out healthy nodes;
-//! 4. to **transfer** primary roles: away from draining nodes, for balance, and into the keyspace's primary zone.
+//! 3. to **split** groups;
+//! 4. to **relocate** replicas, which evens out healthy nodes;
+//! 5. to **transfer** primary roles: away from draining nodes, for balance, and into the keyspace's primary zone.
 //!
 //! `Turn` chooses the repairs, and `Balancer` the changes for balance. This file decides when they may start.
 
@@ -13,6 +14,7 @@ use crate::placement::assessment::{Rebuild, rebuilds_of};
 use crate::placement::balance::{Balancer, Shift};
 use crate::placement::cluster_state::ClusterState;
 use crate::placement::effect::{Effect, RebuildBlocked};
+use crate::placement::splits::Splitter;
 use crate::placement::stalls::Stalls;
 use crate::placement::turn::Turn;
 use fulcrum_types::{Epoch, GroupId, Mono, NodeId};
@@ -23,6 +25,8 @@ use std::time::Duration;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent transfers into primary zones.
 const ZONE_TRANSFERS_MAX: usize = 8;
+/// Maximum number of relocations that one step starts. Each needs a search through all replicas.
+const RELOCATIONS_PER_STEP: usize = 8;
 /// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
 /// new ones.
 const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
@@ -61,6 +65,7 @@ pub struct Placement {
     rebuild_blocked: Option<RebuildBlocked>,
     stalls: Stalls,
     balancer: Balancer,
+    splitter: Splitter,
 }
 
 impl Placement {
@@ -82,6 +87,7 @@ impl Placement {
             rebuild_blocked: None,
             stalls: Stalls::default(),
             balancer: Balancer::default(),
+            splitter: Splitter::default(),
         }
     }
 
@@ -103,6 +109,18 @@ impl Placement {
         self.balancer.unbalanced
     }
 
+    /// The number of groups that should split, including those with a plan and those that must wait.
+    #[must_use]
+    pub fn splits_wanted(&self) -> usize {
+        self.splitter.splits_wanted()
+    }
+
+    /// Whether splits are in progress. They are short, so the next step should follow soon.
+    #[must_use]
+    pub fn is_splitting(&self) -> bool {
+        self.splitter.is_splitting()
+    }
+
     /// Evaluates a cluster state and returns the necessary changes. If the caller does not carry out a change, a later
     /// step returns it again.
     pub fn step(&mut self, now: Mono, cluster_state: &ClusterState, effects: &mut Vec<Effect>) {
@@ -112,13 +130,16 @@ impl Placement {
         self.observe_rebuilds(now, cluster_state);
         let stalled = self.stalls.observe(now, cluster_state);
         self.balancer.observe(now, cluster_state, &stalled);
+        self.splitter.observe(now, cluster_state);
 
         // A step changes each group at most once, so repairs come before balancing.
         let relocations = self.balancer.relocations.clone();
         let mut turn = Turn::new(self.lost_nodes(now, cluster_state), stalled, relocations, cluster_state);
+        self.count_copies(now, &mut turn);
         turn.release(effects);
         turn.remove(effects);
-        self.rebuild(now, &mut turn, effects);
+        self.rebuild(&mut turn, effects);
+        self.splitter.plan(now, &mut turn, |group| self.transfers.contains_key(&group), effects);
         self.relocate(now, &mut turn, effects);
         self.start_next_transfer(now, &turn, effects);
         self.return_to_primary_zones(now, &turn, effects);
@@ -149,7 +170,8 @@ impl Placement {
             let was_requested =
                 self.transfers.get(id).is_some_and(|transfer| Some(transfer.to) == configuration.primary);
             let before = self.epochs.insert(*id, configuration.epoch);
-            if before == Some(configuration.epoch) || was_requested {
+            let is_new_child = before.is_none() && group.parent.is_some() && self.last_step.is_some();
+            if before == Some(configuration.epoch) || was_requested || is_new_child {
                 continue;
             }
 
@@ -202,24 +224,26 @@ impl Placement {
     }
 
     /// Starts rebuilds, and records what blocks the others.
-    fn rebuild(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
+    fn rebuild(&mut self, turn: &mut Turn, effects: &mut Vec<Effect>) {
         self.rebuild_blocked = turn.blocked_by_outage();
         if self.rebuild_blocked.is_some() {
             return;
         }
 
-        let without_node = turn.rebuild(self.rebuild_capacity(now, turn), effects);
+        let without_node = turn.rebuild(effects);
         self.rebuild_blocked = turn.blocked_by_only_copies();
         if self.rebuild_blocked.is_none() && !without_node.is_empty() {
             self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: without_node });
         }
     }
 
-    /// How many more rebuilds or relocations may start.
-    fn rebuild_capacity(&self, now: Mono, turn: &Turn) -> usize {
-        let recent = self.rebuilding_since.iter().filter(|(_, since)| now.since(**since) < REBUILD_COUNTS_FOR);
-        let running = recent.filter(|(rebuild, _)| !turn.stalled.contains(rebuild)).count();
-        turn.cluster_state.settings.rebuilds.saturating_sub(running + turn.added_learners)
+    /// Counts the running rebuilds and relocations towards the limits of their machines.
+    fn count_copies(&self, now: Mono, turn: &mut Turn) {
+        for (rebuild, since) in &self.rebuilding_since {
+            if now.since(*since) < REBUILD_COUNTS_FOR && !turn.stalled.contains(rebuild) {
+                turn.copies.add(rebuild.group, rebuild.node);
+            }
+        }
     }
 
     /// Adds the learners of new relocations. [`Turn::remove`] later removes the replicas that they replace.
@@ -230,7 +254,7 @@ impl Placement {
 
         let is_outage = matches!(self.rebuild_blocked, Some(RebuildBlocked::TooManyGone { .. }));
         let may_start = !is_outage && self.is_cooled_down(now, turn) && self.transfers.is_empty();
-        let max_starts = if may_start { self.rebuild_capacity(now, turn) } else { 0 };
+        let max_starts = if may_start { RELOCATIONS_PER_STEP } else { 0 };
         self.balancer.relocate(now, turn, max_starts, effects);
     }
 
@@ -249,7 +273,7 @@ impl Placement {
 
         let mut shift = turn.primary_that_must_go();
         if shift.is_none() && self.may_balance(now, turn) {
-            shift = self.balancer.best_transfer(turn.cluster_state);
+            shift = self.balancer.best_transfer(turn);
         }
         if let Some(shift) = shift {
             self.request_transfer(now, turn, shift, effects);

@@ -1,6 +1,6 @@
 //! The results of a step of placement.
 
-use fulcrum_types::{ConfigVersion, GroupId, NodeId};
+use fulcrum_types::{ConfigVersion, GroupId, NodeId, SlotSet};
 use std::collections::BTreeSet;
 
 /// A change that the caller must carry out.
@@ -30,6 +30,37 @@ pub enum Effect {
         /// The successor, a member of the in-sync set.
         to: NodeId,
     },
+    /// Plans splits, in one change of the cluster map.
+    PlanSplits(Vec<SplitProposal>),
+    /// Aborts a split that the replicas have not ended.
+    AbortSplit {
+        /// The group that should have split.
+        parent: GroupId,
+        /// The planned group.
+        child: GroupId,
+    },
+}
+
+/// A split that the cluster map should plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SplitProposal {
+    /// The group that splits.
+    pub parent: GroupId,
+    /// The slots of the child.
+    pub slots: SlotSet,
+    /// Why the group splits.
+    pub reason: SplitReason,
+}
+
+/// Why a group splits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SplitReason {
+    /// The group is too large.
+    Size,
+    /// The group has had too much load for a minute.
+    Load,
+    /// An operator has requested more groups.
+    Scale,
 }
 
 /// Why the replicas of a group change.

@@ -5,6 +5,7 @@ mod disks;
 mod leaderless;
 mod machines;
 mod primary_zone;
+mod splits;
 mod world;
 
 use crate::placement::{Effect, Reason, RebuildBlocked, assess};
@@ -269,6 +270,7 @@ fn show(effect: &Effect) -> String {
             format!("{} {group}: replicas {}, data {}", reason.name(), names(replicas), names(placed))
         }
         Effect::HandOver { group, from, to } => format!("transfer {group}: {from} to {to}"),
+        other => format!("{other:?}"),
     }
 }
 

@@ -17,6 +17,7 @@ use crate::placement::assessment::{Rebuild, learners, living_members};
 use crate::placement::balance::Shift;
 use crate::placement::choose::{Load, Neighbours, best_node};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::copies::Copies;
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason, RebuildBlocked};
 use crate::space::Fit;
@@ -38,8 +39,10 @@ pub(crate) struct Turn<'a> {
     pub(crate) stalled: BTreeSet<Rebuild>,
     /// The nodes with active learners, including those of this step. A node receives one replica at a time.
     pub(crate) receiving: BTreeSet<NodeId>,
-    /// Number of learners that this step has added.
-    pub(crate) added_learners: usize,
+    /// The copies that count towards the limit of each machine, including those of this step.
+    pub(crate) copies: Copies<'a>,
+    /// The groups that are about to split, or have just split. Balancing skips them.
+    pub(crate) splitting: BTreeSet<GroupId>,
     /// Whether a group that lacks a replica waits for the end of other copies.
     pub(crate) is_repair_waiting: bool,
     /// The disks, including the learners of this step.
@@ -79,7 +82,8 @@ impl<'a> Turn<'a> {
             cluster_state,
             stalled,
             receiving,
-            added_learners: 0,
+            copies: Copies::new(cluster_state),
+            splitting: BTreeSet::new(),
             is_repair_waiting: false,
             disks,
             leaving: leaving.collect(),
@@ -111,7 +115,7 @@ impl<'a> Turn<'a> {
 
     /// Adds a learner to a group. The later decisions of this step take it into account.
     pub(crate) fn add(&mut self, id: GroupId, node: NodeId, reason: Reason, effects: &mut Vec<Effect>) {
-        self.added_learners += 1;
+        self.copies.add(id, node);
         self.receiving.insert(node);
         self.disks.add_replica(id, node);
         if let Some(load) = self.loads.get_mut(&node) {
@@ -180,10 +184,9 @@ impl<'a> Turn<'a> {
         (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of: total })
     }
 
-    /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Starts at most
-    /// `max_starts` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which
-    /// no suitable node is left.
-    pub(crate) fn rebuild(&mut self, mut max_starts: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
+    /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Handles the groups
+    /// with the fewest live members first. Returns the groups for which no suitable node is left.
+    pub(crate) fn rebuild(&mut self, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let mut without_node = Vec::new();
         for (living, id) in self.groups_to_rebuild() {
             // This also runs at the limit, to report the groups without a node.
@@ -192,16 +195,20 @@ impl<'a> Turn<'a> {
                 without_node.push(id);
                 continue;
             };
-            if max_starts > 0
+            if self.copies.may_send(id)
                 && let Some(node) = self.choose_learner(id, fit, is_urgent)
             {
-                max_starts -= 1;
                 self.add(id, node, Reason::Rebuild, effects);
             } else if is_urgent {
                 self.is_repair_waiting = true;
             }
         }
         without_node
+    }
+
+    /// Whether neither the node nor its machine is too busy for another copy.
+    pub(crate) fn may_receive(&self, node: NodeId) -> bool {
+        !self.receiving.contains(&node) && self.copies.may_receive(node)
     }
 
     /// Whether a node could take a replica of the group with this fit, if it were not busy.
@@ -245,7 +252,7 @@ impl<'a> Turn<'a> {
             let load = &self.loads[&node];
             let is_in_best_zone = neighbours.crowding(load) == neighbours.crowding(ideal);
             let is_good_enough = is_in_best_zone && (is_urgent || load.is_as_empty_as(ideal));
-            is_good_enough && !self.receiving.contains(&node) && self.is_eligible(id, node, fit)
+            is_good_enough && self.may_receive(node) && self.is_eligible(id, node, fit)
         })
     }
 

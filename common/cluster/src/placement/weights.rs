@@ -13,7 +13,7 @@
 
 use crate::placement::cluster_state::{ClusterState, Usage};
 use crate::placement::disks::{Disks, counted_capacities};
-use fulcrum_types::{GroupId, Mono, NodeId};
+use fulcrum_types::{GroupId, Mono, NodeId, Rate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -89,8 +89,8 @@ pub(crate) struct Weights {
     lowest: BTreeMap<GroupId, Usage>,
     /// The lowest measurements of the last complete period.
     sustained: BTreeMap<GroupId, Usage>,
-    /// When each group last had a surplus replica. Such groups keep their sustained load for a while.
-    last_surplus: BTreeMap<GroupId, Mono>,
+    /// When each group last split or had a surplus replica. Such groups keep their sustained load for a while.
+    last_change: BTreeMap<GroupId, Mono>,
     /// The weights of each group's size and load.
     relative: BTreeMap<GroupId, RelativeUsage>,
     /// The highest capacity of each node in the current period, in bytes.
@@ -115,13 +115,21 @@ impl Weights {
         }
 
         // While a group exchanges a replica, its measured load is too low. Use its last sustained load instead.
-        self.last_surplus.retain(|_, seen_at| now.since(*seen_at) < LOAD_RECOVERS_AFTER);
+        self.last_change.retain(|_, seen_at| now.since(*seen_at) < LOAD_RECOVERS_AFTER);
         for (id, group) in &cluster_state.groups {
-            let mut usage = cluster_state.measured.groups.get(id).copied().unwrap_or_default();
-            if group.configuration.replicas.len() > group.wanted {
-                self.last_surplus.insert(*id, now);
+            let is_new =
+                self.period_start.is_some() && !self.lowest.contains_key(id) && !self.sustained.contains_key(id);
+            if let Some(parent) = group.parent.filter(|_| is_new) {
+                self.divide(now, parent, *id);
             }
-            if self.last_surplus.contains_key(id)
+
+            // A child has no measurement until the next survey.
+            let inherited = group.parent.and(self.lowest.get(id).or(self.sustained.get(id)));
+            let mut usage = cluster_state.measured.groups.get(id).or(inherited).copied().unwrap_or_default();
+            if group.configuration.replicas.len() > group.wanted {
+                self.last_change.insert(*id, now);
+            }
+            if self.last_change.contains_key(id)
                 && let Some(before) = self.sustained.get(id)
             {
                 usage.rate = before.rate;
@@ -146,6 +154,22 @@ impl Weights {
             self.period_start = Some(now);
             self.end_period();
         }
+    }
+
+    /// Gives half of a parent's weights to its new child, so that a split leaves the totals of the nodes unchanged.
+    fn divide(&mut self, now: Mono, parent: GroupId, child: GroupId) {
+        for usages in [&mut self.lowest, &mut self.sustained] {
+            if let Some(&Usage { bytes, rate }) = usages.get(&parent) {
+                let half =
+                    Usage { bytes: bytes / 2, rate: Rate { requests: rate.requests / 2, bytes: rate.bytes / 2 } };
+                usages.extend([(parent, half), (child, half)]);
+            }
+        }
+        if let Some(whole) = self.relative.get(&parent) {
+            let half = RelativeUsage { bytes: whole.bytes / 2, load: whole.load / 2 };
+            self.relative.extend([(parent, half), (child, half)]);
+        }
+        self.last_change.extend([(parent, now), (child, now)]);
     }
 
     fn end_period(&mut self) {
@@ -195,22 +219,22 @@ impl Weights {
 /// Compares the usage of each group with the mean of all groups.
 fn relative_to_mean(groups: &BTreeMap<GroupId, Usage>, mean_bytes_min: u128) -> BTreeMap<GroupId, RelativeUsage> {
     let mean_bytes = mean(groups.values().map(|usage| usage.bytes)).max(mean_bytes_min);
-    let mean_load = mean(groups.values().map(load_of)).max(MEAN_LOAD_MIN.into());
+    let mean_load = mean(groups.values().map(|usage| load_of(usage.rate))).max(MEAN_LOAD_MIN.into());
     let scale = |value: u64, mean: u128| i64::try_from(u128::from(value) * MEAN_WEIGHT / mean).unwrap_or(0);
 
     groups
         .iter()
         .map(|(id, usage)| {
             let bytes = scale(usage.bytes, mean_bytes);
-            let load = scale(load_of(usage), mean_load);
+            let load = scale(load_of(usage.rate), mean_load);
             (*id, RelativeUsage { bytes, load })
         })
         .collect()
 }
 
 /// Combines requests and traffic into one number, in requests per second.
-fn load_of(usage: &Usage) -> u64 {
-    usage.rate.requests.saturating_add(usage.rate.bytes / BYTES_PER_REQUEST)
+pub(crate) fn load_of(rate: Rate) -> u64 {
+    rate.requests.saturating_add(rate.bytes / BYTES_PER_REQUEST)
 }
 
 fn mean(values: impl ExactSizeIterator<Item = u64>) -> u128 {
@@ -224,6 +248,18 @@ pub(crate) struct Total {
     sum: Weight,
     /// The mean capacity divided by that of the node.
     scale: f64,
+}
+
+impl Total {
+    /// Returns a destination with which no shift gains less than with any of `totals`.
+    pub(crate) fn lower_bound(totals: impl Iterator<Item = Self> + Clone) -> Self {
+        let lowest = |value: fn(Self) -> f64| totals.clone().map(value).fold(f64::MAX, f64::min);
+        let scale = lowest(|total| total.scale);
+        let part = |scaled: f64| Part { value: (scaled / scale).floor(), noise: 0.0 };
+        let space = part(lowest(|total| total.sum.space.value * total.scale));
+        let load = part(lowest(|total| total.sum.load.value * total.scale));
+        Self { sum: Weight { space, load }, scale }
+    }
 }
 
 impl Default for Total {

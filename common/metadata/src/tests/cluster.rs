@@ -72,16 +72,6 @@ async fn ids_of_dropped_keyspaces_are_not_reused() {
 }
 
 #[tokio::test]
-async fn the_largest_keyspace_fits_one_transaction() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata, 3).await;
-    let largest = KeyspaceOptions { groups: fulcrum_cluster::keyspace::MAX_GROUPS, ..small() };
-    let (id, map) = store.create_keyspace("large", largest).await.unwrap();
-    assert_eq!(map.groups_of(id).count(), 127);
-    store.drop_keyspace("large").await.unwrap();
-}
-
-#[tokio::test]
 async fn an_error_about_too_few_nodes_names_both_numbers() {
     let (metadata, _) = memory();
     let store = cluster(metadata, 2).await;

@@ -4,7 +4,7 @@ use super::cluster::{cluster, memory, small};
 use super::*;
 use crate::stored_map::{put_head, put_part};
 use fulcrum_cluster::SlotTable;
-use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS};
+use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions, MAX_INITIAL_GROUPS};
 use fulcrum_cluster::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
 use fulcrum_cluster::map::{ClusterMap, NodeInfo, ShardGroup};
 use fulcrum_types::{GroupId, KeyspaceId, NodeId};
@@ -59,10 +59,10 @@ fn is_full(created: Result<(KeyspaceId, Arc<ClusterMap>), StoreError>, name: &st
 async fn a_map_holds_10000_groups_and_rejects_more() {
     let (metadata, _) = memory();
     let store = cluster(metadata.clone(), 3).await;
-    let keyspaces = MAX_CLUSTER_GROUPS as u64 / u64::from(MAX_GROUPS);
-    fill(&metadata, &store, keyspaces, MAX_GROUPS).await;
+    let keyspaces = MAX_CLUSTER_GROUPS as u64 / u64::from(MAX_INITIAL_GROUPS);
+    fill(&metadata, &store, keyspaces, MAX_INITIAL_GROUPS).await;
     let of = |groups| KeyspaceOptions { groups, ..small() };
-    let left = MAX_CLUSTER_GROUPS as u32 % MAX_GROUPS;
+    let left = MAX_CLUSTER_GROUPS as u32 % MAX_INITIAL_GROUPS;
     is_full(store.create_keyspace("more", of(left + 1)).await, "groups", MAX_CLUSTER_GROUPS);
     let (_, map) = store.create_keyspace("rest", of(left)).await.unwrap();
     assert_eq!(map.groups().len(), MAX_CLUSTER_GROUPS);

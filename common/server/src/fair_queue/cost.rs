@@ -8,8 +8,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::window::{WINDOW_MIN, page_cost};
 use fulcrum_types::{
-    Answer, CutOperation, Level, MoveRequest, MoveStep, Operation, Part, Query, Siblings, TransactionAnswer,
-    TransactionOperation,
+    Answer, CutOperation, Level, Operation, Part, Query, Siblings, TransactionAnswer, TransactionOperation,
 };
 
 /// The work of any request. One key of a get counts 1.
@@ -33,7 +32,7 @@ pub(super) enum Class {
     Control,
     Requests,
     Scans,
-    /// The pages of slot moves and backups.
+    /// The pages of backups.
     Background,
 }
 
@@ -82,7 +81,6 @@ impl Work {
                 Some(Self::new(Class::Background, Path::LocalRead, page_cost(*max_bytes as usize)))
             }
             Operation::Cut(_) => None,
-            Operation::Move(operation) => Self::of_move(&operation.request),
         }
     }
 
@@ -92,16 +90,6 @@ impl Work {
             Query::Scan(_) | Query::Current(_) => Some(Self::new(Class::Scans, path, SCAN)),
             Query::Changes(_) => None,
         }
-    }
-
-    fn of_move(request: &MoveRequest) -> Option<Self> {
-        let bytes = match request {
-            // Only the pages of the initial copy may be delayed. Clients can be blocked until the later pages arrive.
-            MoveRequest::Step(MoveStep::Import { page, copy_start: Some(_), .. }) => page.records.len(),
-            MoveRequest::Step(MoveStep::Purge { budget }) => *budget as usize,
-            _ => return None,
-        };
-        Some(Self::new(Class::Background, Path::Write, page_cost(bytes)))
     }
 
     fn of_transaction(step: &TransactionOperation) -> Option<Self> {

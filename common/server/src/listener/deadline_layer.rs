@@ -39,7 +39,6 @@ const READS: &[&str] = &[
     "/fulcrum.v1.Transactions/Read",
     "/fulcrum.v1.Transactions/ListInDoubt",
     "/fulcrum.v1.Admin/ListKeyspaces",
-    "/fulcrum.v1.Admin/ListMoves",
     "/fulcrum.v1.Admin/GetKeyspace",
     "/fulcrum.v1.Admin/Status",
     "/fulcrum.v1.Admin/WatchMap",

@@ -27,23 +27,19 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// Longest of the first [`FAILOVER_PAUSES`] pauses of a request that finds no primary. Nothing tells the request when a
-/// new primary becomes ready, so a longer pause would add to the failover.
+/// Longest of the first [`FAILOVER_PAUSES`] pauses of a request that finds no primary, or meets a split. Nothing tells
+/// the request when a primary becomes ready, so a longer pause would add to the outage.
 const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// These pauses last about 0.5 s, which covers the failover after a killed process.
 const FAILOVER_PAUSES: u32 = 25;
+/// These pauses last about 1 s. A read waits that long for a stale replica that may still have removed data.
+const STALE_REPLICA_PAUSES: u32 = 14;
 /// After this time, a request that meets `NotReady` or `WrongGroup` also asks the other replicas. The node may lack the
 /// cluster map, and the group may have a new primary that the metadata store cannot report.
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
-/// Shortest pause while a slot is moving.
-const MOVE_PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Longest pause while a slot is moving. A move normally blocks a slot for less than 50 ms.
-const MOVE_PAUSE_MAX: Duration = Duration::from_millis(10);
-/// After a request has waited this long for a moving slot, its pauses grow like all others.
-const MOVE_IS_SLOW: Duration = Duration::from_secs(1);
-/// How long a prepare waits for a moving slot before its coordinator is told. The transaction may hold locks in other
+/// How long a prepare waits for a sealed slot before its coordinator is told. The transaction may hold locks in other
 /// groups, and the seal may be waiting for a transaction that needs these locks.
-const PREPARE_WAITS_FOR_MOVE: Duration = Duration::from_millis(100);
+const PREPARE_WAITS_FOR_SEAL: Duration = Duration::from_millis(100);
 /// Shortest pause before a `session` read asks a near replica again.
 const CATCH_UP_PAUSE_MIN: Duration = Duration::from_millis(1);
 
@@ -83,7 +79,7 @@ pub struct Attempts {
     coalesced: bool,
     /// Whether the read can continue at a weaker level.
     has_fallback: bool,
-    /// Whether the request fails after `PREPARE_WAITS_FOR_MOVE`.
+    /// Whether the request fails after `PREPARE_WAITS_FOR_SEAL`.
     is_prepare: bool,
 
     // The choice of the next replica.
@@ -108,8 +104,8 @@ struct Waits {
     epoch: Option<Epoch>,
     /// Time from the start of the request until the group first reported too few in-sync or reachable replicas.
     lacks_replicas_since: Option<Duration>,
-    /// Time from the start of the request until it first met a moving slot.
-    moving_since: Option<Duration>,
+    /// Time from the start of the request until it first met a sealed slot.
+    sealed_since: Option<Duration>,
 }
 
 /// The results of the attempts of all rounds.
@@ -142,6 +138,8 @@ struct Round {
     too_few_replicas: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority`.
     has_other_response: bool,
+    /// Whether a replica could not prove the level of the read, so that it has not looked for the data.
+    has_stale_replica: bool,
 }
 
 impl Attempts {
@@ -313,11 +311,12 @@ impl Attempts {
                 self.record_error(error);
                 self.try_another(view, node)
             }
-            _ if self.is_local_to_leaderless_replica(view, &error) => {
+            _ if self.is_local_to_leaderless_replica(view, &error, spent) => {
                 self.after_leaderless_error(view, node, error, spent)
             }
             _ => {
                 self.round.has_other_response = true;
+                self.round.has_stale_replica |= matches!(error, RequestError::CannotServe { .. });
                 self.after_group_error(view, node, error, spent)
             }
         }
@@ -345,10 +344,7 @@ impl Attempts {
             return self.pause();
         }
 
-        // A slot move, and the lag of a near replica, end sooner than the usual pause.
-        if self.waits_for_move(view, &error) {
-            return self.pause_for_move(error, spent);
-        }
+        // The lag of a near replica ends sooner than the usual pause.
         if let Some(pause) = self.catch_up_pause(view, node, &error, spent) {
             self.record_error(error);
             return self.pause_for(pause);
@@ -363,6 +359,9 @@ impl Attempts {
             RequestError::Overloaded | RequestError::DeadlineExceeded => true,
             RequestError::NotEnoughReplicas { .. } => {
                 time_since_first(&mut self.waits.lacks_replicas_since, spent) >= IN_SYNC_TIMEOUT
+            }
+            RequestError::SlotMoving => {
+                self.is_prepare && time_since_first(&mut self.waits.sealed_since, spent) >= PREPARE_WAITS_FOR_SEAL
             }
             _ => !matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry),
         };
@@ -414,12 +413,13 @@ impl Attempts {
         self.send(node)
     }
 
-    /// Returns whether the group is leaderless and the error concerns only the replica that returned it.
-    fn is_local_to_leaderless_replica(&self, view: &RoutingView, error: &RequestError) -> bool {
+    /// Returns whether the group is leaderless and the error concerns only the replica that returned it. A lasting
+    /// seal can mean that this replica has missed the abort of a split.
+    fn is_local_to_leaderless_replica(&self, view: &RoutingView, error: &RequestError, spent: Duration) -> bool {
         matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry)
             && *error != RequestError::Overloaded
             && view.map.is_leaderless(self.group)
-            && !self.waits_for_move(view, error)
+            && (*error != RequestError::SlotMoving || spent >= ASK_OTHERS_AFTER)
     }
 
     /// Continues at another replica of a `leaderless` group, without a pause.
@@ -443,33 +443,6 @@ impl Attempts {
         }
         self.record_error(error);
         self.try_another(view, node)
-    }
-
-    /// Returns whether the error will end with the current step of a slot move. During a move, `WrongGroup` means that
-    /// the node or this process has not received the newest map yet.
-    fn waits_for_move(&self, view: &RoutingView, error: &RequestError) -> bool {
-        match error {
-            RequestError::SlotMoving => true,
-            RequestError::WrongGroup { .. } => {
-                let keyspace = view.map.keyspace_of(self.group);
-                keyspace.is_some_and(|keyspace| keyspace.scaling.current.is_some())
-            }
-            _ => false,
-        }
-    }
-
-    fn pause_for_move(&mut self, error: RequestError, spent: Duration) -> Next {
-        let waited = time_since_first(&mut self.waits.moving_since, spent);
-        let gives_up = self.is_prepare && error == RequestError::SlotMoving && waited >= PREPARE_WAITS_FOR_MOVE;
-        self.record_error(error);
-
-        if gives_up {
-            return self.fail_with_last_error();
-        }
-        if waited >= MOVE_IS_SLOW {
-            return self.pause();
-        }
-        self.pause_for((waited / 4).clamp(MOVE_PAUSE_MIN, MOVE_PAUSE_MAX))
     }
 
     /// Returns the error for a request whose deadline has passed.
@@ -523,7 +496,9 @@ impl Attempts {
     /// Returns the final error if every replica was asked and a retry would not help.
     fn take_lasting_error(&mut self) -> Option<RequestError> {
         if let Some(data_removed_error) = self.history.data_removed_error.take() {
-            return Some(*data_removed_error);
+            // A relocated primary has a short log. Its backups have more, but prove no bound just after it took over.
+            let may_find_data = self.round.has_stale_replica && self.waits.pauses < STALE_REPLICA_PAUSES;
+            return (!may_find_data).then_some(*data_removed_error);
         }
         let too_few_replicas = self.round.too_few_replicas.take()?;
         if self.round.has_other_response {
@@ -612,12 +587,12 @@ impl Attempts {
 
     /// Ends the round with a pause that is twice as long as the last one.
     fn pause(&mut self) -> Next {
-        let finds_no_primary = matches!(
+        use RequestError::{NotPrimary, NotReady, SlotMoving, Unreachable, WrongGroup};
+        let ends_soon = matches!(
             self.history.last_error.as_deref(),
-            Some(RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Unreachable { .. })
+            Some(NotPrimary { .. } | NotReady | Unreachable { .. } | SlotMoving | WrongGroup { .. })
         );
-        let longest =
-            if finds_no_primary && self.waits.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
+        let longest = if ends_soon && self.waits.pauses < FAILOVER_PAUSES { FAILOVER_PAUSE_MAX } else { PAUSE_MAX };
 
         let pause = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.waits.pauses)).min(longest);
         self.waits.pauses += 1;

@@ -32,7 +32,7 @@ pub trait GroupClient: Send + Sync {
     /// If a response is lost, the request is repeated only if that is safe. Otherwise the error is
     /// [`RequestError::Unknown`].
     ///
-    /// If a key of the operation has moved to another group, the error is [`RequestError::WrongGroup`]. An operation
+    /// If another group now owns a key of the operation, the error is [`RequestError::WrongGroup`]. An operation
     /// with a [home slot](crate::routing::home_slot) goes to the slot's new owner instead. The receipt names that group.
     async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError>;
 

@@ -1,4 +1,4 @@
-//! Detects requests whose slots have moved to another group.
+//! Detects requests whose slots a split has given to another group.
 //!
 //! The check hashes every key of a request, so the first attempt of a request without a task skips it.
 
@@ -7,16 +7,12 @@ use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{GroupId, Operation, Part, Participant, Query, ReadRequest, Slot, TransactionOperation};
 
-/// Returns whether `map` shows that a retry of `operation` at the group `to` cannot succeed. This holds if another
-/// group owns a slot of the operation, or if a scale has removed the group.
+/// Returns whether `map` assigns a slot of `operation` to another group than `to`. A retry there cannot succeed.
 #[must_use]
 pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bool {
     let Some(keyspace) = map.keyspace(to.keyspace) else {
         return false;
     };
-    if map.is_removed(to.group) {
-        return true;
-    }
 
     let target = Target { keyspace, group: to.group };
     match operation {
@@ -29,7 +25,7 @@ pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bo
             Some(slot) => target.lacks_slot(slot),
             None => target.lacks_key_of_step(step),
         },
-        Operation::Cut(_) | Operation::Move(_) => false,
+        Operation::Cut(_) => false,
     }
 }
 

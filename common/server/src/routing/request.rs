@@ -1,4 +1,4 @@
-//! A request to one group: how the calls of the public API create it, and how it adapts to a slot move.
+//! A request to one group: how the calls of the public API create it, and how it adapts to a split.
 
 use super::{Fallback, ReadConsistency, RequestKind, RoutingView, has_moved, requires_split};
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -34,7 +34,7 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
-    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
+    /// The client's session. A one-key request takes the child's position from it after a split.
     pub session: Option<Arc<SessionToken>>,
     /// Set if this is a read that accepts weaker levels.
     pub fallback: Option<Arc<Fallback>>,
@@ -150,7 +150,7 @@ impl RoutedRequest {
                 }
                 Query::Changes(_) => {}
             },
-            Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => {}
+            Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) => {}
         }
         Ok(())
     }
@@ -187,7 +187,7 @@ impl RoutedRequest {
         self.keyspace = keyspace.clone();
         self.group = group;
 
-        // A position in the old owner's log means nothing to the new owner.
+        // The parent's log continues after the seal, so its positions mean nothing to the child.
         let seen = self.session.as_ref().and_then(|token| token.groups.get(&group).copied());
         match &mut self.operation {
             Operation::Read(read) => {

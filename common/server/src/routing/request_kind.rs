@@ -1,6 +1,6 @@
 //! Classifies requests by the two properties that [`Attempts`](super::Attempts) needs to know.
 
-use fulcrum_types::{CutOperation, Level, LogPosition, MoveRequest, Operation, RequestError, TransactionOperation};
+use fulcrum_types::{CutOperation, Level, LogPosition, Operation, RequestError, TransactionOperation};
 
 /// Determines which replicas of an ordered group can serve a request, and whether it can be repeated. Every replica of
 /// a `leaderless` group serves every kind.
@@ -38,14 +38,11 @@ impl RequestKind {
             // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect
             // the request.
             Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => Self::Read(Level::Eventual),
-            Operation::Move(step) if matches!(step.request, MoveRequest::Pull { .. }) => {
-                Self::ReadAtPrimary(Level::Linearizable)
-            }
 
-            // The group detects duplicates by the id of the transaction, the cut or the move.
-            Operation::Transaction(_)
-            | Operation::Cut(CutOperation::Step(_) | CutOperation::Probe)
-            | Operation::Move(_) => Self::Write { idempotent: true },
+            // The group detects duplicates by the id of the transaction or the cut.
+            Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_) | CutOperation::Probe) => {
+                Self::Write { idempotent: true }
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Implements [`GroupClient`] with a view of the cluster and streams to its shard-nodes.
 //!
-//! A transaction's decision is stored with its **home slot**. If that slot moves, a call for the decision follows it to
-//! the new group. Every other call ends with `WrongGroup` after a move.
+//! A transaction's decision is stored with its **home slot**. After a split, a call for the decision follows that slot
+//! to the child. Every other call for the child's keys ends with `WrongGroup`.
 
 use super::{
     Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,

@@ -11,7 +11,9 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, LogPosition, MapVersion, NodeId, RequestError, Role};
+use fulcrum_types::{
+    Epoch, GroupConfiguration, GroupId, KeyspaceId, Level, LogPosition, MapVersion, NodeId, RequestError, Role,
+};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +22,9 @@ use tokio::time::Instant;
 
 /// How long reads avoid a replica that could not prove their staleness bound.
 const STALE_FOR: Duration = Duration::from_secs(1);
+
+/// How long the groups of a keyspace may reject requests after a split has ended. Its child must start first.
+const SPLIT_SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
 /// The last known primary of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub struct RoutingView {
     /// The cluster map.
     pub map: Arc<ClusterMap>,
     primaries: BTreeMap<GroupId, Primary>,
+    /// When each keyspace last had a planned split in an earlier map, if that was recently.
+    split_at: BTreeMap<KeyspaceId, Instant>,
     /// Empty unless the view comes from a [`RoutingTable`].
     pub(super) nodes: NodeTable,
 }
@@ -51,7 +58,7 @@ impl RoutingView {
     /// Creates a view with these primaries.
     #[must_use]
     pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
-        Self { map, primaries: primaries.into_iter().collect(), nodes: NodeTable::default() }
+        Self { map, primaries: primaries.into_iter().collect(), split_at: BTreeMap::new(), nodes: NodeTable::default() }
     }
 
     /// Returns the last known primary of the group.
@@ -79,15 +86,18 @@ impl RoutingView {
         self.nodes.is_outside_zone(&self.map, node)
     }
 
-    /// Returns the node that runs the driver of a keyspace's move. In an ordered keyspace, that is the source's primary.
+    /// Returns whether a split of the keyspace is planned or has just ended. Requests are then often retried.
     #[must_use]
-    pub fn driver_of(&self, keyspace: &Keyspace) -> Option<NodeId> {
-        let record = keyspace.scaling.current.as_ref()?;
-        if keyspace.is_leaderless() {
-            self.map.replicas(record.from).first().copied()
-        } else {
-            self.primary(record.from).map(|primary| primary.node)
-        }
+    pub fn is_splitting(&self, keyspace: &Keyspace, now: Instant) -> bool {
+        let has_just_split = self.split_at.get(&keyspace.id).is_some_and(|at| now < *at + SPLIT_SETTLES_WITHIN);
+        has_just_split || !keyspace.scaling.plans.is_empty()
+    }
+
+    /// Remembers the splits of the current map, before a newer one replaces it.
+    fn note_splits(&mut self) {
+        self.split_at.retain(|_, at| at.elapsed() < SPLIT_SETTLES_WITHIN);
+        let splitting = self.map.keyspaces().values().filter(|keyspace| !keyspace.scaling.plans.is_empty());
+        self.split_at.extend(splitting.map(|keyspace| (keyspace.id, Instant::now())));
     }
 }
 
@@ -232,6 +242,7 @@ impl RoutingTable {
         let view = Arc::make_mut(&mut current);
         view.primaries.retain(|group, _| map.groups().contains_key(group));
         view.nodes.follow(&map);
+        view.note_splits();
         view.map = map;
         self.publish(current);
     }
@@ -289,7 +300,8 @@ mod tests {
     use super::*;
     use fulcrum_api::wire::v1;
     use fulcrum_cluster::map::ClusterId;
-    use fulcrum_types::Level;
+    use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
+    use fulcrum_types::Mode;
     use prost::Message;
 
     const GROUP: GroupId = GroupId(4);
@@ -306,6 +318,26 @@ mod tests {
         let response =
             v1::GetResponse { value: None, receipt: Some(receipt), siblings: Vec::new(), context: Default::default() };
         Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None }
+    }
+
+    #[test]
+    fn a_keyspace_counts_as_splitting_from_the_plan_until_shortly_after_the_decision() {
+        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+        map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+        let id = map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+        let table = RoutingTable::new(Arc::new(map.clone()));
+        let is_splitting = |map: &ClusterMap, at| {
+            table.set_map(Arc::new(map.clone()));
+            table.view().is_splitting(map.keyspace(id).unwrap(), at)
+        };
+        assert!(!is_splitting(&map, Instant::now()));
+
+        let slots = map.keyspace(id).unwrap().slots.set_of(GROUP).iter().take(1).collect();
+        let child = map.plan_split(GROUP, slots).unwrap();
+        assert!(is_splitting(&map, Instant::now()));
+        map.decide_split(GROUP, child);
+        assert!(is_splitting(&map, Instant::now()));
+        assert!(!is_splitting(&map, Instant::now() + SPLIT_SETTLES_WITHIN));
     }
 
     #[test]

@@ -39,13 +39,11 @@ fn node_to_wire(id: NodeId, node: &NodeInfo) -> cluster_map::Node {
 }
 
 fn keyspace_to_wire(keyspace: &Keyspace) -> cluster_map::Keyspace {
-    let current_move = keyspace.scaling.current.as_ref();
     cluster_map::Keyspace {
         id: keyspace.id.0,
         name: keyspace.name.clone(),
         options: Some((&keyspace.options).into()),
         slots: (0..SLOTS).map(|slot| keyspace.slots.group_of(Slot(slot)).0).collect(),
-        moving: current_move.map(|record| cluster_map::Move { id: record.id.0, from: record.from.0, to: record.to.0 }),
     }
 }
 
@@ -54,24 +52,22 @@ mod tests {
     use super::*;
     use crate::routing::Primary;
     use fulcrum_cluster::KeyspaceOptions;
-    use fulcrum_cluster::map::{ClusterId, ClusterMap, ScaleRequest};
+    use fulcrum_cluster::map::{ClusterId, ClusterMap};
     use fulcrum_types::{Epoch, Mode};
 
     #[test]
-    fn the_message_has_the_options_the_primaries_and_the_move_in_progress() {
+    fn the_message_has_the_options_and_the_primaries() {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         for id in 1..=3 {
             map.set_node(NodeId(id), NodeInfo::new(format!("127.0.0.1:{id}")));
         }
         let id = map.add_keyspace("orders", KeyspaceOptions::of(Mode::Async, 2)).unwrap();
-        map.begin_scale(id, &ScaleRequest { groups: 9, ..Default::default() }).unwrap();
         let options = map.keyspace(id).unwrap().options.clone();
         let primary = Primary { node: NodeId(2), epoch: Epoch(5) };
 
         let mut wire = RoutingView::with_primaries(map.into(), [(GroupId(1), primary)]).to_wire();
         assert_eq!((wire.groups[0].primary, wire.groups[0].epoch, wire.groups[1].primary), (2, 5, 0));
         let keyspace = wire.keyspaces.remove(0);
-        assert_eq!(keyspace.moving.map(|moving| (moving.id, moving.to)), Some((1, 9)));
         assert_eq!(KeyspaceOptions::try_from(keyspace.options.unwrap()), Ok(options));
     }
 }

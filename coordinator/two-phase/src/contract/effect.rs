@@ -45,15 +45,13 @@ pub enum Reply {
     /// The transaction is committed. For a read-only transaction, this means that its reads form one consistent
     /// snapshot.
     Committed {
-        /// Each participant, with the version of its writes. Empty if the transaction has no writes.
+        /// Each participant, with the version of its writes. Empty if the transaction has no writes. If an earlier
+        /// request has committed with another cluster map, these are the groups of that map.
         parts: Vec<CommittedPart>,
         /// Receipts of the decision and of every prepare. Together they cover all writes.
         receipts: Vec<Receipt>,
         /// Number of replication rounds that the response waited for.
         rounds: u32,
-        /// Whether each key was certainly written in the group that the plan names. If not, an earlier request may have
-        /// committed the transaction before a slot move, and `parts` names the groups of that time.
-        as_planned: bool,
     },
     /// A condition did not hold, so this attempt can never commit.
     ConditionFailed {

@@ -19,8 +19,8 @@ pub struct Plan {
     /// The home group: the group of the first written key, or of the first condition if nothing is written. It has no
     /// meaning in a read-only plan.
     pub home: Participant,
-    /// The slot of the key that determines the home group. The decision moves with this slot, so another coordinator
-    /// may plan the same attempt with other groups. `None` is safe only if slots never move.
+    /// The slot of the key that determines the home group. The decision belongs to this slot, so another coordinator
+    /// may plan the same attempt with other groups. `None` is safe only if groups never split.
     pub home_slot: Option<Slot>,
     /// One part for each group, ordered by group. Not empty. The home group has a part, too.
     pub parts: Vec<PlannedPart>,

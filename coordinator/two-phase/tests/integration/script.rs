@@ -23,7 +23,7 @@
 //! | `stand MS` | time passes, and nothing arrives |
 //! | `records`, `flights`, `status A`, `value g1.x` | print records, calls in flight, a coordinator's status, a value |
 //!
-//! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever slots can move.
+//! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever groups can split.
 //!
 //! An `ITEM` of a commit is one of these:
 //! - a write: `g1.x=v`, or `g1.x+1` for an increment of a value that is not a counter

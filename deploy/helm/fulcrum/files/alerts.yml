@@ -138,23 +138,25 @@ groups:
           summary: "slot {{ $labels.slot }} receives {{ $value | humanizePercentage }} of the requests of {{ $labels.keyspace }}"
           runbook_url: docs/runbooks/hot-slot.md
 
-      # The driver of a move changes its node with the primary of the source, so the rule ignores the instance.
-      - alert: FulcrumMoveStuck
-        expr: sum by (cluster) (fulcrum_move_waiting) > 0
-        for: 5m
+      - alert: FulcrumSplitStuck
+        expr: >-
+          max by (cluster) (max_over_time(fulcrum_placement_splits_wanted[2m])) > 0
+          unless on (cluster) sum by (cluster) (increase(fulcrum_shard_node_splits_total{outcome="decided"}[5m])) > 0
+        for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "a slot move in {{ $labels.cluster }} makes no progress"
-          runbook_url: docs/runbooks/move-stuck.md
+          summary: "groups in {{ $labels.cluster }} need a split, and no split succeeds"
+          runbook_url: docs/runbooks/split-stuck.md
 
-      # A single long pause, for example during a failover, leaves the window before the alert fires.
-      - alert: FulcrumMovePausesLong
-        expr: histogram_quantile(0.9, sum by (cluster, le) (rate(fulcrum_move_pause_seconds_bucket[2m]))) > 0.5
-        for: 5m
+      # A single long pause, for example during a failover, is normal.
+      - alert: FulcrumSplitPausesLong
+        expr: >-
+          sum by (cluster) (increase(fulcrum_shard_node_split_seconds_count[15m]))
+          - sum by (cluster) (increase(fulcrum_shard_node_split_seconds_bucket{le="0.5"}[15m])) >= 3
         labels: { severity: ticket }
         annotations:
-          summary: "slot moves in {{ $labels.cluster }} repeatedly pause slots for more than 500 ms"
-          runbook_url: docs/runbooks/move-stuck.md
+          summary: "splits in {{ $labels.cluster }} repeatedly pause slots for more than 500 ms"
+          runbook_url: docs/runbooks/split-stuck.md
 
       # The range keeps the alert firing while the only router restarts.
       - alert: FulcrumAcknowledgedWritesLost

@@ -11,11 +11,12 @@
 use super::{CutPageSender, READ_TIMEOUT, ask_group, describe_group, to_status};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::{SettleError, Verdicts};
 use fulcrum_types::{
-    Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, Participant, RequestError, SlotSet, VersionedValue,
+    Cut, CutAnswer, CutOperation, CutPage, CutPoint, GroupId, Participant, RequestError, SlotSet, VersionedValue,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,6 @@ const PAGE_BYTES: u32 = 256 * 1024;
 const ATTEMPTS_MAX: u32 = 4;
 /// Pause after the first attempt. The pause after attempt `n` is `n` times as long.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A key that sorts after nearly all real keys.
-const HIGH_KEY: &[u8] = &[u8::MAX; 8];
 
 /// Reads one group's state at the cut.
 pub(super) struct CutReader {
@@ -40,6 +39,9 @@ pub(super) struct CutReader {
     pub(super) participant: Participant,
     /// The position of the cut in the log of that group.
     pub(super) point: CutPoint,
+    pub(super) keyspace: Arc<Keyspace>,
+    /// The slots that the group owned at the cut.
+    pub(super) slots: SlotSet,
 }
 
 impl CutReader {
@@ -65,6 +67,11 @@ impl CutReader {
             CutAnswer::Page(page) => page,
             _ => return Err(unexpected_answer()),
         };
+
+        // A parent that paused before it settled a split still has the rows of its child.
+        if page.slots.as_deref() != Some(&self.slots) {
+            page.rows.retain(|(key, _)| self.slots.contains(self.keyspace.slot_of(key)));
+        }
 
         let next = page.next.take();
         let rows = self.resolve_intents(page).await?;
@@ -120,19 +127,12 @@ impl CutReader {
     }
 }
 
-/// Returns the slots in a group's snapshot, or `None` if the group had never taken part in a slot move.
-pub(super) async fn slots_at(
-    groups: &dyn GroupClient,
-    id: CutId,
-    participant: Participant,
-    point: CutPoint,
-) -> Result<Option<SlotSet>, RequestError> {
-    // Every page reports the slots. A page at the end of the key range costs the least.
-    let read = CutOperation::Read { id, at: point.position, start: Bytes::from_static(HIGH_KEY), max_bytes: 1 };
-    match ask_snapshot(groups, participant, read).await? {
-        CutAnswer::Page(page) => Ok(page.slots.map(|slots| *slots)),
-        _ => Err(unexpected_answer()),
-    }
+/// Returns the slots that `group` owned at the cut: its present ones, and those of its descendants outside the cut.
+pub(super) fn slots_at_cut(keyspace: &Keyspace, cut: &Cut, group: GroupId) -> SlotSet {
+    let is_in_cut = |group: &GroupId| cut.points.contains_key(&Participant::new(keyspace.id, *group));
+    let owners = keyspace.slots.sets().iter();
+    let heirs = owners.filter(|(owner, _)| keyspace.scaling.lineage(**owner).find(is_in_cut) == Some(group));
+    heirs.fold(SlotSet::EMPTY, |all, (_, slots)| all | *slots)
 }
 
 /// Sends a read of a group's snapshot. Retries while the replicas may still lack that snapshot.

@@ -2,18 +2,21 @@
 
 use super::*;
 use fulcrum_cluster::map::ClusterId;
+use fulcrum_cluster::placement::{SplitProposal, SplitReason};
+use fulcrum_cluster::ring::split_slots;
 use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
-use fulcrum_metadata::EmbeddedMetadata;
+use fulcrum_metadata::{EmbeddedMetadata, SplitEnd};
 use fulcrum_os::SystemClock;
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
     Answered, CutId, CutIntent, CutPage, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role,
-    SlotSet, StalenessBasis, TransactionId,
+    StalenessBasis, TransactionId, Version, VersionedValue,
 };
 use futures::StreamExt;
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+const KEYS: usize = 200;
 
 /// Fake groups that confirm every step of a cut. If `makes` is set, the first call also creates a keyspace with that
 /// name.
@@ -25,8 +28,11 @@ struct FakeGroupClient {
     refuses: Mutex<Option<RequestError>>,
     /// Groups that the fake treats as having no primary.
     silent: Mutex<Vec<GroupId>>,
-    /// The slots that a group's snapshot reports: one set for each cut, starting with the last element.
-    slots: Mutex<BTreeMap<GroupId, Vec<SlotSet>>>,
+    /// The groups that split just before a pause, starting with the last one.
+    splits: Mutex<Vec<GroupId>>,
+    table: Arc<RoutingTable>,
+    /// Whether every snapshot has all [`KEYS`] rows instead of an intent.
+    has_rows: AtomicBool,
 }
 
 #[async_trait::async_trait]
@@ -50,16 +56,36 @@ impl GroupClient for FakeGroupClient {
         if let Some(error) = self.refuses.lock().unwrap().clone().filter(|_| is_step) {
             return Err(error);
         }
+        let is_pause = matches!(cut, CutOperation::Step(CutStep::Pause { .. }));
+        if is_pause && self.splits.lock().unwrap().pop_if(|parent| *parent == to.group).is_some() {
+            self.split(to.group).await;
+        }
         let answer = match cut {
+            CutOperation::Read { .. } if self.has_rows.load(Ordering::Relaxed) => {
+                let value = VersionedValue { value: "v".into(), version: Version(1), expires_at_ms: 0 };
+                let rows = (0..KEYS).map(|key| (key.to_string().into(), value.clone())).collect();
+                CutAnswer::Page(CutPage { rows, ..CutPage::default() })
+            }
             CutOperation::Step(CutStep::End { .. } | CutStep::Keep { .. }) => CutAnswer::Done,
-            CutOperation::Read { .. } => CutAnswer::Page(CutPage {
-                intents: vec![intent_of(GroupId(3))],
-                slots: self.slots.lock().unwrap().get_mut(&to.group).and_then(Vec::pop).map(Box::new),
-                ..CutPage::default()
-            }),
+            CutOperation::Read { .. } => {
+                CutAnswer::Page(CutPage { intents: vec![intent_of(GroupId(3))], ..CutPage::default() })
+            }
             _ => CutAnswer::Paused(CutPoint::default()),
         };
         Ok(Answered { answer: Answer::Cut(answer), receipt: receipt(to.group) })
+    }
+}
+
+impl FakeGroupClient {
+    async fn split(&self, parent: GroupId) {
+        let slots = split_slots(&self.table.view().map.keyspace_of(parent).unwrap().slots.set_of(parent));
+        let leader = self.store.placement_leader().await.unwrap().unwrap();
+        self.store.plan_splits(leader, &[SplitProposal { parent, slots, reason: SplitReason::Size }]).await.unwrap();
+
+        let map = self.store.load_map().await.unwrap();
+        let child = map.split_plans().next().unwrap().1.child;
+        let end = SplitEnd { parent, child, configuration: Some(map.first_configuration(parent)) };
+        self.table.set_map(self.store.end_splits(&map, &[end]).await.unwrap());
     }
 }
 
@@ -115,8 +141,10 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
     let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
     let address = "127.0.0.1:1";
     let node = NodeInfo::new(address);
-    store.register_node(NodeId(1), node, Duration::from_secs(60)).await.unwrap();
+    let lease = store.register_node(NodeId(1), node, Duration::from_secs(60)).await.unwrap();
+    store.lead_placement(NodeId(1), lease).await.unwrap();
     create(&store, "orders").await;
+    let table = Arc::new(RoutingTable::new(store.load_map().await.unwrap()));
     let groups = Arc::new(FakeGroupClient {
         store: store.clone(),
         makes: Mutex::new(makes),
@@ -124,11 +152,13 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         slow: AtomicBool::new(false),
         refuses: Mutex::default(),
         silent: Mutex::default(),
-        slots: Mutex::default(),
+        splits: Mutex::default(),
+        table: table.clone(),
+        has_rows: AtomicBool::new(false),
     });
     let service = BackupService {
         groups: groups.clone(),
-        table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
+        table,
         store,
         audit: Audit::open(&AuditConfig::default(), Arc::new(SystemClock)).unwrap(),
         clock: Arc::new(SystemClock),
@@ -276,57 +306,46 @@ async fn a_group_with_too_many_cuts_returns_its_own_error() {
     assert!(matches!(error, RequestError::TooManyBackups { most: 4, .. }), "{error:?}");
 }
 
-/// Starts a scale from 2 to 3 groups. Returns the source's slots, the source and the destination of its first move.
-async fn begin_scale(service: &BackupService) -> (SlotSet, GroupId, GroupId) {
-    service.store.begin_scale("orders", 3, Default::default(), 0, &Default::default()).await.unwrap();
-    let map = service.store.load_map().await.unwrap();
-    service.table.set_map(map.clone());
-    let assignment = map.keyspace_by_name("orders").unwrap().assignment().unwrap();
-    (assignment.source_slots, assignment.record.from, assignment.record.to)
+#[tokio::test]
+async fn the_second_cut_pauses_the_children_and_their_children() {
+    let (service, groups) = service(None).await;
+    *groups.splits.lock().unwrap() = [5, 4, 3, 1].map(GroupId).into();
+    let cut = service.begin_cut(v1::BeginCutRequest { id: 7, ..of(&[]) }).await.unwrap().into_inner();
+    assert_eq!((cut.groups.len(), &cut.keyspaces[0].groups[..]), (6, &[1, 2, 3, 4, 5, 6][..]));
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    assert_eq!(ended(&groups), [CutId(7); 2]);
+
+    let resume = CutOperation::Step(CutStep::Resume { id: CutId(cut.id) });
+    let asked = groups.asked.lock().unwrap();
+    assert!(asked.iter().rposition(is_pause) < asked.iter().position(|(_, step)| *step == resume));
 }
 
 #[tokio::test]
-async fn a_cut_is_repeated_until_it_holds_every_slot_once() {
+async fn the_child_of_a_possible_home_group_takes_part() {
     let (service, groups) = service(None).await;
-    let (all, source, destination) = begin_scale(&service).await;
-    let batch: SlotSet = all.iter().take(16).collect();
-    // In the first cut, both groups own the batch. In the second, neither does.
-    *groups.slots.lock().unwrap() = BTreeMap::from([
-        (source, vec![all - batch, all - batch, all]),
-        (destination, vec![batch, SlotSet::EMPTY, batch]),
-    ]);
+    create(&service.store, "stock").await;
+    service.table.set_map(service.store.load_map().await.unwrap());
+    groups.splits.lock().unwrap().push(GroupId(3));
+    assert_eq!(service.begin_cut(of(&["orders"])).await.unwrap().into_inner().groups.len(), 5);
+}
+
+#[tokio::test]
+async fn each_key_comes_from_its_owner_at_the_cut() {
+    let (service, groups) = service(None).await;
+    groups.has_rows.store(true, Ordering::Relaxed);
+    groups.split(GroupId(1)).await;
     let cut = service.begin_cut(of(&[])).await.unwrap().into_inner();
-    assert_eq!(cut.keyspaces[0].groups.len(), 3);
-    let ended: BTreeSet<CutId> = ended(&groups).into_iter().collect();
-    assert_eq!(ended.len(), 2);
-    assert!(!ended.contains(&CutId(cut.id)));
-}
-
-#[tokio::test]
-async fn a_group_without_slots_is_not_saved_and_needs_no_primary() {
-    let (service, groups) = service(None).await;
-    let (_, _, destination) = begin_scale(&service).await;
-    for taking_part in [3, 2] {
-        let cut = service.begin_cut(of(&[])).await.unwrap().into_inner();
-        assert_eq!((cut.groups.len(), &cut.keyspaces[0].groups[..]), (taking_part, &[1, 2][..]));
-        groups.silent.lock().unwrap().push(destination);
+    let at_cut = service.table.view().map.keyspace_by_name("orders").unwrap().clone();
+    for parent in [1, 3, 5] {
+        groups.split(GroupId(parent)).await;
     }
-}
 
-#[tokio::test]
-async fn a_cut_is_useless_if_a_group_outside_it_gets_slots_meanwhile() {
-    let (service, _) = service(None).await;
-    let before = service.store.load_map().await.unwrap();
-    let (cut, _) = service.cut_once(CutId(1), &[]).await.unwrap().unwrap();
-    begin_scale(&service).await;
-    let is_usable = async || service.saved_keyspaces(&cut, &before, &[]).await.unwrap().is_some();
-    assert!(is_usable().await, "the new group has no slots yet");
-
-    let map = service.store.load_map().await.unwrap();
-    let keyspace = map.keyspace_by_name("orders").unwrap();
-    let record = keyspace.assignment().unwrap().record;
-    let seal = fulcrum_types::Seal { round: record.round, slots: record.remaining, ..Default::default() };
-    let decide = fulcrum_types::MoveChange::Decide(Box::new(seal));
-    service.store.change_move(&map, keyspace.id, record.id, record.round, &decide).await.unwrap();
-    assert!(!is_usable().await);
+    let mut rows = 0;
+    for group in 1..=3 {
+        let read = v1::ReadCutRequest { cut: Some(cut.clone()), group, ..v1::ReadCutRequest::default() };
+        let page = service.stream_pages(read).unwrap().into_inner().next().await.unwrap().unwrap();
+        assert!(page.rows.iter().all(|row| at_cut.group_of(&row.key) == GroupId(group)));
+        rows += page.rows.len();
+    }
+    assert_eq!(rows, KEYS);
 }

@@ -3,7 +3,6 @@
 import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
 import {
-  age,
   duration,
   groupName,
   hue,
@@ -127,34 +126,31 @@ export function inDoubt(state) {
   );
 }
 
-/** Scales in progress, retired groups and hot slots. The card is absent if there are none. */
+/** Scales, planned splits and hot slots. The card is absent if there are none. */
 export function slots(state) {
   const notable = state.keyspaces.filter(
-    (keyspace) => keyspace.scale || keyspace.retired.length || keyspace.hot_slots.length,
+    (keyspace) => keyspace.scale_target || keyspace.splitting.length || keyspace.hot_slots.length,
   );
   const [keyspaces, more] = shortened("slots", notable, 4);
   const note = (text) => el("p.note", null, text);
   const hotSlot = ({ slot, share, requests, bytes }) =>
     note(`Slot ${slot} gets ${percent(share)} of the requests: ${number(requests)}/s, ${size(bytes)}/s.`);
+  const scale = ({ groups, scale_target }) => [
+    el("div.progress", { "--done": groups.length / scale_target }),
+    note(`The scale has reached ${groups.length} of ${scale_target} groups.`),
+  ];
   const entry = (keyspace) =>
     el(
       "li",
       { class: hue(keyspace.mode) },
-      el("div.line", null, keyspaceLabel(keyspace), keyspace.scale && el("time", null, percent(keyspace.scale.done))),
-      keyspace.scale && [el("div.progress", { "--done": keyspace.scale.done }), note(scaleText(keyspace.scale))],
-      keyspace.retired.length > 0 &&
-        note(`${plural(keyspace.retired.length, "retired group")} without slots will be removed.`),
+      el("div.line", null, keyspaceLabel(keyspace)),
+      keyspace.scale_target && scale(keyspace),
+      keyspace.splitting.length > 0 && note(`Splitting ${plural(keyspace.splitting.length, "group")}.`),
       keyspace.hot_slots.map(hotSlot),
     );
 
-  const header = { title: "Scaling and hot slots" };
+  const header = { title: "Splits and hot slots" };
   return notable.length > 0 && card("slots", header, el("ul.records", null, keyspaces.map(entry)), more);
-}
-
-function scaleText({ from_groups, to_groups, cancelled, time_left_ms, waiting }) {
-  const what = `${cancelled ? "Cancelling the scale" : "Scaling"} from ${from_groups} to ${plural(to_groups, "group")}.`;
-  if (waiting) return `${what} Waiting: ${waiting}.`;
-  return time_left_ms === null ? what : `${what} About ${age(Math.max(time_left_ms, 1000))} left.`;
 }
 
 export function sizes(state) {

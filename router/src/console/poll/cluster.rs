@@ -36,13 +36,13 @@ impl ClusterTracker {
         status.nodes.iter().map(node).collect()
     }
 
-    /// Describes the groups, and records which of them have stopped accepting writes. Omits retired groups, and the
-    /// groups of keyspaces that are being dropped.
+    /// Describes the groups, and records which of them have stopped accepting writes. Omits the groups of keyspaces
+    /// that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
         let mut groups = Vec::new();
         for wire in &status.groups {
             let Some(keyspace) = map.keyspace_of(GroupId(wire.id)) else { continue };
-            if !keyspace.dropping && !wire.retired {
+            if !keyspace.dropping {
                 groups.push(describe_group(wire, &keyspace.options));
             }
         }
@@ -139,7 +139,7 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
         by_keyspace.entry(&group.keyspace).or_default().push(group);
     }
 
-    // This function does not know the scale and the hot slots of a keyspace, and leaves them empty.
+    // `SlotTracker` adds the wait for a split and the hot slots.
     let mut keyspaces = Vec::new();
     for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
         let options = &keyspace.options;
@@ -158,8 +158,9 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
             bytes: groups.iter().map(|group| group.data.bytes).sum(),
             lost: losses().map(|loss| loss.acknowledged_lost).sum(),
             lost_unknown: losses().any(|loss| !loss.extent_known),
-            scale: None,
-            retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+            scale_target: keyspace.scaling.target,
+            splitting: keyspace.scaling.plans.keys().map(|parent| parent.0).collect(),
+            split_wait_ms: 0,
             hot_slots: Vec::new(),
         });
     }

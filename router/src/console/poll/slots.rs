@@ -1,8 +1,7 @@
-//! Adds the scales in progress and the hot slots to the keyspaces.
+//! Adds the waits for splits and the hot slots to the keyspaces.
 
-use crate::console::model::{HotSlot, Keyspace, Scale};
+use crate::console::model::{HotSlot, Keyspace};
 use fulcrum_api::wire::v1::StatusResponse;
-use fulcrum_api::wire::v1::list_moves_response::Report;
 use fulcrum_types::Traffic;
 use std::collections::BTreeMap;
 
@@ -13,15 +12,16 @@ const HOT_SHARE: f64 = 0.05;
 /// A slot with fewer requests per second is never hot.
 const HOT_REQUESTS: u64 = 50;
 
-/// Remembers since when the move of each keyspace has been waiting.
+/// Remembers since when each keyspace has been waiting for a split.
 #[derive(Default)]
 pub(crate) struct SlotTracker {
-    waiting_since: BTreeMap<String, u64>,
+    /// By the name and the number of groups, so that a new group ends the wait.
+    waiting_since: BTreeMap<(String, usize), u64>,
 }
 
 impl SlotTracker {
-    /// Sets the fields `hot_slots` and `scale` of each keyspace.
-    pub(crate) fn add(&mut self, keyspaces: &mut [Keyspace], status: &StatusResponse, scales: &[Report], now_ms: u64) {
+    /// Sets the fields `hot_slots` and `split_wait_ms` of each keyspace.
+    pub(crate) fn add(&mut self, keyspaces: &mut [Keyspace], status: &StatusResponse, now_ms: u64) {
         let mut traffic: BTreeMap<&str, Vec<Traffic>> = BTreeMap::new();
         for group in &status.groups {
             traffic.entry(&group.keyspace).or_default().push(group.traffic());
@@ -32,15 +32,12 @@ impl SlotTracker {
             let name = &keyspace.name;
             keyspace.hot_slots = hot_slots(&Traffic::sum(traffic.get(name.as_str()).into_iter().flatten()));
 
-            let Some(report) = scales.iter().find(|report| report.keyspace == *name) else { continue };
-            let Some(current_move) = report.moves.first() else { continue };
-            let mut scale = Scale { report: report.clone(), waiting: current_move.waiting().to_owned(), waiting_ms: 0 };
-            if !scale.waiting.is_empty() {
-                let since = earlier_waits.get(name).copied().unwrap_or(now_ms);
-                scale.waiting_ms = now_ms.saturating_sub(since);
-                self.waiting_since.insert(name.clone(), since);
+            if keyspace.scale_target.is_some() || !keyspace.splitting.is_empty() {
+                let wait = (name.clone(), keyspace.groups.len());
+                let since = earlier_waits.get(&wait).copied().unwrap_or(now_ms);
+                keyspace.split_wait_ms = now_ms.saturating_sub(since);
+                self.waiting_since.insert(wait, since);
             }
-            keyspace.scale = Some(scale);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Problems of groups: no writes, less redundancy, slow replicas, and stuck slot moves.
+//! Problems of groups: no writes, less redundancy, slow replicas, and stuck splits.
 //!
 //! Each function checks one condition in a [`View`], and words the [`Problem`] for the page: what is wrong, and its
 //! effect on clients. Groups with the same problem share one entry.
@@ -14,8 +14,8 @@ use fulcrum_types::GroupId;
 const LAG_MS: u64 = 5_000;
 /// Age from which the repair backlog of a leaderless replica is a problem. A few seconds are normal.
 const BACKLOG_MS: u64 = 60_000;
-/// A slot move that has waited this long counts as stuck. Short waits, for example for locks, are normal.
-const STUCK_MS: u64 = 5_000;
+/// A keyspace that has waited this long for a split counts as stuck.
+const STUCK_MS: u64 = 10_000;
 /// Median write latency from which the slowest replica is a problem.
 const SLOW_WRITE_MS: f64 = 25.0;
 
@@ -165,17 +165,15 @@ fn backlog_of(view: &View<'_>, node: u64) -> Option<Problem> {
     Some(problem.about_groups(&groups).about_node(node))
 }
 
-/// Keyspaces whose scale makes no progress.
-pub(super) fn stuck_moves(view: &View<'_>) -> Vec<Problem> {
-    view.keyspaces.iter().copied().filter_map(stuck_move).collect()
+/// Keyspaces whose splits make no progress.
+pub(super) fn stuck_splits(view: &View<'_>) -> Vec<Problem> {
+    view.keyspaces.iter().copied().filter(|keyspace| keyspace.split_wait_ms >= STUCK_MS).map(stuck_split).collect()
 }
 
-fn stuck_move(keyspace: &Keyspace) -> Option<Problem> {
-    let scale = keyspace.scale.as_ref().filter(|scale| scale.waiting_ms >= STUCK_MS)?;
-    let what = format!("The scale of {} makes no progress: {}.", keyspace.name, scale.waiting);
-    let effect = "It continues when the cause is gone. Requests for the slots that are changing groups can fail.";
-    let problem = Problem::new("move-stuck", Warning, what, effect).command("fulcrum move list");
-    Some(problem.about_keyspace(&keyspace.name))
+fn stuck_split(keyspace: &Keyspace) -> Problem {
+    let what = format!("The splits of {} make no progress.", keyspace.name);
+    let effect = "The keyspace gets no new groups. A split needs the metadata store and all replicas of its group.";
+    Problem::new("split-stuck", Warning, what, effect).command("fulcrum status").about_keyspace(&keyspace.name)
 }
 
 /// The node that the commits of slow `sync` keyspaces wait for.

@@ -174,38 +174,33 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
 }
 
 #[test]
-fn a_move_is_a_problem_once_it_has_waited_for_5_seconds_without_a_break() {
-    use fulcrum_api::wire::v1::list_moves_response::{Move, Report};
-    let (recording, mut tracker) = (Recording::healthy(), SlotTracker::default());
-    let mut poll = |now_ms, waiting: &str| {
-        let report = Report {
-            keyspace: "orders".to_owned(),
-            scale: Some(Default::default()),
-            moves: vec![Move { waiting: (!waiting.is_empty()).then(|| waiting.to_owned()), ..Move::default() }],
-            ..Report::default()
-        };
+fn a_scale_is_a_problem_after_10_seconds_without_a_new_group() {
+    let mut recording = Recording::healthy();
+    let orders = recording.map.keyspace_by_name("orders").unwrap().id;
+    recording.map.begin_scale(orders, 4).unwrap();
+    let mut tracker = SlotTracker::default();
+    let mut poll = |now_ms, new_group: Option<u64>| {
         let mut snapshot = recording.snapshot();
-        tracker.add(&mut snapshot.keyspaces, &recording.status, &[report], now_ms);
+        snapshot.keyspaces[0].groups.extend(new_group);
+        tracker.add(&mut snapshot.keyspaces, &recording.status, now_ms);
         look(&snapshot).1.pop().map(|problem| problem.what)
     };
-    for (now_ms, waiting) in [(0, "locks"), (4_000, ""), (5_000, "locks"), (9_000, "locks")] {
-        assert_eq!(poll(now_ms, waiting), None);
+
+    for (now_ms, new_group) in [(0, None), (9_000, None), (10_000, Some(3)), (19_000, Some(3))] {
+        assert_eq!(poll(now_ms, new_group), None);
     }
-    let stuck = poll(10_000, "g3 has no primary");
-    assert_eq!(stuck.unwrap(), "The scale of orders makes no progress: g3 has no primary.");
+    assert_eq!(poll(20_000, Some(3)).unwrap(), "The splits of orders make no progress.");
 }
 
 #[test]
-fn a_retired_group_and_a_hot_slot_are_no_problems() {
+fn a_hot_slot_is_no_problem() {
     use fulcrum_types::{Rate, Slot, Traffic};
     let mut recording = Recording::healthy();
     let rate = |requests| Rate { requests, bytes: 0 };
     let traffic = Traffic::new(rate(10_000), [(Slot(7), rate(4000)), (Slot(8), rate(400))]);
     recording.status.groups[0].replicas[0].traffic = Some((&traffic).into());
-    let retired = &mut recording.status.groups[1];
-    (retired.retired, retired.ready) = (true, false);
     let mut snapshot = recording.snapshot();
-    SlotTracker::default().add(&mut snapshot.keyspaces, &recording.status, &[], 0);
+    SlotTracker::default().add(&mut snapshot.keyspaces, &recording.status, 0);
     assert_eq!(ids(&snapshot), [""; 0]);
     let hot = snapshot.keyspaces.iter().flat_map(|keyspace| &keyspace.hot_slots);
     assert_eq!(hot.map(|hot| (hot.slot, hot.share)).collect::<Vec<_>>(), [(7, 0.4)]);

@@ -6,7 +6,7 @@
 //! write still has its own key, lock check, condition and stored outcome for retries.
 //!
 //! **Errors.** If an error may concern only one operation, the router splits the request and sends the operations
-//! individually. Examples are a key that moved to another group, values that are too large together, a lock, and a
+//! individually. Examples are a key that a child now owns, values that are too large together, a lock, and a
 //! session whose history was lost. If an error concerns all operations, such as a lost response or a node that is not
 //! the primary, the router retries the request as a whole. If the request may have been applied before the split, each
 //! operation inherits that unknown outcome.
@@ -14,8 +14,7 @@
 //! **Order.** Writes to one group are sent in their order in the message, so two writes of one key are applied in that
 //! order. A write that the router must resend can lose its place. For example, the router resends a write whose key was
 //! locked. A later write of the same key may already be waiting for the lock in the node, and is applied first.
-//! While a key's slot is moving, the router sends up to 128 writes of the key one at a time, so that they keep their
-//! order.
+//! While a keyspace splits, the router sends up to 128 writes of a key one at a time, so that they keep their order.
 //!
 //! Operations of different messages are not coalesced, because they would have to wait for each other.
 
@@ -71,7 +70,7 @@ pub(super) struct Recipient {
     pub(super) session: Option<SessionToken>,
 }
 
-/// A write during a slot move. Only the end of its message shows whether its key is written again.
+/// A write during a split. Only the end of its message shows whether its key is written again.
 struct DeferredWrite<'a> {
     id: u64,
     keyspace: &'a Arc<Keyspace>,
@@ -84,7 +83,7 @@ struct DeferredWrite<'a> {
 pub(super) struct Remainder {
     /// The caller sends these at once, in this order.
     pub(super) concurrent: Vec<CoalescedRequest>,
-    /// The writes of each key that is written repeatedly during a slot move. The caller must send such a write only
+    /// The writes of each key that is written repeatedly during a split. The caller must send such a write only
     /// after the previous one has completed.
     pub(super) sequences: Vec<Vec<CoalescedRequest>>,
 }
@@ -116,28 +115,17 @@ impl<'a> Coalescer<'a> {
         self.gets.add(id, keyspace, key, consistency, until)
     }
 
+    /// Keeps a write until the end of its message. Use it during a split, when any group may reject a write for a
+    /// moment: the router can have the new cluster map before the node.
+    pub(super) fn defer_write(&mut self, id: u64, keyspace: &'a Arc<Keyspace>, write: SingleKeyWrite, until: Instant) {
+        let key = (keyspace.id, write.op.key.clone());
+        self.deferred.entry(key).or_default().push(DeferredWrite { id, keyspace, write, until });
+    }
+
     /// Buffers a write for its group. If the write cannot join the group's earlier buffered writes, returns those
     /// earlier writes as a request and starts a new buffer. The caller must send the returned request before any later
     /// request to that group.
     pub(super) fn add_write(
-        &mut self,
-        id: u64,
-        keyspace: &'a Arc<Keyspace>,
-        write: SingleKeyWrite,
-        until: Instant,
-    ) -> Option<CoalescedRequest> {
-        if keyspace.scaling.current.is_none() {
-            return self.buffer_write(id, keyspace, write, until);
-        }
-
-        // While slots move, a group may reject any write for a moment. Each batch of slots changes the cluster map,
-        // and the router can have the new map before the node.
-        let key = (keyspace.id, write.op.key.clone());
-        self.deferred.entry(key).or_default().push(DeferredWrite { id, keyspace, write, until });
-        None
-    }
-
-    fn buffer_write(
         &mut self,
         id: u64,
         keyspace: &Arc<Keyspace>,
@@ -166,7 +154,7 @@ impl<'a> Coalescer<'a> {
                 continue;
             }
             for DeferredWrite { id, keyspace, write, until } in writes {
-                remainder.concurrent.extend(self.buffer_write(id, keyspace, write, until));
+                remainder.concurrent.extend(self.add_write(id, keyspace, write, until));
             }
         }
 

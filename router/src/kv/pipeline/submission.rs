@@ -106,6 +106,8 @@ impl<'a> Submission<'a> {
         if write.check(keyspace).is_err() {
             // `Dispatch` rejects and counts the write, without an effect on other operations.
             self.send_request(id, RoutedRequest::decoded_write(keyspace, write, until), Span::none(), ());
+        } else if self.view.is_splitting(keyspace, self.now) {
+            self.coalescer.defer_write(id, keyspace, write, until);
         } else if let Some(earlier) = self.coalescer.add_write(id, keyspace, write, until) {
             self.send_coalesced(earlier);
         }
@@ -149,7 +151,7 @@ impl<'a> Submission<'a> {
     }
 
     /// Sends writes of one key, each after the previous one has completed. Retries of concurrent writes could overtake
-    /// each other when the key's slot moves.
+    /// each other during a split.
     fn send_sequentially(&self, writes: Vec<CoalescedRequest>) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {

@@ -31,6 +31,8 @@ const READ_ROWS: u64 = 512;
 const READ_BYTES: usize = 1024 * 1024;
 /// Byte limit of a group's first read if the scan needs fewer rows than there are groups.
 const PEEK_BYTES: usize = 256;
+/// A long scan expects at least so many rows of each group at first. Fewer would need many rounds for the first page.
+const FIRST_ROWS_PER_GROUP: usize = 4;
 /// Maximum number of reads at a time, except for the first read of each group. Each can return a row of any size.
 const PARALLEL_READS: usize = 8;
 /// So many doublings take a read from one row to [`READ_ROWS`].
@@ -184,7 +186,7 @@ impl Merge {
     /// comes from exactly one group.
     pub(super) fn assign(&mut self, groups: impl Iterator<Item = (GroupId, SlotSet)>) {
         let mut before = std::mem::take(&mut self.buffers);
-        for (group, slots) in groups.filter(|(_, slots)| !slots.is_empty()) {
+        for (group, slots) in groups {
             let buffer = match before.remove(&group) {
                 Some(buffer) if buffer.slots == slots => buffer,
                 _ => Buffer::new(slots, self.position.clone()),
@@ -230,7 +232,8 @@ impl Merge {
         }
 
         // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
-        let wanted = self.rows_left.min(self.rows_returned.max(PAGE_ROWS as u64));
+        let at_first = PAGE_ROWS.max(FIRST_ROWS_PER_GROUP * open.len());
+        let wanted = self.rows_left.min(self.rows_returned.max(at_first as u64));
         let rows = self.rows_per_read(wanted.div_ceil(open.len() as u64));
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
@@ -367,8 +370,8 @@ mod tests {
         run: u64,
         /// Keys below this one are deleted.
         deleted: u64,
-        /// Slots below this one have moved to group 1.
-        moved: u16,
+        /// Slots below this one have each gone to a child.
+        split_off: u16,
         /// The keys descend with their numbers in a reverse scan.
         direction: Direction,
     }
@@ -387,7 +390,7 @@ mod tests {
             value: vec![0; value_bytes].into(),
             run: 1,
             deleted: 0,
-            moved: 0,
+            split_off: 0,
             direction: Direction::Forward,
         }
     }
@@ -404,12 +407,13 @@ mod tests {
         }
 
         fn slots(&self) -> impl Iterator<Item = (GroupId, SlotSet)> {
-            let mut groups = vec![SlotSet::EMPTY; self.groups as usize];
+            let mut groups = BTreeMap::<_, SlotSet>::new();
             for slot in 0..1024 {
-                let group = if slot < self.moved { 0 } else { usize::from(slot) % groups.len() };
-                groups[group].insert(Slot(slot));
+                let group =
+                    if slot < self.split_off { self.groups + u64::from(slot) } else { u64::from(slot) % self.groups };
+                groups.entry(GroupId(1 + group)).or_default().insert(Slot(slot));
             }
-            (1..).map(GroupId).zip(groups)
+            groups.into_iter()
         }
 
         /// Responds like a shard-node that examines at most 100 deleted keys per read.
@@ -430,8 +434,8 @@ mod tests {
             (rows, None)
         }
 
-        /// Scans up to `limit` rows and checks them. `moves` slots move before each round.
-        fn scan(&mut self, limit: u64, moves: u16) -> Cost {
+        /// Scans up to `limit` rows and checks them. So many `splits` precede each round.
+        fn scan(&mut self, limit: u64, splits: u16) -> Cost {
             let (mut merge, mut cost, mut keys) =
                 (Merge::new(&KeyRange::default(), self.direction, limit), Cost::default(), Vec::new());
             merge.assign(self.slots());
@@ -443,8 +447,8 @@ mod tests {
                 if page.is_full || merge.is_finished() {
                     continue;
                 }
-                if moves > 0 {
-                    self.moved = (self.moved + moves).min(1024);
+                if splits > 0 {
+                    self.split_off = (self.split_off + splits).min(1024);
                     merge.assign(self.slots());
                 }
                 cost.rounds += 1;
@@ -476,6 +480,27 @@ mod tests {
     }
 
     #[test]
+    fn a_scan_of_1024_groups_stays_within_its_memory_and_fills_its_first_page_soon() {
+        for (keys, value_bytes) in [(2_000, 20_000), (200, MIB)] {
+            let cost = keyspace(keys, 1_024, value_bytes).scan(u64::MAX, 0);
+            assert!(cost.rows == keys && cost.most_buffered <= 21 * MIB, "{cost:?}");
+        }
+
+        let keyspace = keyspace(10_000, 1_024, 10);
+        let mut merge = Merge::new(&KeyRange::default(), Direction::Forward, u64::MAX);
+        merge.assign(keyspace.slots());
+        let mut page = Page::new(usize::MAX);
+        for _ in 0..3 {
+            for read in merge.plan() {
+                let (rows, next) = keyspace.read(&read);
+                merge.add(read.group, rows, next);
+            }
+            merge.fill(&mut page);
+        }
+        assert!(page.is_ready(), "{} rows", page.rows.len());
+    }
+
+    #[test]
     fn a_short_scan_reads_little_more_than_it_returns() {
         for (limit, value_bytes, most) in [(1, MIB, 1), (10, 20_000, 20), (10, 10, 64 + 20), (1_000, 10, 1_400)] {
             let cost = keyspace(10_000, 64, value_bytes).scan(limit, 0);
@@ -493,9 +518,9 @@ mod tests {
 
     #[test]
     fn a_reverse_scan_reads_as_much_as_a_forward_scan() {
-        for (value_bytes, limit, moves) in [(10, u64::MAX, 0), (10, 10, 0), (20_000, u64::MAX, 1), (MIB, 40, 16)] {
+        for (value_bytes, limit, splits) in [(10, u64::MAX, 0), (10, 10, 0), (20_000, u64::MAX, 1), (MIB, 40, 16)] {
             let [forward, reverse] = [Direction::Forward, Direction::Reverse].map(|direction| {
-                let cost = Keyspace { direction, deleted: 900, ..keyspace(3_000, 8, value_bytes) }.scan(limit, moves);
+                let cost = Keyspace { direction, deleted: 900, ..keyspace(3_000, 8, value_bytes) }.scan(limit, splits);
                 (cost.rows, cost.rounds)
             });
             assert_eq!(forward, reverse);
@@ -510,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_move_repeats_only_the_buffers_of_its_two_groups() {
+    fn a_split_repeats_only_the_buffer_of_its_parent() {
         let cost = keyspace(5_000, 64, 20_000).scan(u64::MAX, 1);
         assert!(cost.rows > 5_000 && cost.rows <= 5_000 + 16 * cost.rounds, "{cost:?}");
         keyspace(300, 8, MIB).scan(u64::MAX, 16);

@@ -16,11 +16,10 @@
 //! the watch at the next page. The idea comes from watermark-based snapshots in change data capture: Andreakis and
 //! Papapanagiotou, *DBLog*, 2019.
 //!
-//! **Slot moves.** A slot takes its last key sent to its new group, so the slots of one group can have different last
-//! keys. The watch loads the slots with the lowest key until they reach the next key, and then loads both sets
-//! together. It discards a page if the group releases or adopts slots before P.
+//! **Splits.** The watch discards a page if the group settles a split before P. Both halves then continue after the
+//! same key. A sealed slot does not change, so the child's log has exactly the changes that earlier pages lack.
 
-use super::follow::{GroupWatcher, OwnershipEntry};
+use super::follow::{GroupWatcher, SplitEntry};
 use super::poll::{Origin, WatchPage};
 use crate::kv::unexpected_answer;
 use bytes::Bytes;
@@ -45,18 +44,13 @@ pub(super) struct CurrentPage {
 }
 
 impl GroupWatcher<'_> {
-    /// Reads the next page of current values. Returns `None` if there is nothing to load, or if the slots to load have
-    /// moved. In both cases, the watch must follow the log.
-    ///
-    /// `position.loading` maps each last key sent to its slots. The empty key means that nothing was sent yet.
+    /// Reads the next page of current values. Returns `None` if there is nothing to load, or if the cluster map and the
+    /// watch are on different sides of a split. In both cases, the watch must follow the log.
     pub(super) async fn next_page(&self) -> Result<Option<CurrentPage>, RequestError> {
-        // Load the slots that are furthest behind, up to the key that the next slots have reached.
-        let mut loading = self.position.loading.iter();
-        let Some((sent_through, &slots)) = loading.next() else {
+        let Some((sent_through, &slots)) = self.position.loading.first_key_value() else {
             return Ok(None);
         };
-        let stop = loading.next().map(|(through, _)| through);
-        let range = unsent_range(&self.watch.selection, sent_through, stop);
+        let range = unsent_range(&self.watch.selection, sent_through);
 
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level =
@@ -74,7 +68,7 @@ impl GroupWatcher<'_> {
 
         // A page without rows has still covered the deleted keys before `next`.
         let through = match (rows.last(), next) {
-            (_, None) => stop.cloned(),
+            (_, None) => None,
             (Some((last, _)), Some(_)) => Some(last.clone()),
             (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
         };
@@ -86,15 +80,15 @@ impl GroupWatcher<'_> {
         }))
     }
 
-    /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which
-    /// the watch must stop, if it finds one on the way.
-    pub(super) async fn load(&mut self, page: CurrentPage) -> Result<Option<OwnershipEntry>, RequestError> {
+    /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry of a split
+    /// instead, if it finds one on the way.
+    pub(super) async fn load(&mut self, page: CurrentPage) -> Result<Option<SplitEntry>, RequestError> {
         let read_at = page.origin.applied;
         while is_before(self.position.cursor, read_at) {
             let mut polled = self.poll(Duration::ZERO).await?;
             polled.end_at(read_at);
-            if let Some(stop) = self.deliver(polled).await {
-                return Ok(Some(stop));
+            if let Some(entry) = self.deliver(polled).await {
+                return Ok(Some(entry));
             }
         }
 
@@ -121,15 +115,15 @@ impl WatchPage {
         if !is_before(self.reached, last) && self.reached.position.epoch >= last.epoch {
             self.changes.retain(|change| change.position.index <= last.index);
             self.reached = Cursor::behind(last);
-            self.ownership = None;
+            self.split = None;
         }
     }
 }
 
-/// Returns the range of the selected keys after `sent_through`, up to and including `stop`.
-fn unsent_range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> KeyRange {
+/// Returns the range of the selected keys after `sent_through`. The empty key means that nothing was sent.
+fn unsent_range(selection: &Selection, sent_through: &Bytes) -> KeyRange {
     let start = if sent_through.is_empty() { Bytes::new() } else { successor(sent_through) };
-    selection.range().intersect(KeyRange::new(start, stop.map(|stop| successor(stop)).unwrap_or_default()))
+    selection.range().intersect(KeyRange::new(start, Bytes::new()))
 }
 
 /// Returns whether the cursor has not yet passed all changes of the log entry at `position`.

@@ -165,9 +165,9 @@ impl FanOut {
             return Err(RequestError::Compacted { group, after: self.head.position, kept_after });
         };
 
-        // An entry of a slot move concerns every member, whatever it selects.
+        // A split concerns every member, whatever it selects.
         self.wake_selecting_members(page);
-        if page.ownership.is_some() {
+        if page.split.is_some() {
             for (subscriber, member) in self.members.all() {
                 member.mark_unread(self.head_offset, subscriber, group);
             }
@@ -217,7 +217,7 @@ impl FanOut {
             self.pages.shrink_to_fit();
         }
 
-        if !page.changes.is_empty() || page.ownership.is_some() {
+        if !page.changes.is_empty() || page.split.is_some() {
             self.pages.push_back((page.reached, Arc::downgrade(page)));
         }
         self.head = page.reached;
@@ -320,11 +320,11 @@ impl FanOut {
 
             // The result ends only at the end of a page, because only such a cursor has an offset.
             examined += page.changes.len();
-            if page.ownership.is_some() || bytes >= max_bytes || examined >= EXAMINED_MAX {
-                return Some((WatchPage { changes, ownership: page.ownership.clone(), ..*page }, bytes));
+            if page.split.is_some() || bytes >= max_bytes || examined >= EXAMINED_MAX {
+                return Some((WatchPage { changes, split: page.split.clone(), ..*page }, bytes));
             }
         }
-        Some((WatchPage { changes, reached: self.head, ownership: None, origin: self.origin }, bytes))
+        Some((WatchPage { changes, reached: self.head, split: None, origin: self.origin }, bytes))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Turns the pages of one group into messages to the client, and keeps the watch token equal to their sum.
 //!
-//! A watch stops before an entry that releases or adopts slots. It continues in the group when the [`WatchFrontier`]
-//! has passed that entry.
+//! A page ends at the entry that settles a split. One message then passes that entry and adds the child to the token.
 //!
 //! The *token* has the watch's position in each group, from which a client can resume. To save memory, the router's
 //! copy omits the *idle* groups, whose cursors are in the shared subscriptions. A message carries either the new
@@ -15,10 +14,7 @@ use crate::timers::WATCH_SHORT_WAIT;
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::{Account, Charge};
-use fulcrum_types::{
-    Change, ChangeKind, Cursor, GroupId, LogPosition, OwnershipChange, RequestError, WatchFrontier, WatchPosition,
-    WatchToken,
-};
+use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, RequestError, Split, WatchPosition, WatchToken};
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
@@ -28,39 +24,37 @@ const TOKEN_GROUP_BYTES: usize = 192;
 impl Watch {
     /// Sends the whole token to the client, and returns its groups.
     pub(super) async fn send_token(&self) -> Vec<GroupId> {
-        self.update_token(|frontier| frontier.token.groups.keys().copied().collect()).await
+        self.update_token(|token| token.groups.keys().copied().collect()).await
     }
 
-    /// Applies `update` to the whole token. If it returns groups to start, sends the token to the client.
-    async fn update_token(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
+    /// Applies `update` to the whole token, and sends it to the client. Returns the groups that `update` returns.
+    async fn update_token(&self, update: impl FnOnce(&mut WatchToken) -> Vec<GroupId>) -> Vec<GroupId> {
         // Reserve the memory and a place in the queue first, because both can wait. The rest runs under the token's
         // lock.
-        let groups = self.output.frontier().token.groups.len().max(self.memberships.groups().len());
+        let groups = self.output.token().groups.len().max(self.memberships.groups().len());
         // This fails only if the connection is closing.
         let reserved = self.reserve_response(groups * TOKEN_GROUP_BYTES).await.unwrap_or_default();
         let permit = self.output.reserve().await;
 
         // The token is whole only with the cursors of the idle groups.
-        let mut frontier = self.output.frontier();
+        let mut token = self.output.token();
         let mut idle = self.memberships.groups();
-        idle.retain(|group| !frontier.token.groups.contains_key(group));
+        idle.retain(|group| !token.groups.contains_key(group));
         for group in &idle {
-            self.restore_cursor(&mut frontier.token, *group);
+            self.restore_cursor(&mut token, *group);
         }
 
-        let groups = update(&mut frontier);
-        if !groups.is_empty() {
-            let response = v1::WatchResponse {
-                start: Some(frontier.token.clone().into()),
-                current_complete: self.output.is_current_complete(&frontier.token),
-                ..v1::WatchResponse::default()
-            };
-            permit.send(QueuedMessage::new(response, reserved));
-        }
+        let groups = update(&mut token);
+        let response = v1::WatchResponse {
+            start: Some(token.clone().into()),
+            current_complete: self.output.is_current_complete(&token),
+            ..v1::WatchResponse::default()
+        };
+        permit.send(QueuedMessage::new(response, reserved));
 
         // A group that has left the token would otherwise count as idle.
-        self.memberships.leave(|group| !frontier.token.groups.contains_key(&group));
-        frontier.token.groups.retain(|group, _| idle.binary_search(group).is_err());
+        self.memberships.leave(|group| !token.groups.contains_key(&group));
+        token.groups.retain(|group, _| idle.binary_search(group).is_err());
         groups
     }
 
@@ -93,10 +87,10 @@ pub(super) struct GroupWatcher<'a> {
     pub(super) reserved: Charge,
 }
 
-/// An entry that releases or adopts slots.
-pub(super) struct OwnershipEntry {
+/// An entry that has settled a split.
+pub(super) struct SplitEntry {
     position: LogPosition,
-    change: Box<OwnershipChange>,
+    split: Box<Split>,
 }
 
 /// The result of [`GroupWatcher::step`].
@@ -110,13 +104,13 @@ pub(super) enum StepOutcome {
 impl<'a> GroupWatcher<'a> {
     /// Starts at the group's position in the token.
     pub(super) fn new(watch: &'a Watch, group: GroupId) -> Self {
-        let position = watch.output.frontier().token.groups.get(&group).cloned().unwrap_or_default();
+        let position = watch.output.token().groups.get(&group).cloned().unwrap_or_default();
         Self { watch, group, position, reserved: Charge::default() }
     }
 
     /// Reads one page of current values or of changes from the group, and sends it.
     pub(super) async fn step(mut self) -> Result<StepOutcome, RequestError> {
-        let (ownership_entry, outcome) = match self.next_page().await? {
+        let (split_entry, outcome) = match self.next_page().await? {
             Some(page) => (self.load(page).await?, StepOutcome::Continue(vec![self.group])),
             None => {
                 let page = self.catch_up().await?;
@@ -125,8 +119,8 @@ impl<'a> GroupWatcher<'a> {
             }
         };
 
-        match ownership_entry {
-            Some(ownership_entry) => Ok(StepOutcome::Continue(self.stop_before(ownership_entry).await)),
+        match split_entry {
+            Some(split_entry) => Ok(StepOutcome::Continue(self.pass_split(split_entry).await)),
             None => Ok(outcome),
         }
     }
@@ -143,15 +137,15 @@ impl<'a> GroupWatcher<'a> {
         self.poll(WATCH_SHORT_WAIT).await
     }
 
-    /// Records that the watch has stopped before an entry. Returns the groups in which it continues.
-    pub(super) async fn stop_before(&self, entry: OwnershipEntry) -> Vec<GroupId> {
-        self.watch.update_token(|frontier| frontier.arrive(self.group, entry.position, *entry.change)).await
+    /// Passes the entry at which a page has ended. Returns the groups in which the watch continues.
+    pub(super) async fn pass_split(&self, entry: SplitEntry) -> Vec<GroupId> {
+        self.watch.update_token(|token| token.pass_split(self.group, entry.position, &entry.split, token.slot)).await
     }
 
     /// Sends the changes of a poll, except those that a later page of current values covers. Returns the entry
-    /// before which the watch must stop, if the poll ended at one.
-    pub(super) async fn deliver(&mut self, mut page: WatchPage) -> Option<OwnershipEntry> {
-        self.position.cursor = match (&page.ownership, page.changes.last()) {
+    /// of a split, if the poll ended at one. The caller must pass it.
+    pub(super) async fn deliver(&mut self, mut page: WatchPage) -> Option<SplitEntry> {
+        self.position.cursor = match (&page.split, page.changes.last()) {
             (None, _) => page.reached,
             // The token stays before the entry, so that a resumed watch finds it again.
             (Some(_), Some(last)) => Cursor::behind(last.position),
@@ -162,17 +156,17 @@ impl<'a> GroupWatcher<'a> {
             page.changes.retain(|change| self.is_needed_during_load(change));
         }
 
-        if page.ownership.is_some() {
-            // A router with an older map would not know the groups that the token is about to name.
+        if page.split.is_some() {
+            // A router that resumes the token must know the child, at least from its plan.
             let newest = page.origin.map_version.max(self.watch.service.dispatch.table.view().map.version());
-            let token = &mut self.watch.output.frontier().token;
+            let token = &mut self.watch.output.token();
             token.map_version = token.map_version.max(newest);
         }
 
-        if page.ownership.is_none() || !page.changes.is_empty() {
+        if page.split.is_none() || !page.changes.is_empty() {
             self.send(Vec::new(), page.changes, page.origin).await;
         }
-        page.ownership.map(|change| OwnershipEntry { position: page.reached.position, change })
+        page.split.map(|split| SplitEntry { position: page.reached.position, split })
     }
 
     /// Whether the client needs a change although current values are still to come.
@@ -218,7 +212,7 @@ impl<'a> GroupWatcher<'a> {
 
         // The token advances under the same lock under which the message enters the queue.
         let permit = self.watch.output.reserve().await;
-        let token = &mut self.watch.output.frontier().token;
+        let token = &mut self.watch.output.token();
         token.map_version = token.map_version.max(origin.map_version);
         token.groups.insert(self.group, self.position.clone());
         let response = v1::WatchResponse { current_complete: self.watch.output.is_current_complete(token), ..response };

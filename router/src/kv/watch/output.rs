@@ -2,7 +2,7 @@
 
 use fulcrum_api::wire::{status, v1};
 use fulcrum_server::pools::Charge;
-use fulcrum_types::{RequestError, WatchFrontier, WatchToken};
+use fulcrum_types::{RequestError, WatchToken};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
@@ -30,16 +30,14 @@ pub(super) struct WatchOutput {
     responses: mpsc::Sender<Box<QueuedMessage>>,
     /// The token. It advances only under the same lock under which a message is queued, so it agrees with all earlier
     /// messages. It lacks the idle groups, whose cursors are in their subscriptions.
-    frontier: Mutex<WatchFrontier>,
+    token: Mutex<WatchToken>,
     /// Set when the token has nothing left to load. Later messages then need not search its groups.
     current_complete: AtomicBool,
 }
 
 impl WatchOutput {
     pub(super) fn new(responses: mpsc::Sender<Box<QueuedMessage>>, token: WatchToken) -> Self {
-        let slot = token.slot;
-        let frontier = Mutex::new(WatchFrontier::new(token, slot));
-        Self { responses, frontier, current_complete: AtomicBool::new(false) }
+        Self { responses, token: Mutex::new(token), current_complete: AtomicBool::new(false) }
     }
 
     /// Returns a sender that can outlive the watch, for its last message.
@@ -47,8 +45,8 @@ impl WatchOutput {
         self.responses.clone()
     }
 
-    pub(super) fn frontier(&self) -> MutexGuard<'_, WatchFrontier> {
-        self.frontier.lock()
+    pub(super) fn token(&self) -> MutexGuard<'_, WatchToken> {
+        self.token.lock()
     }
 
     /// Whether the messages that add up to `token` contain all current values. Caches the result once it is true.

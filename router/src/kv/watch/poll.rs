@@ -13,7 +13,7 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::into_answer;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, MapVersion, NodeId,
-    OwnershipChange, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
+    Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,15 +32,15 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 pub(super) struct WatchPage {
     pub(super) changes: Vec<Change>,
     pub(super) reached: Cursor,
-    /// Set if the entry at `reached` releases or adopts slots.
-    pub(super) ownership: Option<Box<OwnershipChange>>,
+    /// Set if the entry at `reached` has settled a split.
+    pub(super) split: Option<Box<Split>>,
     pub(super) origin: Origin,
 }
 
 impl WatchPage {
     /// Whether the replica had applied more entries than it could search or return.
     pub(super) fn is_behind(&self) -> bool {
-        self.ownership.is_none() && self.reached.position.index < self.origin.applied.index
+        self.split.is_none() && self.reached.position.index < self.origin.applied.index
     }
 }
 
@@ -84,8 +84,8 @@ impl GroupReader<'_> {
         let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: WATCH_PAGE_BYTES as u32, wait };
         let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
-            Answer::Changes { changes, reached, time, ownership } => {
-                Ok(WatchPage { changes, reached, ownership, origin: Origin::new(&answered.receipt, time) })
+            Answer::Changes { changes, reached, time, split } => {
+                Ok(WatchPage { changes, reached, split, origin: Origin::new(&answered.receipt, time) })
             }
             other => Err(unexpected_answer(&other)),
         }
@@ -124,24 +124,14 @@ impl GroupReader<'_> {
         }
     }
 
-    /// Fails if the cluster map no longer has the keyspace or the group. Fails with `WrongGroup` if the map assigns one
-    /// of `slots` to another group.
+    /// Fails if the cluster map no longer has the keyspace. Fails with `WrongGroup` if the map assigns one of `slots`
+    /// to another group. A poll names no slots, so it waits if the map does not have a child yet.
     fn check_map(&self, slots: Option<&SlotSet>) -> Result<(), RequestError> {
         let view = self.dispatch.table.view();
         let Some(keyspace) = view.map.keyspace(self.keyspace.id) else {
             let keyspace = self.keyspace.name.clone();
             return Err(RequestError::UnknownKeyspace { keyspace });
         };
-
-        if view.map.is_removed(self.group) {
-            let after = self.cursor.position;
-            return Err(RequestError::Compacted {
-                group: self.group,
-                after,
-                // The log reached at least one entry further: it released the last slots.
-                kept_after: after.index.next(),
-            });
-        }
 
         if slots.is_some_and(|slots| !slots.is_subset(&keyspace.slots.set_of(self.group))) {
             let map_version = view.map.version();

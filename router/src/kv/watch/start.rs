@@ -1,11 +1,8 @@
 //! Finds the token at which a watch starts, or checks the token from which it resumes.
 //!
-//! All positions of a token must belong to one assignment of slots to groups. Otherwise the watch would wait for a
-//! release or an adoption that lies before its position.
-//!
-//! A token has a log position for each group. While the watch still sends current values, a position also has `loading`
-//! entries: the last key sent, with the slots that have reached it. In a slot move, the source's log *releases* slots
-//! and the destination's log *adopts* them.
+//! A token has a log position for each group. It must follow each slot in exactly one group, but it may be several
+//! splits behind the cluster map: a parent's position before a split also covers the child. While the watch still sends
+//! current values, a position also has a `loading` entry with the last key sent and the group's slots.
 
 use super::poll::FRESH;
 use super::{Watches, request};
@@ -15,19 +12,15 @@ use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::other_history;
 use fulcrum_types::{
-    Answer, ChangesQuery, GroupId, KeyspaceId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection,
+    Answer, ChangesQuery, Cursor, GroupId, KeyspaceId, Level, MapVersion, Query, ReadRequest, RequestError, Selection,
     SlotSet, TraceContext, WatchPosition, WatchToken,
 };
-use futures::future::try_join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Maximum number of `loading` entries in a token. A slot has at most one in the source and one in the destination of a
-/// move. The watch compares each change with every entry.
-const LOADING_MAX: usize = 2 * fulcrum_types::SLOTS as usize;
 
 /// Returns the slots that can contain keys of the selection.
 fn selected_slots(keyspace: &Keyspace, selection: &Selection) -> SlotSet {
@@ -43,6 +36,19 @@ pub(super) fn owners(keyspace: &Keyspace, selection: &Selection) -> BTreeSet<Gro
     slots.map(|slot| keyspace.slots.group_of(slot)).collect()
 }
 
+/// Waits until the router's map has the groups of a token. A watch can pass a split before any map that it sees has the
+/// decision, so the token's map version only covers the plan.
+pub(super) async fn await_groups(service: &KvService, token: &WatchToken, until: Instant) -> Result<(), RequestError> {
+    service.catch_up(token.map_version, until).await?;
+    loop {
+        let map = service.dispatch.table.view().map.clone();
+        if !map.split_plans().any(|(_, plan)| token.groups.contains_key(&plan.child)) {
+            return Ok(());
+        }
+        service.catch_up(MapVersion(map.version().0 + 1), until).await?;
+    }
+}
+
 /// Checks that `token` can belong to a watch of `selection`, and returns the part that the watch needs.
 pub(super) fn resumed(
     mut token: WatchToken,
@@ -51,7 +57,7 @@ pub(super) fn resumed(
     selection: &Selection,
 ) -> Result<WatchToken, RequestError> {
     check_size(&token)?;
-    if is_of_other_history(&token, map, keyspace) {
+    if is_of_other_history(&token, map) {
         return Err(other_history());
     }
     let selected = selected_slots(keyspace, selection);
@@ -59,29 +65,18 @@ pub(super) fn resumed(
         return Err(invalid("belongs to a watch of another partition key".into()));
     }
 
-    // Only a group that has never taken part in a move is known to have had the same slots when the token was issued.
-    let has_never_moved = |group: &GroupId| keyspace.scaling.last_move(*group) == MoveId::ZERO;
-    let owners = owners(keyspace, selection);
-    let mut missing = owners.iter().filter(|group| !token.groups.contains_key(*group));
-    if let Some(group) = missing.find(|group| has_never_moved(group) || token.groups.is_empty()) {
-        return Err(invalid(format!("has no position for group {group}")));
+    let is_foreign = |group: &&GroupId| !keyspace.slots.sets().contains_key(*group);
+    if let Some(group) = token.groups.keys().find(is_foreign) {
+        return Err(invalid(format!("names group {group} of another keyspace")));
     }
 
-    // A watch of one partition key needs no other group, unless a move may have brought its slot from there.
-    if selected != SlotSet::ALL && owners.iter().all(has_never_moved) {
-        token.groups.retain(|group, _| owners.contains(group));
-    }
+    let followed = followed_slots(&token, keyspace, selection)?;
+    token.groups.retain(|group, _| followed.contains_key(group));
 
     // Keep only the loading slots that the watch selects. In a token, an empty set stands for all slots of its group.
     for (group, position) in &mut token.groups {
-        if map.keyspace_of(*group).is_some_and(|other| other.id != keyspace.id) {
-            return Err(invalid(format!("names group {group} of another keyspace")));
-        }
         for slots in position.loading.values_mut().filter(|slots| slots.is_empty()) {
-            if !has_never_moved(group) || !owners.contains(group) {
-                return Err(invalid(format!("does not say which slots group {group} is loading")));
-            }
-            *slots = keyspace.slots.set_of(*group);
+            *slots = followed[group];
         }
         position.loading = position.take_loading(selected);
     }
@@ -90,14 +85,27 @@ pub(super) fn resumed(
     Ok(token)
 }
 
+/// Returns the groups of `token` that cover the selection, with the slots that they own at their positions.
+fn followed_slots(
+    token: &WatchToken,
+    keyspace: &Keyspace,
+    selection: &Selection,
+) -> Result<BTreeMap<GroupId, SlotSet>, RequestError> {
+    let mut followed = BTreeMap::<_, SlotSet>::new();
+    for owner in owners(keyspace, selection) {
+        let Some(group) = keyspace.scaling.lineage(owner).find(|group| token.groups.contains_key(group)) else {
+            return Err(invalid(format!("has no position for group {owner}")));
+        };
+        let slots = followed.entry(group).or_default();
+        *slots = *slots | keyspace.slots.set_of(owner);
+    }
+    Ok(followed)
+}
+
 /// Whether the token comes from another cluster, or from an earlier keyspace of this name. Group ids are random and
 /// never reused, so the cluster then has none of the token's groups.
-fn is_of_other_history(token: &WatchToken, map: &ClusterMap, keyspace: &Keyspace) -> bool {
-    // A scale retires the newest groups. Those of a dropped keyspace are older than all of this one.
-    let oldest = keyspace.slots.sets().keys().next().map_or(0, |group| group.number());
-    let is_retired = |group: GroupId| map.is_drained(group) && group.number() > oldest;
-    let is_known = |group: &GroupId| map.keyspace_of(*group).is_some() || is_retired(*group);
-    !token.groups.is_empty() && !token.groups.keys().any(is_known)
+fn is_of_other_history(token: &WatchToken, map: &ClusterMap) -> bool {
+    !token.groups.is_empty() && token.groups.keys().all(|group| map.keyspace_of(*group).is_none())
 }
 
 /// Limits the work that a token from a client can cause.
@@ -105,9 +113,8 @@ fn check_size(token: &WatchToken) -> Result<(), RequestError> {
     if token.groups.len() > SlotSet::ALL.len() {
         return Err(invalid("names more groups than a keyspace has slots".into()));
     }
-    let loading: usize = token.groups.values().map(|position| position.loading.len()).sum();
-    if loading > LOADING_MAX {
-        return Err(invalid(format!("has more than {LOADING_MAX} entries in `loading_slots`")));
+    if token.groups.values().any(|position| position.loading.len() > 1) {
+        return Err(invalid("has several entries in `loading_slots` of one group".into()));
     }
     Ok(())
 }
@@ -120,13 +127,15 @@ fn invalid(problem: String) -> RequestError {
 /// Where a new watch starts in one group.
 struct GroupStart {
     group: GroupId,
-    position: WatchPosition,
-    /// The map version of the node that has reported the position.
+    cursor: Cursor,
+    /// The slots that the group owns at the cursor.
+    slots: SlotSet,
+    /// The map version of the node that has reported the cursor.
     map_version: MapVersion,
 }
 
-/// The token of a new watch, and the keyspace to whose slots it belongs.
-type StartResult = Result<(Arc<Keyspace>, WatchToken), RequestError>;
+/// The groups of a new watch.
+type StartResult = Result<Arc<[GroupStart]>, RequestError>;
 /// The last result for a keyspace, and the time at which its reads began.
 type LastStart = tokio::sync::Mutex<Option<(Instant, StartResult)>>;
 
@@ -165,7 +174,7 @@ impl SharedStarts {
 /// A request for the token of a new watch.
 pub(super) struct NewWatch<'a> {
     pub(super) service: &'a KvService,
-    pub(super) name: &'a str,
+    pub(super) keyspace: &'a Keyspace,
     pub(super) selection: &'a Selection,
     pub(super) include_current: bool,
     pub(super) trace: Option<TraceContext>,
@@ -173,10 +182,11 @@ pub(super) struct NewWatch<'a> {
 
 impl NewWatch<'_> {
     /// Returns the token of a watch that follows so many groups.
-    pub(super) async fn token(self, keyspace: KeyspaceId, groups: usize) -> StartResult {
+    pub(super) async fn token(self, groups: usize) -> Result<WatchToken, RequestError> {
+        let keyspace = self.keyspace.id;
         let Watches { reads, starts, .. } = &*self.service.watches;
         // Watches of several groups select all slots, so they can share the reads. A watch of one group reads alone.
-        let (keyspace, mut token) = if groups > 1 {
+        let starts = if groups > 1 {
             // Shared reads must not wait for the memory of one client.
             let read = reads.run(keyspace, groups, || Account::default().scope(self.read_positions()));
             starts.read(keyspace, read).await?
@@ -184,46 +194,44 @@ impl NewWatch<'_> {
             reads.run(keyspace, groups, || self.read_positions()).await?
         };
 
-        // Current values are loaded from the first key on.
-        if self.include_current {
-            let selected = selected_slots(&keyspace, self.selection);
-            for (group, position) in &mut token.groups {
-                position.add_loading(Bytes::new(), keyspace.slots.set_of(*group) & selected);
+        let selected = selected_slots(self.keyspace, self.selection);
+        let mut token = WatchToken::default();
+        for start in starts.iter() {
+            // Current values are loaded from the first key on.
+            let mut position = WatchPosition::at(start.cursor);
+            if self.include_current {
+                position.add_loading(Bytes::new(), start.slots & selected);
             }
+            token.groups.insert(start.group, position);
+            token.map_version = token.map_version.max(start.map_version);
         }
-        Ok((keyspace, token))
+        Ok(token)
     }
 
     /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
-    /// that was acknowledged before this call. Starts again if slots move meanwhile.
+    /// that was acknowledged before this call. If a group has split meanwhile, only its two halves are asked again.
     async fn read_positions(&self) -> StartResult {
         let until = Instant::now() + self.service.default_deadline;
-        while Instant::now() < until {
-            let keyspace = self.service.keyspace(self.name)?;
-            let groups = owners(&keyspace, self.selection).into_iter();
-            let positions = match try_join_all(groups.map(|group| self.position(&keyspace, group, until))).await {
-                Err(RequestError::WrongGroup { .. }) => continue,
-                positions => positions?,
-            };
+        let table = &self.service.dispatch.table;
+        let mut missing = selected_slots(self.keyspace, self.selection);
+        let mut starts = Vec::new();
+        while !missing.is_empty() {
+            let map = table.view().map.clone();
+            let keyspace = map.keyspace(self.keyspace.id).ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
+            let owners: BTreeSet<_> = missing.iter().map(|slot| keyspace.slots.group_of(slot)).collect();
+            let mut reads: FuturesUnordered<_> =
+                owners.into_iter().map(|group| self.position(keyspace, group, until)).collect();
 
-            // Combine the positions.
-            let mut token = WatchToken::default();
-            for GroupStart { group, position, map_version } in positions {
-                token.groups.insert(group, position);
-                token.map_version = token.map_version.max(map_version);
-            }
-
-            // Each group has confirmed its slots, but these may have left and returned between the reads. The id of its
-            // last move would then have changed.
-            let newest = self.service.keyspace(self.name)?;
-            let is_same = |group: &GroupId| newest.scaling.last_move(*group) == keyspace.scaling.last_move(*group);
-            if token.groups.keys().all(is_same) {
-                let known = self.service.dispatch.table.view().map.version();
-                token.map_version = token.map_version.max(known);
-                return Ok((keyspace, token));
+            while let Some(start) = reads.next().await {
+                let start = match start {
+                    Err(RequestError::WrongGroup { .. }) if table.view().map.version() > map.version() => continue,
+                    start => start?,
+                };
+                missing = missing - start.slots;
+                starts.push(start);
             }
         }
-        Err(RequestError::SlotMoving)
+        Ok(starts.into())
     }
 
     /// Returns a position at which `group` owns exactly its slots in `keyspace`.
@@ -245,7 +253,7 @@ impl NewWatch<'_> {
         let Answer::Changes { reached, .. } = answered.answer else {
             return Err(unexpected_answer(&answered.answer));
         };
-        Ok(GroupStart { group, position: WatchPosition::at(reached), map_version: answered.receipt.map_version })
+        Ok(GroupStart { group, cursor: reached, slots, map_version: answered.receipt.map_version })
     }
 }
 
@@ -256,8 +264,8 @@ mod tests {
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Mode, NodeId};
 
-    /// Resumes a watch of a keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
-    fn resume(token: &str, selection: &Selection) -> Result<WatchToken, RequestError> {
+    /// A keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
+    fn map() -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
         map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
         for (name, groups) in [("k", 2), ("other", 1)] {
@@ -265,6 +273,11 @@ mod tests {
             options.groups = groups;
             map.add_keyspace(name, options).unwrap();
         }
+        map
+    }
+
+    fn resume(token: &str, selection: &Selection) -> Result<WatchToken, RequestError> {
+        let map = map();
         let keyspace = map.keyspace_by_name("k").unwrap();
         resumed(token.parse().unwrap(), &map, keyspace, selection)
     }
@@ -311,17 +324,30 @@ mod tests {
     }
 
     #[test]
-    fn a_token_can_load_every_slot_from_its_own_key_but_not_without_limit() {
-        let loading = |entries: usize| {
-            let mut token: WatchToken = "w1;0;1=1.5,2=1.6".parse().unwrap();
-            let position = token.groups.get_mut(&GroupId(1)).unwrap();
-            for (key, slot) in (0..entries).zip(SlotSet::ALL.iter().collect::<Vec<_>>().into_iter().cycle()) {
-                position.add_loading(key.to_string().into(), std::iter::once(slot).collect());
-            }
-            resume(&token.to_string(), &Selection::All)
-        };
-        assert!(loading(SlotSet::ALL.len()).is_ok());
-        assert_eq!(loading(LOADING_MAX + 1).unwrap_err().code(), "INVALID");
+    fn a_group_loads_all_its_slots_from_one_key() {
+        assert_eq!(resume("w1;0;1=1.5~61~62,2=1.6", &Selection::All).unwrap_err().code(), "INVALID");
+    }
+
+    #[test]
+    fn a_token_that_is_several_splits_behind_resumes_at_the_last_owner_that_it_knows() {
+        // The slot of the key goes to group 4, and then to group 5.
+        let mut map = map();
+        let before = map.keyspace_by_name("k").unwrap().clone();
+        let first = before.group_of(b"a");
+        for (parent, others) in [(first, 9), (GroupId(4), 0)] {
+            let slots = before.slots.set_of(first).iter().take(others).chain([before.slot_of(b"a")]);
+            let child = map.plan_split(parent, slots.collect()).unwrap();
+            map.decide_split(parent, child);
+        }
+        let keyspace = map.keyspace_by_name("k").unwrap();
+        let resume = |token: &str, selection| resumed(token.parse().unwrap(), &map, keyspace, &selection);
+
+        for (token, owner) in [("w1;0;1=1.5,2=1.6", first), ("w1;0;1=1.5,2=1.6,4=2.7", GroupId(4))] {
+            assert!(resume(token, Selection::Key("a".into())).unwrap().groups.into_keys().eq([owner]));
+        }
+        let all = resume("w1;0;1=1.5~,2=1.6~", Selection::All).unwrap();
+        assert_eq!(all.groups[&first].loading[&Bytes::new()], before.slots.set_of(first));
+        assert_eq!(resume("w1;0;4=2.7,5=3.9", Selection::All).unwrap_err().code(), "INVALID");
     }
 
     #[test]

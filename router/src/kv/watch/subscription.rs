@@ -74,7 +74,7 @@ struct Subscription {
 /// The subscriptions of one watch, at most one for each group. The watch leaves them when this is dropped.
 pub(super) struct Memberships {
     pub(super) subscriber: Arc<Subscriber>,
-    /// Ordered by group. Take this lock after that of the frontier, and before those of the subscriptions.
+    /// Ordered by group. Take this lock after that of the token, and before those of the subscriptions.
     subscriptions: Mutex<Vec<Arc<Subscription>>>,
 }
 
@@ -187,7 +187,7 @@ impl Subscriptions {
 
     /// Adds a page to the cache, unless it only advances the cursor.
     fn cache_page(&self, mut page: WatchPage) -> Arc<WatchPage> {
-        if page.changes.is_empty() && page.ownership.is_none() {
+        if page.changes.is_empty() && page.split.is_none() {
             return Arc::new(page);
         }
 

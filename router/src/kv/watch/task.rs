@@ -13,8 +13,8 @@
 //! | idle | the subscription wakes the watch, or a report is due | active |
 //! | active | the subscription has provided the next page | idle |
 //! | active | the subscription cannot provide it, so a step is queued | active and paused |
-//! | active | the page ends at an entry of a slot move | active and paused |
-//! | active and paused | the step has ended, or the watch has passed that entry | active |
+//! | active | the page ends at a split | active, and so is the child |
+//! | active and paused | the step has ended | active |
 
 use super::Watch;
 use super::fan_out::{FanOut, Lookup};
@@ -53,7 +53,7 @@ pub(super) fn memory_for(groups: usize, active: usize) -> usize {
 /// A group whose position is in the token of the watch.
 #[derive(Default)]
 struct ActiveGroup {
-    /// Set during a step, and while the group waits for the other group of a slot move.
+    /// Set while a step waits or runs.
     is_paused: bool,
     /// Whether the watch needs the bulk subscription of this group.
     is_bulk: bool,
@@ -116,14 +116,14 @@ impl WatchTask {
     /// The futures of all work are boxed, so that an idle watch does not hold their memory.
     pub(super) async fn follow(&mut self) -> Result<(), RequestError> {
         // All groups are active at first, and the first message has their positions.
-        let groups = self.watch.output.frontier().token.groups.len();
+        let groups = self.watch.output.token().groups.len();
         self.memory.renew(memory_for(groups, groups), Awaits::Cluster);
         let all = Box::pin(self.watch.send_token()).await;
         self.resume(all);
 
         let mut report_at = Instant::now() + PROGRESS_MIN;
         loop {
-            self.start_steps()?;
+            self.start_steps();
             self.account_for_groups();
             let may_activate = self.may_activate();
             let accepts = |group: &GroupId| may_activate || self.active.contains_key(group);
@@ -148,7 +148,7 @@ impl WatchTask {
 
     /// Continues in `groups`, at their positions in the token. Groups may have joined or left the token.
     fn resume(&mut self, groups: Vec<GroupId>) {
-        let token = &self.watch.output.frontier().token;
+        let token = &self.watch.output.token();
         for group in groups {
             self.active.entry(group).or_default().is_paused = false;
             self.watch.memberships.subscriber.wake(group);
@@ -191,7 +191,7 @@ impl WatchTask {
 
     /// Makes a group active if it is idle.
     fn activate(&mut self, group: GroupId) {
-        let was_idle = self.watch.restore_cursor(&mut self.watch.output.frontier().token, group);
+        let was_idle = self.watch.restore_cursor(&mut self.watch.output.token(), group);
         if was_idle {
             self.active.insert(group, ActiveGroup::default());
             self.idle_groups -= 1;
@@ -200,20 +200,15 @@ impl WatchTask {
 
     /// Makes a group idle. The watch must have sent all changes of its last read from the subscription.
     fn deactivate(&mut self, group: GroupId) {
-        self.watch.output.frontier().token.groups.remove(&group);
+        self.watch.output.token().groups.remove(&group);
         self.active.remove(&group);
         self.idle_groups += 1;
-    }
-
-    /// Stops reading from the subscription of an active group, until [`Self::resume`].
-    fn pause(&mut self, group: GroupId) {
-        self.active.entry(group).and_modify(|state| state.is_paused = true);
     }
 
     /// Joins the group's subscription unless the watch has done so, or has current values to load.
     fn subscribe(&self, group: GroupId, start: Option<Origin>) {
         // The lock keeps a step from removing the group meanwhile.
-        let token = &self.watch.output.frontier().token;
+        let token = &self.watch.output.token();
         if let Some(active) = self.active.get(&group)
             && token.groups.get(&group).is_some_and(|position| position.loading.is_empty())
         {
@@ -238,9 +233,8 @@ impl WatchTask {
         // The lookup compares the watch's cursor with the changes that the subscription holds.
         match lookup {
             Lookup::Page(page) if must_send(&page, cursor, reason) => {
-                if let Some(ownership_entry) = watcher.deliver(page).await {
-                    self.pause(group);
-                    self.resume(watcher.stop_before(ownership_entry).await);
+                if let Some(split_entry) = watcher.deliver(page).await {
+                    self.resume(watcher.pass_split(split_entry).await);
                 } else {
                     self.deactivate(group);
                 }
@@ -301,25 +295,17 @@ impl WatchTask {
 
     /// Pauses a group until a step has read its changes after the cursor `after`.
     fn queue_step(&mut self, group: GroupId, after: Cursor) {
-        self.pause(group);
+        self.active.entry(group).and_modify(|state| state.is_paused = true);
         self.waiting_steps.push_back((group, after));
     }
 
-    /// Starts the steps that have room. Fails if the watch can never continue.
-    fn start_steps(&mut self) -> Result<(), RequestError> {
+    /// Starts the steps that have room.
+    fn start_steps(&mut self) {
         while self.steps.len() < STEPS_MAX
             && let Some((group, after)) = self.waiting_steps.pop_front()
         {
             self.steps.spawn(Account::current().scope(run_step(self.watch.clone(), group, after)));
         }
-
-        // Without a step, a paused group waits for another group. If all of them wait, that group is missing.
-        if self.steps.is_empty() && self.idle_groups == 0 && self.active.values().all(|state| state.is_paused) {
-            let reason = "the watch token lacks a group from which slots have moved; use a token from a watch on the \
-                          same keyspace and keys";
-            return Err(RequestError::Invalid { reason: reason.into() });
-        }
-        Ok(())
     }
 
     /// Resumes the groups of a finished step. A step that has polled its group lets the watch join the subscription.
@@ -336,7 +322,7 @@ impl WatchTask {
 
 /// Whether a page after `cursor` is worth a message to the client.
 fn must_send(page: &WatchPage, cursor: Cursor, reason: ReadReason) -> bool {
-    if !page.changes.is_empty() || page.ownership.is_some() {
+    if !page.changes.is_empty() || page.split.is_some() {
         return true;
     }
     // A subscription whose group does not respond has no progress to report.
@@ -393,9 +379,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_thousand_watches_of_the_largest_keyspace_fit_the_default_memory() {
+    fn the_supported_numbers_of_watches_fit_the_default_memory() {
         let call_with_headers = 3 * 1024 + 256;
         let pool = (256 << 20) / 16 * 6;
         assert!(10_000 * (call_with_headers + memory_for(127, ACTIVE_INCLUDED)) < pool);
+        assert!(2_500 * (call_with_headers + memory_for(1_024, ACTIVE_INCLUDED)) < pool);
     }
 }

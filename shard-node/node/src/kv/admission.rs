@@ -65,7 +65,6 @@ impl KeyValueService {
             Operation::Write(requests) => self.admit_writes(node, arrival, &requests),
             Operation::Transaction(operation) => self.admit_transaction(node, arrival, operation),
             Operation::Cut(operation) => self.admit_cut(node, arrival, &operation),
-            Operation::Move(operation) => self.admit_move(node, arrival, *operation),
             Operation::Outcome { key, slot } => {
                 if let Err(error) = self.replica.check_slot(node, slot) {
                     return arrival.reject(node, error);

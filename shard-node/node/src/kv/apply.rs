@@ -146,7 +146,7 @@ impl KeyValueService {
             ApplyOutcome::Cut(answer) => {
                 self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer)
             }
-            ApplyOutcome::Move(state) => self.on_move_step(node, now, state),
+            ApplyOutcome::Sealed { child } => self.fork(node, now.mono, *child),
             _ => {}
         }
         self.deliver_outcome(node, now, entry, outcome);

@@ -21,8 +21,8 @@ use fulcrum_replication::ReadPermit;
 use fulcrum_storage::Fetch;
 use fulcrum_types::budget::Share;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, Level, LogPosition, Mono, MoveId, Pull, Query, RangeCheck, RangeQuery, ReadCheck,
-    RequestError, Role, Slot, SlotSet, TransactionId,
+    Answer, IdempotencyKey, Index, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery, ReadCheck, RequestError,
+    Role, Slot, SlotSet, TransactionId,
 };
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -36,12 +36,6 @@ pub(super) enum ReadKind {
     Query(Query),
     /// The outcome of an earlier write to a key in this slot.
     Outcome(IdempotencyKey, Slot),
-    /// A page of a slot move.
-    Pull {
-        id: MoveId,
-        pull: Box<Pull>,
-        budget: u32,
-    },
     Transactional(TransactionRead),
 }
 

@@ -41,8 +41,8 @@ impl KeyValueService {
     pub(super) fn ask_permit(&mut self, id: RequestId, read: Read) {
         let wanted = match read.level {
             // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
-            // valid lease may do that, even in `async`. A page of a slot move must include every earlier step.
-            _ if matches!(read.kind, ReadKind::Outcome(..) | ReadKind::Pull { .. }) => ReadWanted::Linearizable,
+            // valid lease may do that, even in `async`.
+            _ if matches!(read.kind, ReadKind::Outcome(..)) => ReadWanted::Linearizable,
             Level::Linearizable => ReadWanted::Linearizable,
             Level::Bounded(bound) => ReadWanted::Bounded(bound),
             Level::Session => ReadWanted::Session(read.seen),

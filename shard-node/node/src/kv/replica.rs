@@ -21,9 +21,7 @@ use crate::context::NodeContext;
 use crate::log::ReplicatedLog;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::Input;
-use fulcrum_types::{
-    Answer, GroupId, LogPosition, Mode, ModeChange, Mono, MoveAnswer, MoveState, Participant, RequestError, SlotSet,
-};
+use fulcrum_types::{GroupId, LogPosition, Mode, ModeChange, Participant, RequestError, SlotSet};
 use std::sync::Arc;
 
 /// This node's replica of a group.
@@ -34,20 +32,39 @@ pub(crate) struct LocalReplica {
     keyspace: Arc<Keyspace>,
     /// The slots that `keyspace` assigns to this group.
     mapped_slots: SlotSet,
+    /// Whether `keyspace` lists this group as a parent or a child.
+    has_split: bool,
 }
 
 impl LocalReplica {
     pub(super) fn new(keyspace: Arc<Keyspace>, log: ReplicatedLog, machine: StateMachine) -> Self {
         let id = log.id();
-        Self { id, log, machine, mapped_slots: keyspace.slots.set_of(id), keyspace }
+        Self {
+            id,
+            log,
+            machine,
+            mapped_slots: keyspace.slots.set_of(id),
+            has_split: keyspace.scaling.has_split(id),
+            keyspace,
+        }
     }
 
     pub(super) fn keyspace(&self) -> &Arc<Keyspace> {
         &self.keyspace
     }
 
-    pub(super) fn mapped_slots(&self) -> SlotSet {
-        self.mapped_slots
+    /// Whether the cluster map has decided a split that the applied state has not settled.
+    pub(super) fn lacks_split(&self) -> bool {
+        let owned = self.machine.ownership().owned_slots();
+        self.has_split && owned.is_none_or(|owned| !owned.is_subset(&self.mapped_slots))
+    }
+
+    /// Whether the state is empty or that of an ancestor, from before the split that created this group.
+    pub(super) fn predates_group(&self) -> bool {
+        let ownership = self.machine.ownership();
+        let owned = ownership.owned_slots().unwrap_or(SlotSet::ALL);
+        let overlaps = |parent: &GroupId| !(owned & self.keyspace.slots.set_of(*parent)).is_empty();
+        self.lacks_split() && !ownership.is_fork() && self.keyspace.scaling.parents.get(&self.id).is_some_and(overlaps)
     }
 
     /// Applies changed options of the keyspace.
@@ -67,6 +84,7 @@ impl LocalReplica {
 
         if !Arc::ptr_eq(&self.keyspace, &keyspace) {
             self.mapped_slots = keyspace.slots.set_of(self.id);
+            self.has_split = keyspace.scaling.has_split(self.id);
         }
         self.keyspace = keyspace;
     }
@@ -108,12 +126,6 @@ impl LocalReplica {
             Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
             None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
         }
-    }
-
-    /// Adds what the driver of a slot move needs to size its pages and to compare the times of both groups.
-    pub(super) fn move_answer(&self, now: Mono, state: MoveState) -> Answer {
-        let time = self.log.replicated_time(now).unwrap_or(self.machine.time());
-        Answer::Move(Box::new(MoveAnswer { state, added: self.machine.added_work(), time: Some(time) }))
     }
 }
 

@@ -22,7 +22,7 @@
 //! | --- | --- |
 //! | `Values` | the keys with their values, tombstones and expiry times |
 //! | `ExpiryClock` | the time by which values expire |
-//! | `Moves` | the slots that the group owns, and its part in the current slot move |
+//! | `Ownership` | the slots that the group owns, and the seal of a split |
 //! | `RetryTable` | the outcomes of past writes |
 //! | `Transactions` | locks, intents and decisions |
 //! | `LastCut` | the pause for a backup |
@@ -39,8 +39,8 @@ mod due;
 mod expiry_clock;
 mod interruption;
 mod limits;
-mod moves;
 mod outcome;
+mod ownership;
 mod pinned;
 mod place;
 mod prefetch;
@@ -57,12 +57,10 @@ mod writer;
 mod writes;
 
 pub(crate) use cache::Cache;
-pub use changes::{changes_of, ownership_change_of, resets_slots};
+pub use changes::{changes_of, resets_slots, split_of};
 pub use fulcrum_storage::Applied;
 pub use fulcrum_types::command::{Command, encode_writes};
 pub use limits::Limits;
-pub(super) use moves::check_records;
-pub(crate) use moves::{TOUCHED_PREFIX, added_cost, touched_end, touched_key};
 pub use outcome::{ApplyError, ApplyOutcome, ApplyRejection};
 pub(crate) use pinned::PinnedState;
 pub use read::Rows;
@@ -77,7 +75,7 @@ use expiry_clock::ExpiryClock;
 use fulcrum_storage::{Fetch, Generation, Reader, Space, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{ClusterVersion, Entry, GroupId, LogPosition, Payload, ReplicatedTime};
-use moves::Moves;
+use ownership::Ownership;
 use place::Place;
 use retry::RetryTable;
 use serde::de::DeserializeOwned;
@@ -114,7 +112,7 @@ pub struct StateMachine {
     time: ReplicatedTime,
     expiry_clock: ExpiryClock,
     values: Values,
-    moves: Moves,
+    ownership: Ownership,
     retries: RetryTable,
     transactions: Transactions,
     last_cut: LastCut,
@@ -146,7 +144,7 @@ impl StateMachine {
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
             transactions: Transactions::load(store, place, &limits)?,
             last_cut: LastCut::load(store, place)?,
-            moves: Moves::load(store, place, &limits)?,
+            ownership: Ownership::load(store, place, &limits)?,
             limits,
         })
     }
@@ -161,8 +159,8 @@ impl StateMachine {
         &self.limits
     }
 
-    pub(crate) fn moves(&self) -> &Moves {
-        &self.moves
+    pub(crate) fn ownership(&self) -> &Ownership {
+        &self.ownership
     }
 
     pub(crate) fn transactions(&self) -> &Transactions {
@@ -266,11 +264,13 @@ impl StateMachine {
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
         // Advance the clocks to the time of the entry.
-        let Self { expiry_clock, values, moves, retries, transactions, last_cut, .. } = self;
-        let swept_at = expiry_clock.now();
+        let Self { expiry_clock, values, ownership, retries, transactions, last_cut, .. } = self;
         expiry_clock.advance(store, entry.position.epoch, entry.time);
-        let writer = &mut EntryWriter::new(store, values, moves, expiry_clock, entry);
+        let writer = &mut EntryWriter::new(store, values, ownership, expiry_clock, entry);
         retries.advance_clock(self.time, entry.time);
+        if writer.ownership.is_fork() {
+            ownership::begin_child(writer, transactions);
+        }
 
         // Pass the command to the part that owns it.
         let outcome = match command {
@@ -284,7 +284,7 @@ impl StateMachine {
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
             Some(Command::Cut(step)) => last_cut.apply(writer.store, writer.moment, *step),
-            Some(Command::Move(operation)) => moves::apply(writer, retries, transactions, operation, swept_at)?,
+            Some(Command::Split(step)) => ownership::apply(writer, transactions, last_cut, step),
             Some(Command::Upgrade(version)) => {
                 self.cluster_version = upgrade::raise(writer.store, self.place, self.cluster_version, *version)?;
                 ApplyOutcome::Noop
@@ -303,11 +303,12 @@ impl StateMachine {
         Ok(outcome)
     }
 
-    /// Stages the applied position and the changed client records of the retry table. Calling it once for many entries
+    /// Stages the applied position, the sizes and the changed client records. Calling it once for many entries
     /// saves writes.
     pub fn stage_applied(&mut self, store: &mut Store) {
         store.deferring(|store| {
             self.retries.stage(store);
+            self.values.stage_sizes(store);
             self.applied().stage(store, self.place.group, self.place.generation);
         });
     }

@@ -30,6 +30,8 @@ impl KeyValueService {
             missing_voters: last_status.missing_voters.clone(),
             core: self.core_status(now),
             size: replica.machine.applied().size,
+            largest_slot: replica.machine.largest_slot(),
+            has_foreign_keys: false,
             traffic: self.hot_slots.traffic(now.mono),
             transactions: self.transactions_status(now.mono),
             cluster_version: Some(replica.machine.cluster_version()),
@@ -67,8 +69,7 @@ impl KeyValueService {
 
     /// The time by which the group expires ids now, if known.
     pub(crate) fn id_time(&self, now: Mono) -> Option<ReplicatedTime> {
-        let time = self.replica.log.replicated_time(now)?;
-        Some(self.replica.machine.moves().id_time(time))
+        self.replica.log.replicated_time(now)
     }
 
     /// Describes the replica if its log needs only heartbeats.
@@ -81,7 +82,7 @@ impl KeyValueService {
     pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
         let has_requests = !self.writes.is_empty() || !self.reads.is_empty() || self.watches.len() > 0;
         let has_open_work = !self.transactions.is_empty() || self.cuts.len() > 0 || self.replica.log.has_leftovers();
-        has_requests || has_open_work || self.must_expire_within(now, expiry_within)
+        has_requests || has_open_work || self.is_unsettled() || self.must_expire_within(now, expiry_within)
     }
 
     /// Whether this replica is the primary, and must propose an entry for an expiry within this time.

@@ -58,8 +58,8 @@ fn look_up(
     home_slot: Option<Slot>,
 ) -> Result<TransactionAnswer, TransactionReadError> {
     match machine.state_of(store, id)? {
-        // The slot may have moved here from the home group. The transaction then ends as an abort there.
-        Some(TransactionState::Promised { .. }) if home_slot.is_some() && machine.moves().has_moved() => {
+        // A coordinator with another cluster map may have chosen another home group. It will end the transaction.
+        Some(TransactionState::Promised { .. }) if home_slot.is_some() && machine.ownership().has_split() => {
             Err(TransactionReadError::Rejected(RequestError::SlotMoving))
         }
         Some(state) => Ok(TransactionAnswer::State(state)),

@@ -76,8 +76,8 @@ impl KeyValueService {
         let hint = self.replica.log.hint(&node.io);
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint });
 
-        // A new primary takes over all open transactions of the replicated state.
-        if self.replica.log.is_primary() {
+        // A new primary takes over all open transactions of the replicated state. Those in a fork are its parent's.
+        if self.replica.log.is_primary() && !self.replica.machine.ownership().is_fork() {
             for (id, _) in self.replica.transactions().prepared() {
                 self.transactions.in_doubt.track(&self.replica, &node.settings, now.mono, id);
             }

@@ -15,9 +15,8 @@
 //! **Transactions.** A watch sees the changes of a cross-group transaction at the entry that resolves the transaction
 //! in this group, because that entry makes them visible.
 //!
-//! **Slot moves.** A response ends at an entry that releases or adopts slots, whatever the poll selects. It ends before
-//! that entry's changes of keys, because they can concern the adopted slots. Imports and purges make no changes. A
-//! poll fails with `Compacted` at an entry that corrects the owned slots after a forced start.
+//! **Splits.** A response ends at an entry that gives slots to a child, whatever the poll selects. A poll fails with
+//! `Compacted` at an entry that corrects the owned slots after a forced start.
 //!
 //! **Log retention.** A watched group keeps more log on disk than replication needs, for watchers that are slow or
 //! reconnect. A group without watches keeps no extra log.

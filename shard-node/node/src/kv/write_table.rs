@@ -100,7 +100,7 @@ impl Writes {
             command: command.encode(),
             ends_doubt: true,
             transactional: true,
-            protected: false,
+            protected: matches!(command, Command::Split(_)),
         });
     }
 
@@ -274,7 +274,7 @@ fn proposal(id: RequestId, command: Bytes) -> Proposal {
     Proposal {
         id: ProposalId(id.0),
         transactional: Command::is_transactional(&command),
-        protected: Command::is_move(&command),
+        protected: false,
         command,
         ends_doubt: false,
     }

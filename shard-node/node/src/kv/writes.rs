@@ -102,7 +102,7 @@ impl KeyValueService {
         // unknown.
         let result = match (outcome, &entry.payload) {
             _ if ordered_position != entry.position => Err(overwritten()),
-            (ApplyOutcome::Noop, _) | (_, Payload::Noop) => {
+            (ApplyOutcome::Noop | ApplyOutcome::Sealed { .. }, _) | (_, Payload::Noop) => {
                 Err(RequestError::Unknown { reason: "its log entry is empty".into() })
             }
 
@@ -120,7 +120,6 @@ impl KeyValueService {
             (ApplyOutcome::Several(results), _) => Ok(Answer::Written(results)),
             (ApplyOutcome::Transaction(answer), _) => Ok(Answer::Transaction(answer)),
             (ApplyOutcome::Cut(answer), _) => Ok(Answer::Cut(answer)),
-            (ApplyOutcome::Move(state), _) => Ok(self.replica.move_answer(now.mono, *state)),
             (ApplyOutcome::Rejected(error), _) => Err(error.into()),
         };
 
@@ -163,10 +162,6 @@ impl KeyValueService {
         acknowledgement: &Acknowledgement,
         outcome: Result<Answer, RequestError>,
     ) {
-        if matches!(outcome, Ok(Answer::Written(_) | Answer::Transaction(_))) {
-            node.last_write = Some(now);
-        }
-
         let result = outcome.map(|answer| {
             let served =
                 ServedRequest::Write { acknowledged_by: &acknowledgement.by, has_waited: acknowledgement.has_waited };

@@ -68,7 +68,7 @@ pub(super) enum RequestKind {
 }
 
 impl PendingRequest {
-    pub(super) fn new(arrived: Mono, level: Level, kind: RequestKind) -> Self {
+    fn new(arrived: Mono, level: Level, kind: RequestKind) -> Self {
         Self { arrived, level, kind, _share: None }
     }
 
@@ -100,7 +100,7 @@ impl LeaderlessService {
             return Ok(());
         }
 
-        // Reads and writes go to the core after their own checks. The service answers the steps of a move itself.
+        // Reads and writes go to the core after their own checks.
         let core_id = leaderless::RequestId(id.0);
         match request.operation {
             Operation::Write(requests) => match self.admit_writes(node, now.mono, &requests) {
@@ -117,7 +117,6 @@ impl LeaderlessService {
                 }
                 Err(error) => node.reply(id, Err(error)),
             },
-            Operation::Move(operation) => return self.admit_move(node, now, id, deadline, *operation),
             Operation::Cut(_) | Operation::Transaction(_) | Operation::Outcome { .. } => {
                 node.reply(id, Err(self.no_log_error()))
             }
@@ -136,10 +135,6 @@ impl LeaderlessService {
         node: &mut NodeContext,
         operation: &Operation,
     ) -> Result<(), ReplicaFault> {
-        if let Operation::Move(operation) = operation {
-            return self.prefetch_move(node, &operation.request);
-        }
-
         // A scan gets its default limits only with its admission.
         let mut bounded = None;
         if let Operation::Read(request @ ReadRequest { query: Query::Scan(_), .. }) = operation {
@@ -188,7 +183,7 @@ impl LeaderlessService {
     }
 
     fn check_request(&self, node: &NodeContext, request: &GroupRequest) -> Result<(), RequestError> {
-        if self.keyspace.id != request.keyspace || self.has_outdated_map(node) {
+        if self.keyspace.id != request.keyspace || self.splits.has_outdated_map() {
             return Err(wrong_group(node));
         }
         self.keyspace.check_operation(&request.operation)?;

@@ -4,19 +4,19 @@
 //! dot index always match after a crash.
 //!
 //! [`Records`] lives as long as the replica. For each step of the core, [`Tables`] joins it with the node's store, and
-//! implements the core's storage interface. It also caches objects, and lists changes for a running slot move.
+//! implements the core's storage interface. It also caches objects.
 //!
 //! Reads may run as an *attempt* of a [`Fetch`]. An attempt does not wait for the disk. If it misses a block,
 //! background threads load the block, the result is discarded, and the reads run again later.
 
-use super::moves::TouchedKeys;
-use crate::kv::state_machine::{Cache, added_cost};
+use crate::kv::state_machine::Cache;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
 use fulcrum_storage::{
-    Fetch, Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+    Fetch, Generation, KeptSlots, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key,
+    state_range,
 };
 use fulcrum_types::{Direction, GroupId, Slot};
 
@@ -29,10 +29,7 @@ pub(super) struct Records {
     generation: Generation,
     /// Recently read objects.
     cache: Cache,
-    pub(super) touched: TouchedKeys,
-    /// The cost of copying the records that were created during slot moves. The driver of a move sizes its pages by the
-    /// growth of this number.
-    added: u64,
+    cache_bytes: usize,
     /// Total size of the large objects that the core has read since [`Self::take_loaded_bytes`].
     loaded_bytes: usize,
     /// The reads of the core's background work.
@@ -45,15 +42,16 @@ impl Records {
             group,
             generation,
             cache: Cache::new(cache_bytes),
-            touched: TouchedKeys::new(group, generation),
-            added: 0,
+            cache_bytes,
             loaded_bytes: 0,
             background_reads: Fetch::default(),
         }
     }
 
-    pub(super) fn added(&self) -> u64 {
-        self.added
+    /// Hides the objects of all other slots for good.
+    pub(super) fn retain_slots(&mut self, store: &mut Store, kept: KeptSlots) {
+        store.retain_slots(self.group, self.generation, kept);
+        self.cache = Cache::new(self.cache_bytes);
     }
 
     pub(super) fn take_loaded_bytes(&mut self) -> usize {
@@ -62,6 +60,7 @@ impl Records {
 
     pub(super) fn resize_cache(&mut self, bytes: usize) {
         self.cache.resize(bytes);
+        self.cache_bytes = bytes;
     }
 
     /// Calls `work` with the core's view of the records.
@@ -96,7 +95,7 @@ impl Records {
         records.map(|record| record.map(|record| Record { key: record.key.slice(STATE_PREFIX..), ..record }))
     }
 
-    pub(super) fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if table != Table::Objects {
             return store.get(Space::State, &self.key(table, key));
         }
@@ -144,19 +143,6 @@ struct Tables<'a> {
     error: Option<StorageError>,
 }
 
-impl Tables<'_> {
-    /// Counts the work that a record adds to a running slot move, unless the record replaces another.
-    fn count_if_new(&mut self, table: Table, key: &[u8], value: &[u8]) {
-        if self.keyspace.scaling.current.is_none() {
-            return;
-        }
-        // The count is only an estimate, so a failed read adds nothing.
-        if let Ok(None) = self.records.get(self.store, table, key) {
-            self.records.added += added_cost(key, value);
-        }
-    }
-}
-
 /// Keeps the cause of a failed read.
 fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
     *cause = Some(error);
@@ -165,10 +151,6 @@ fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
 
 impl leaderless::Store for Tables<'_> {
     fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        if table == Table::Objects {
-            self.records.touched.prefetch(self.store, self.keyspace, key);
-        }
-
         let found = self.records.get(self.store, table, key);
         if let Ok(Some(record)) = &found
             && record.len() >= LARGE_RECORD_BYTES
@@ -224,13 +206,6 @@ impl leaderless::Store for Tables<'_> {
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
-        // A slot move copies all changes of objects and new marks. Each group removes old marks by itself.
-        if table == Table::Objects || (table == Table::Marks && value.is_some()) {
-            self.records.touched.touch(self.store, self.keyspace, table, key);
-            if let Some(value) = &value {
-                self.count_if_new(table, key, value);
-            }
-        }
         self.records.set(self.store, table, key, value);
     }
 

@@ -10,8 +10,7 @@ use crate::context::NodeContext;
 use crate::event::{Observation, RequestId};
 use fulcrum_replication::leaderless::Reply;
 use fulcrum_types::{
-    Answer, Answered, Epoch, Fsync, Index, Level, Mode, Mono, MoveAnswer, QuorumReceipt, Receipt, RequestError, Role,
-    Siblings, StalenessBasis,
+    Answer, Answered, Epoch, Fsync, Index, Level, Mode, Mono, Receipt, RequestError, Role, Siblings, StalenessBasis,
 };
 
 /// A response whose staleness bound grows until it is sent.
@@ -81,7 +80,7 @@ impl LeaderlessService {
         }
     }
 
-    /// Records a read in the statistics of hot slots and siblings. For a write, records only the time.
+    /// Records a read in the statistics of hot slots and siblings.
     fn count_traffic(&self, node: &mut NodeContext, now: Mono, request: &PendingRequest, answer: &Answer) {
         let bytes = |found: &Siblings| found.values.iter().map(|sibling| sibling.value.len()).sum::<usize>();
         match (&request.kind, answer) {
@@ -100,24 +99,8 @@ impl LeaderlessService {
                     self.hot_slots.count(now, describe);
                 }
             }
-            _ => node.last_write = Some(now),
+            _ => {}
         }
-    }
-
-    /// Adds a receipt to the response to a step of a slot move.
-    pub(super) fn move_response(&self, node: &NodeContext, now: Mono, answer: MoveAnswer) -> Answered {
-        // The step gets the receipt of a local read without keys.
-        let request = PendingRequest::new(now, Level::Eventual, RequestKind::Get(Vec::new()));
-        let reply = Reply {
-            answer: Answer::Move(Box::new(answer)),
-            achieved: request.level,
-            replicas: vec![node.io.node],
-            quorum: QuorumReceipt::default(),
-            staleness: None,
-            basis: StalenessBasis::None,
-            rounds: 0,
-        };
-        self.with_receipt(node, now, &request, reply)
     }
 
     fn with_receipt(&self, node: &NodeContext, now: Mono, request: &PendingRequest, mut reply: Reply) -> Answered {

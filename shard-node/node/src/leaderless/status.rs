@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_storage::{Record, StorageError, Store};
-use fulcrum_types::{DataId, DataSize, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
+use fulcrum_types::{DataId, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
 
 impl LeaderlessService {
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
@@ -21,7 +21,9 @@ impl LeaderlessService {
             min_in_sync: self.keyspace.options.write_quorum,
             missing_voters: Vec::new(),
             core: self.common_status(&status),
-            size: DataSize { keys: status.totals.keys, bytes: status.totals.bytes },
+            size: status.totals.size(),
+            largest_slot: self.core.largest_slot(),
+            has_foreign_keys: false,
             traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus::default(),
             cluster_version: None,

@@ -36,6 +36,8 @@ pub(super) struct Failover {
     campaigned_at: Option<Mono>,
     /// The last epoch for which this replica campaigned.
     proposed_epoch: Epoch,
+    /// See [`Failover::note_split`].
+    first_epoch: Epoch,
     takeover: Takeover,
 }
 
@@ -62,6 +64,7 @@ impl Failover {
             primary_until: now,
             campaigned_at: None,
             proposed_epoch: Epoch::ZERO,
+            first_epoch: Epoch::ZERO,
             takeover: Takeover { won_at: now, ..Takeover::default() },
         }
     }
@@ -76,6 +79,11 @@ impl Failover {
     /// Records the primary's request to take over.
     pub(super) fn asked_to_take_over(&mut self, now: Mono) {
         self.asked_at = Some(now);
+    }
+
+    /// Records the first epoch of a child. Its split has named the primary, so nothing has failed.
+    pub(super) fn note_split(&mut self, epoch: Epoch) {
+        self.first_epoch = epoch;
     }
 
     /// Returns the primary that this replica last heard, and forgets it.
@@ -124,11 +132,11 @@ impl Failover {
     /// Records that this replica has won `epoch`, which ends the first two phases.
     fn begin_epoch(&mut self, epoch: Epoch, now: Mono) {
         let campaigned_at = self.campaigned_at.take().unwrap_or(now);
-        let asked_at = self.asked_at.take();
+        let was_asked = self.asked_at.take().is_some_and(|asked_at| campaigned_at.since(asked_at) <= PLANNED_WITHIN);
         let phases = FailoverPhases {
             detect: campaigned_at.since(self.heard_at.max(self.primary_until)),
             fence: now.since(campaigned_at),
-            is_planned: asked_at.is_some_and(|asked_at| campaigned_at.since(asked_at) <= PLANNED_WITHIN),
+            is_planned: was_asked || epoch == self.first_epoch,
             ..Default::default()
         };
         self.takeover = Takeover { epoch, won_at: now, ready_at: None, phases, awaits_first_write: true };

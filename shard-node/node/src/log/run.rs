@@ -111,7 +111,11 @@ impl ReplicatedLog {
             matches!(change, LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. });
 
         let event = self.mirror_change(io, change);
-        self.store.change(&mut io.store, change)?;
+        self.is_late_fork &= !matches!(change, LogChange::Append(_) | LogChange::InstallSnapshot { .. });
+        match change {
+            LogChange::Diverged(divergence) if self.is_late_fork && divergence.entries.is_empty() => {}
+            _ => self.store.change(&mut io.store, change)?,
+        }
 
         let needed = match change {
             // Always fsync records of lost writes, whatever the fsync policy. If a crash erased such a record, the loss

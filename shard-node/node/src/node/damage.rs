@@ -304,8 +304,8 @@ fn quorums_overlap(keyspace: &Keyspace) -> bool {
 }
 
 /// Returns a request that only a primary with a lease answers, or a read quorum of a leaderless group.
-fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
-    let slots = keyspace.served_slots(group);
+pub(super) fn quorum_read(keyspace: &Keyspace, group: GroupId) -> Option<Operation> {
+    let slots = keyspace.slots.set_of(group);
     let mut keys = (0..KEYS_TRIED).map(|number| Bytes::from(number.to_string()));
     let key = keys.find(|key| slots.contains(keyspace.slot_of(key)))?;
     if !keyspace.is_leaderless() {

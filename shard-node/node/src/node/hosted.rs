@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{BatchId, GroupStore};
-use fulcrum_types::{Answered, GroupRequest, NodeId, Now, Operation, RequestError};
+use fulcrum_types::{Answered, GroupRequest, NodeId, Now, Operation, RequestError, SplitPlan};
 use std::sync::Arc;
 
 /// A replica that this node hosts.
@@ -176,6 +176,30 @@ impl HostedReplica {
         match self {
             Self::Ordered(service) => service.set_keyspace(keyspace),
             Self::Leaderless(service) => service.set_keyspace(keyspace),
+        }
+    }
+
+    /// Whether the replica could seal and fork now, without a long pause for its clients.
+    pub(super) fn may_split(&self, now: Now, plan: &SplitPlan) -> bool {
+        match self {
+            Self::Ordered(service) => service.may_split(now, plan),
+            Self::Leaderless(service) => service.may_split(),
+        }
+    }
+
+    /// Whether this replica begins the seal of a split, and asks for its decision.
+    pub(super) fn leads_split(&self, node: &NodeContext) -> bool {
+        match self {
+            Self::Ordered(service) => service.log().is_primary(),
+            Self::Leaderless(service) => service.leads_split(node),
+        }
+    }
+
+    /// Begins or continues the seal of a split.
+    pub(super) fn seal(&mut self, node: &mut NodeContext, now: Now, plan: SplitPlan) {
+        match self {
+            Self::Ordered(service) => service.seal(node, now.mono),
+            Self::Leaderless(service) => service.seal(node, plan),
         }
     }
 

@@ -11,7 +11,7 @@ use super::restart::Opener;
 use crate::event::Observation;
 use crate::log::{LogLoad, ReplicaFault, StateHealth};
 use bytes::Buf;
-use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_storage::{Reader, Space, StorageError, Store};
 use fulcrum_types::{GroupId, Now, RequestError};
@@ -28,14 +28,37 @@ impl Node {
         if self.context.map.is_some() && map.version() <= self.context.map_version() {
             return;
         }
-        self.resume_all(now);
-        self.context.map = Some(map.clone());
+        self.resume_changed(now, &map);
+        let previous = self.context.map.replace(map.clone());
+        let is_first_map = previous.is_none();
+        if is_first_map {
+            self.share_memory(self.orphans.len());
+        }
 
+        self.begin_late_forks(now, &map, previous.as_deref());
+        self.follow_placement(now, &map);
+        self.deliver_early_messages(now);
+        self.serve_leaderless_forks(now);
+        self.follow_split_plans(now.mono, &map, is_first_map);
+    }
+
+    /// Resumes the replicas that a new map concerns. Each split changes the map twice, so waking all idle groups would
+    /// overload a node with many of them.
+    fn resume_changed(&mut self, now: Now, map: &ClusterMap) {
+        let Some(old) = self.context.map.clone() else { return };
+        let changed: Vec<GroupId> = self.replicas.keys().copied().filter(|id| !is_unchanged(&old, map, *id)).collect();
+        for group in changed {
+            self.keep_active(now, group);
+        }
+    }
+
+    /// Removes and starts replicas according to the node's map.
+    pub(super) fn follow_placement(&mut self, now: Now, map: &ClusterMap) {
         // Remove replicas first, so that the remaining ones get their memory.
-        self.remove_departed_replicas(now, &map);
+        self.remove_departed_replicas(now, map);
         let placed = map.groups_on(self.context.settings.node).count();
         self.share_memory(placed.max(self.replicas.len()));
-        self.clean_up_orphans(now, &map);
+        self.clean_up_orphans(now, map);
 
         for group in map.groups_on(self.context.settings.node) {
             let Some(keyspace) = map.keyspace_of(group).cloned() else {
@@ -92,7 +115,7 @@ impl Node {
             replica.set_keyspace(keyspace);
             return;
         }
-        if self.fatal.is_some() || self.stopped.contains_key(&id) {
+        if self.fatal.is_some() || self.stopped.contains_key(&id) || !self.late_forks.release(id) {
             return;
         }
 
@@ -158,6 +181,17 @@ impl Node {
         replica.give_up(&mut self.context, &RequestError::Stopped { reason: reason.to_owned() });
         Some(replica.keyspace().clone())
     }
+}
+
+/// Whether two maps say the same about a group. The plan of a split keeps its group active by itself.
+fn is_unchanged(old: &ClusterMap, new: &ClusterMap, group: GroupId) -> bool {
+    let (Some(before), Some(after)) = (old.keyspace_of(group), new.keyspace_of(group)) else { return false };
+    old.cluster_version == new.cluster_version
+        && old.replicas(group) == new.replicas(group)
+        && before.slots.set_of(group) == after.slots.set_of(group)
+        && before.dropping == after.dropping
+        && before.alteration == after.alteration
+        && before.options == KeyspaceOptions { groups: before.options.groups, ..after.options.clone() }
 }
 
 /// The groups that have records in a space of the store.

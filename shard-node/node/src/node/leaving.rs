@@ -52,7 +52,10 @@ impl Node {
     /// Decides where a group's replica belongs, based on `map` and the replica's hard state. Stops the node if that
     /// state cannot be read.
     pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
-        if self.is_placed(map, group) || map.may_be_unreadable(group) {
+        if self.is_placed(map, group) || map.may_be_unreadable(group) || map.is_planned(group) {
+            return Belonging::Here;
+        }
+        if self.late_forks.contains(group) || self.context.forks.is_late_source(group) {
             return Belonging::Here;
         }
         let Some(state) = self.hard_state_or_stop(group) else {
@@ -152,7 +155,7 @@ impl Node {
     }
 
     /// Deletes a group's data, in one batch. The loss certificates stay while the group exists.
-    fn delete_data(&mut self, group: GroupId) {
+    pub(super) fn delete_data(&mut self, group: GroupId) {
         let exists = self.context.map.as_ref().is_some_and(|map| may_exist(map, group));
         let kept = if exists { KeptRecords::Certificates } else { KeptRecords::Nothing };
         match kept {
@@ -172,5 +175,5 @@ fn may_know_lost_writes(state: &HardState, keyspace: &Keyspace) -> bool {
 }
 
 fn may_exist(map: &ClusterMap, group: GroupId) -> bool {
-    map.groups().contains_key(&group) || map.may_be_unreadable(group)
+    map.groups().contains_key(&group) || map.may_be_unreadable(group) || map.is_planned(group)
 }

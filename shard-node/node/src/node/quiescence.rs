@@ -203,7 +203,7 @@ impl Node {
         }
     }
 
-    pub(super) fn resume_all(&mut self, now: Now) {
+    fn resume_all(&mut self, now: Now) {
         while let Some(group) = self.quiescence.quiescent.keys().next().copied() {
             self.keep_active(now, group);
         }

@@ -13,6 +13,7 @@
 use super::disk_version::DiskVersion;
 use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
+use crate::context::ForkId;
 use crate::event::Observation;
 use crate::kv::{KeyValueService, open_empty_machine, open_machine};
 use crate::leaderless::LeaderlessService;
@@ -41,8 +42,9 @@ impl Opener<'_> {
         group: GroupId,
         keyspace: Arc<Keyspace>,
     ) -> Result<HostedReplica, ReplicaFault> {
+        let fork = node.forks.finish(&mut node.io.store, group);
         let opened = GroupStore::open(&node.io.store, group)?;
-        self.assemble(node, now, opened, keyspace)
+        self.assemble(node, now, opened, keyspace, fork)
     }
 
     /// Deletes a replica's log and state and opens it empty. It is then a learner.
@@ -56,7 +58,7 @@ impl Opener<'_> {
     ) -> Result<HostedReplica, ReplicaFault> {
         let opened = GroupStore::reset(&mut node.io.store, group)?;
         node.observe(Observation::Rebuilding { group, reason });
-        self.assemble(node, now, opened, keyspace)
+        self.assemble(node, now, opened, keyspace, None)
     }
 
     fn new_data_id(&mut self) -> DataId {
@@ -100,21 +102,23 @@ impl Opener<'_> {
         self.new_data_id()
     }
 
-    /// Builds the service of a replica on its opened storage.
+    /// Builds the service of a replica on its opened storage. `fork` is set if this incarnation has created that
+    /// storage by a split, so that no doubt about the disk applies to it.
     fn assemble(
         &mut self,
         node: &mut NodeContext,
         now: Now,
         opened: OpenedGroup,
         keyspace: Arc<Keyspace>,
+        fork: Option<ForkId>,
     ) -> Result<HostedReplica, ReplicaFault> {
         let group = opened.storage.group();
+        let data = match fork {
+            Some(fork) => fork.data,
+            None => self.choose_data_id(node, group, &opened, &keyspace),
+        };
         if keyspace.is_leaderless() {
-            let start = Start {
-                data: self.choose_data_id(node, group, &opened, &keyspace),
-                entropy: (self.entropy)(),
-                dropped_tail: self.disk.dropped_tail_id(),
-            };
+            let start = Start { data, entropy: (self.entropy)(), dropped_tail: self.disk.dropped_tail_id() };
             let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked())?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
@@ -126,13 +130,13 @@ impl Opener<'_> {
         };
 
         // The core of an ordered replica needs to know everything that makes its disk doubtful.
-        let data = self.choose_data_id(node, group, &opened, &keyspace);
         let options = node.settings.options(group, &keyspace);
         let start = LogStart {
             boot: node.boot,
             data,
-            reverted: self.disk.is_reverted(),
-            unchecked: self.disk.is_unchecked(),
+            is_new_fork: fork.is_some(),
+            reverted: fork.is_none() && self.disk.is_reverted(),
+            unchecked: fork.is_none() && self.disk.is_unchecked(),
             dropped_tail: self.disk.dropped_tail_id(),
             applied: machine.applied().position.index.max(opened.base.position.index),
             fsync: keyspace.options.fsync,

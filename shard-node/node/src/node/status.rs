@@ -31,6 +31,8 @@ pub struct NodeStatus {
     pub stopped: BTreeMap<GroupId, String>,
     /// Replicas with an unreadable table, with the reason.
     pub damaged: BTreeMap<GroupId, String>,
+    /// Groups whose keys from before their split are on a node without a replica, with one such node.
+    pub spares_elsewhere: BTreeMap<GroupId, NodeId>,
     /// Number of requests that wait.
     pub waiting: usize,
     /// Number of waiting requests that are watch polls.
@@ -75,6 +77,7 @@ impl Node {
             quiescent: self.quiescence.len(),
             stopped: self.stopped.clone(),
             damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason().to_owned())).collect(),
+            spares_elsewhere: self.late_forks.spares_elsewhere(),
             waiting: self.context.requests.len(),
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
@@ -103,7 +106,12 @@ impl Node {
     /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
     /// staleness bounds matter.
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {
-        self.replicas.values().map(move |replica| replica.status(now))
+        let store = &self.context.io.store;
+        let replicas = self.replicas.iter();
+        replicas.map(move |(id, replica)| GroupStatus {
+            has_foreign_keys: store.has_foreign_keys(*id),
+            ..replica.status(now)
+        })
     }
 
     /// The lowest and the highest replicated time of the groups here, in milliseconds since the Unix epoch. None if no
@@ -168,6 +176,12 @@ impl Node {
         let machine = service.machine();
         let index = machine.applied().position.index;
         Ok(Some((index, machine.checksum(&self.context.io.store)?)))
+    }
+
+    /// Whether a replica with a log has yet to apply the end of a split. Intended for invariant checks.
+    #[must_use]
+    pub fn has_unsettled_split(&self) -> bool {
+        self.ordered().any(KeyValueService::is_unsettled)
     }
 
     /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.

@@ -4,8 +4,8 @@ use super::input::{CasId, ProposalId, ReadId, SnapshotChunk, SnapshotMeta, Trans
 use super::message::Message;
 use super::status::HardState;
 use fulcrum_types::{
-    ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload, StalenessBasis,
-    WriteId,
+    Command, ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Payload,
+    StalenessBasis, WriteId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,10 +32,11 @@ pub struct Divergence {
 }
 
 impl Divergence {
-    /// Whether a client may have received a success response for this entry. No client waits for a no-op.
+    /// Whether a client may have received a success response for this entry. No client waits for a no-op or a split.
     #[must_use]
     pub fn may_be_acknowledged(&self, entry: &Entry) -> bool {
-        entry.position.index <= self.acknowledged_through && entry.payload != Payload::Noop
+        let has_client = matches!(&entry.payload, Payload::Command(command) if !Command::is_split(command));
+        has_client && entry.position.index <= self.acknowledged_through
     }
 
     /// Number of lost entries that were, or may have been, acknowledged. Includes entries that are missing in `entries`

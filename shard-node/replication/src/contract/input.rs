@@ -29,7 +29,7 @@ pub struct Proposal {
     /// commits such commands as in `sync`, because other groups rely on them.
     pub transactional: bool,
     /// Whether the command commits as in `sync` in every mode, so that no failover loses it or an earlier entry. Steps
-    /// of slot moves need this.
+    /// of splits need this.
     pub protected: bool,
 }
 
@@ -60,6 +60,9 @@ pub struct RestoredState {
     pub boot: BootId,
     /// Identity of the data. If acknowledged data may be missing, the runner must pass a new id (rule "data id").
     pub data: DataId,
+    /// Whether a split has created this state during this incarnation. The replica has then acknowledged and promised
+    /// nothing, as with an empty disk.
+    pub is_new_fork: bool,
     /// Whether the disk has reverted to an older copy. `data` is then a new id.
     pub reverted: bool,
     /// Whether the runner could not check yet if the disk is an older copy. Until [`Input::DiskChecked`], the replica

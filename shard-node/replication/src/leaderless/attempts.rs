@@ -75,9 +75,9 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(replica: &Replica, step: &Step<'_>, id: RequestId, requests: Vec<WriteRequest>, deadline: Mono) -> Self {
+    pub fn new(replica: &Replica, id: RequestId, requests: Vec<WriteRequest>, deadline: Mono) -> Self {
         let requested_quorum = requests.iter().map(|request| request.quorum as usize).max().unwrap_or(0);
-        let requests = requests.into_iter().map(|request| changes_of(replica, step, request)).collect();
+        let requests = requests.into_iter().map(|request| changes_of(replica, request)).collect();
         Self { id, deadline, requested_quorum, requests, inquiry: Inquiry::default(), is_cancelled: false }
     }
 
@@ -120,6 +120,12 @@ impl Attempt {
         Ok(())
     }
 
+    /// Whether the replica still serves all keys. A split can seal a slot during an inquiry.
+    pub fn is_served(&self, replica: &Replica, step: &Step<'_>) -> bool {
+        let mut changes = self.requests.iter().flatten().flatten();
+        changes.all(|change| replica.slots.served.contains(step.store.slot_of(&change.op.key)))
+    }
+
     pub fn has_inquiry(&self) -> bool {
         !self.inquiry.marks().is_empty()
     }
@@ -135,7 +141,7 @@ impl Attempt {
 }
 
 /// Turns the operations of a request into changes. One invalid operation rejects the whole request.
-fn changes_of(replica: &Replica, step: &Step<'_>, request: WriteRequest) -> Result<Vec<Change>, RequestError> {
+fn changes_of(replica: &Replica, request: WriteRequest) -> Result<Vec<Change>, RequestError> {
     let is_batch = request.ops.len() > 1;
     let mut writes_per_key = BTreeMap::<Bytes, u64>::new();
     let mut changes = Vec::with_capacity(request.ops.len());
@@ -155,7 +161,7 @@ fn changes_of(replica: &Replica, step: &Step<'_>, request: WriteRequest) -> Resu
 
         changes.push(Change {
             context: context_of(replica, &op)?,
-            request: request.idempotency.map(|key| Request::new(key, &op.key, step.store.slot_of(&op.key), earlier)),
+            request: request.idempotency.map(|key| Request::new(key, &op.key, earlier)),
             arrival: None,
             follows_own_write: earlier > 0,
             op,
@@ -172,8 +178,8 @@ fn context_of(replica: &Replica, op: &WriteOp) -> Result<Option<Context>, Reques
     let mut context = Context::decode(&op.key, &op.context)
         .ok_or_else(|| invalid("the causal context is damaged or belongs to another key; read the key again"))?;
 
-    // After a slot move, the context describes another group's actors.
-    if context.group != replica.options.group {
+    // A context of another keyspace describes unrelated actors.
+    if context.root != replica.options.root {
         return Ok(Some(context));
     }
 

@@ -21,8 +21,8 @@ pub(super) const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
 /// The writes of one key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Context {
-    /// The group that has issued the context. The key may have moved to another one since.
-    pub group: GroupId,
+    /// The [root](super::Options::root) of the group that has issued the context. A split keeps all dots of a key.
+    pub root: GroupId,
     /// The highest timestamp among the writes. Under `last_writer_wins`, the next write takes a higher one.
     pub newest_ms: u64,
     pub seen: VersionVector,
@@ -38,12 +38,12 @@ pub(super) struct Context {
 impl Context {
     /// The context of a client that has seen everything about `object` except the versions that `is_hidden` selects.
     pub(super) fn of(
-        group: GroupId,
+        root: GroupId,
         object: &Object,
         floor: &VersionVector,
         is_hidden: impl Fn(&Version) -> bool,
     ) -> Self {
-        let mut context = Self { group, seen: floor.clone(), ..Self::default() };
+        let mut context = Self { root, seen: floor.clone(), ..Self::default() };
         context.seen.merge(&object.context);
 
         // The version vector covers all versions. Those that the client has not seen become exceptions.

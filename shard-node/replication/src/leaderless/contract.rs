@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, ConfigVersion, Conflicts, DataId, Direction, Epoch, GroupConfiguration, GroupId, Level, Member, Mono,
-    NodeId, QuorumReceipt, ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
+    Answer, ConfigVersion, Conflicts, DataId, DataSize, Direction, Epoch, GroupConfiguration, GroupId, Level, Member,
+    Mono, NodeId, QuorumReceipt, ReadRequest, RequestError, Slot, SlotSet, StalenessBasis, WriteId, WriteRequest,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -20,6 +20,8 @@ use std::time::Duration;
 pub struct Options {
     /// The group.
     pub group: GroupId,
+    /// The group from which splits have derived this one, or else this group. Causal contexts name it.
+    pub root: GroupId,
     /// The node of this replica.
     pub node: NodeId,
     /// What happens to concurrent writes. It never changes.
@@ -62,6 +64,7 @@ impl Options {
     pub fn new(group: GroupId, node: NodeId, conflicts: Conflicts, replication_factor: usize) -> Self {
         Self {
             group,
+            root: group,
             node,
             conflicts,
             replication_factor,
@@ -114,13 +117,13 @@ pub struct Start {
 pub enum Table {
     /// Key to [`super::Object`].
     Objects,
-    /// One record with the replica's clock and membership.
+    /// One record with the replica's clock and membership, and one with the [`Totals`] of each slot.
     Clock,
     /// Dots to keys, until every replica has seen the dots. Also lists the keys that have garbage at that point.
     Dots,
     /// Keys that need work later, such as the removal of an expired value.
     Tasks,
-    /// The recent [`super::Request`]s that were applied or replaced.
+    /// The recent requests that were applied or replaced.
     Marks,
 }
 
@@ -196,6 +199,23 @@ pub trait Store {
 
     /// The slot of a key.
     fn slot_of(&self, key: &[u8]) -> Slot;
+}
+
+/// How splits restrict the slots of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slots {
+    /// The keys of all other slots are *foreign*. The [`Store`] must hide their objects. A slot never returns.
+    pub kept: SlotSet,
+    /// The replica applies the writes of clients only to these slots.
+    pub served: SlotSet,
+    /// Whether replicas of the group may be forking.
+    pub is_splitting: bool,
+}
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self { kept: SlotSet::ALL, served: SlotSet::ALL, is_splitting: false }
+    }
 }
 
 /// How much room the disk has for repairs and full copies.
@@ -357,6 +377,22 @@ pub struct Totals {
     pub keys_with_siblings: u64,
     /// Size of all keys and objects, in bytes. Tombstones count until they are removed.
     pub bytes: u64,
+}
+
+impl Totals {
+    /// Subtracts `old` and adds `new`.
+    pub(super) fn replace(&mut self, old: Self, new: Self) {
+        self.keys = (self.keys + new.keys).saturating_sub(old.keys);
+        self.keys_with_siblings =
+            (self.keys_with_siblings + new.keys_with_siblings).saturating_sub(old.keys_with_siblings);
+        self.bytes = (self.bytes + new.bytes).saturating_sub(old.bytes);
+    }
+
+    /// The keys and the bytes.
+    #[must_use]
+    pub fn size(self) -> DataSize {
+        DataSize { keys: self.keys, bytes: self.bytes }
+    }
 }
 
 /// A replica's view of one peer.

@@ -9,13 +9,13 @@
 
 mod configuration;
 mod copy;
-mod imports;
 mod invariants;
 mod prefetch;
 mod repair;
 mod requests;
 mod retirement;
 mod rewrites;
+mod splits;
 #[cfg(test)]
 mod tests;
 
@@ -31,13 +31,13 @@ use super::replica::Replica;
 use super::scrub::Scrubber;
 use super::step::Step;
 use super::takeover::Takeover;
-use super::time::GroupTime;
 use super::writes::{self, Writes};
 use super::{inquiry, pages, transfer};
 use fulcrum_types::{DataId, Mono, NodeId, Now, WriteId, codec};
 use std::collections::BTreeMap;
 
 pub use rewrites::StoredBytes;
+pub use splits::PeerTimes;
 
 /// Maximum number of records that a tick of one replica processes for one kind of background work.
 const RECORDS_PER_TICK: usize = 2048;
@@ -188,12 +188,6 @@ impl Core {
     #[must_use]
     pub fn timeline(&self) -> DataId {
         self.replica.state.timelines.admitted
-    }
-
-    /// The group's time in milliseconds since the Unix epoch, if this replica's clocks show `own`.
-    #[must_use]
-    pub fn group_time_ms(&self, own: Now) -> u64 {
-        GroupTime::at(own, &self.replica.peers, &self.replica.options).wall_ms
     }
 
     /// Counts of events since the core started.

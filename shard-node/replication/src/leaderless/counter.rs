@@ -17,7 +17,7 @@
 //! | B deletes the counter | | A: 5, B: 2 | none |
 //! | a concurrent increment of A by 1 arrives | A: 6 | A: 5, B: 2 | 1 |
 
-use super::object::{Content, Object, PortableValue, Tombstone, Version};
+use super::object::{Content, Object, Tombstone, Version, VisibleValue};
 use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector};
 use std::collections::BTreeMap;
 
@@ -56,9 +56,9 @@ pub(super) fn value(object: &Object, wall_ms: u64) -> i64 {
     }
 }
 
-/// The value that a read returns. `put` is the initial value that a restore or a slot move has written. Concurrent
+/// The value that a read returns. `put` is the initial value that a restore has written. Concurrent
 /// increments can exceed the range of `i64`, and the value then stays at the limit.
-pub(super) fn visible(object: &Object, put: Option<PortableValue>) -> Option<PortableValue> {
+pub(super) fn visible(object: &Object, put: Option<VisibleValue>) -> Option<VisibleValue> {
     if summands(object).next().is_none() {
         return put;
     }
@@ -70,7 +70,7 @@ pub(super) fn visible(object: &Object, put: Option<PortableValue>) -> Option<Por
         written_at_ms: object.newest_ms(),
         expires_at_ms: 0,
     };
-    Some(PortableValue { sibling, origin: None, request: None })
+    Some(VisibleValue { sibling, dot: None })
 }
 
 /// The versions that count, each with what it adds.

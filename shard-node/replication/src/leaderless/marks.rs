@@ -21,17 +21,14 @@ use super::replica::Replica;
 use super::state::DurableState;
 use super::step::Step;
 use bytes::Bytes;
-use fulcrum_types::{Dot, IdempotencyKey, Mono, SLOTS, Slot, VersionVector, codec};
+use fulcrum_types::{Dot, IdempotencyKey, Mono, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
-/// A request's hash starts with this many bits of its key's slot.
-const SLOT_BITS: u32 = (SLOTS as u64).ilog2();
-
 /// Names the write of one key in one client request. It is the same in all attempts, however a batch is split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Request {
-    /// The slot of the key, followed by a hash of the client and the key.
+pub(super) struct Request {
+    /// A hash of the client and the key.
     #[serde(with = "codec::fixed")]
     pub hash: u64,
     /// The sequence number of the idempotency key.
@@ -40,23 +37,13 @@ pub struct Request {
 
 impl Request {
     /// `earlier` counts the writes of the same key that precede this one in its batch.
-    pub(super) fn new(idempotency: IdempotencyKey, key: &[u8], slot: Slot, earlier: u64) -> Self {
+    pub(super) fn new(idempotency: IdempotencyKey, key: &[u8], earlier: u64) -> Self {
         let hash = mix_bytes(mix(mix(0, idempotency.client.0), earlier), key);
-        Self {
-            hash: u64::from(slot.0) << (u64::BITS - SLOT_BITS) | hash >> SLOT_BITS,
-            sequence: idempotency.sequence.0,
-        }
-    }
-
-    /// The slot of the written key.
-    #[must_use]
-    pub fn slot(self) -> Slot {
-        Slot((self.hash >> (u64::BITS - SLOT_BITS)) as u16)
+        Self { hash, sequence: idempotency.sequence.0 }
     }
 
     /// Decodes a key of [`Table::Marks`].
-    #[must_use]
-    pub fn from_key(key: &[u8]) -> Option<Self> {
+    fn from_key(key: &[u8]) -> Option<Self> {
         let (hash, sequence) = key.split_first_chunk()?;
         Some(Self { hash: u64::from_be_bytes(*hash), sequence: u64::from_be_bytes(sequence.try_into().ok()?) })
     }
@@ -186,7 +173,7 @@ pub(super) fn possible_copies<'a>(
     object
         .versions
         .iter()
-        .filter(|version| version.origin().is_none() && !floor.covers(version.dot))
+        .filter(|version| !floor.covers(version.dot))
         .filter_map(|version| Some((version, version.request?)))
 }
 

@@ -74,7 +74,7 @@ impl ListedWrite {
     }
 }
 
-/// The object of one key. The key is empty for writes that only import marks.
+/// The object of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub key: Bytes,

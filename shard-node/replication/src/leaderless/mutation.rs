@@ -98,7 +98,7 @@ pub(super) fn mutate(
                 return Err(WriteOutcome::TooManySiblings);
             }
             let expires_at_ms = mutation.expires_at_ms(wall_ms, None);
-            Content::Value(Value { bytes: value.clone(), expires_at_ms, origin: None })
+            Content::Value(Value { bytes: value.clone(), expires_at_ms })
         }
         None if has_tombstone => return Ok(dots),
         None => Content::Deleted(Tombstone::default()),
@@ -135,12 +135,8 @@ fn context_entries(object: &Object, floor: &VersionVector) -> usize {
 fn remove_seen(replica: &Replica, object: &mut Object, context: Option<&Context>) {
     let Some(context) = context else { return };
 
-    if context.group == replica.options.group {
+    if context.root == replica.options.root {
         object.merge(&replica.state.floor, &context.to_object(), &VersionVector::new());
-    } else {
-        // The client read the key before its slot moved here.
-        let was_seen = |(group, dot)| group == context.group && context.covers(dot);
-        object.versions.retain(|version| !version.origin().is_some_and(was_seen));
     }
 
     // A retry can have stored a seen value under a second dot.

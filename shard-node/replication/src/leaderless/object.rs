@@ -17,7 +17,7 @@ use super::codec::{mix, mix_bytes};
 use super::counter;
 use super::marks::{Mark, Request};
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector, codec};
+use fulcrum_types::{Conflicts, DataId, Dot, Sibling, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -38,9 +38,6 @@ pub(super) struct Value {
     pub bytes: Bytes,
     /// The wall clock time at which the value expires. 0 means never.
     pub expires_at_ms: u64,
-    /// The group that the value was moved from, and its dot there. A context of any other group says nothing about this
-    /// dot, although its retired actors may cover it.
-    pub origin: Option<(GroupId, Dot)>,
 }
 
 impl Value {
@@ -129,11 +126,6 @@ impl Version {
         }
     }
 
-    /// See [`Value::origin`].
-    pub(super) fn origin(&self) -> Option<(GroupId, Dot)> {
-        self.value()?.origin
-    }
-
     pub(super) fn has_expiry(&self) -> bool {
         self.value().is_some_and(|value| value.expires_at_ms != 0)
     }
@@ -143,14 +135,14 @@ impl Version {
     }
 
     /// The value of this version, unless it has expired.
-    fn visible(&self, wall_ms: u64) -> Option<PortableValue> {
+    fn visible(&self, wall_ms: u64) -> Option<VisibleValue> {
         let value = self.value().filter(|value| !value.is_expired(wall_ms))?;
         let sibling = Sibling {
             value: value.bytes.clone(),
             written_at_ms: self.written_at_ms,
             expires_at_ms: value.expires_at_ms,
         };
-        Some(PortableValue { sibling, origin: Some(self.dot), request: self.request })
+        Some(VisibleValue { sibling, dot: Some(self.dot) })
     }
 
     pub(super) fn is_seen(&self) -> bool {
@@ -162,15 +154,13 @@ impl Version {
     }
 }
 
-/// A value with the identity of its write. Slot moves carry values between groups in this form.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortableValue {
+/// A value that a read returns, with the identity of its write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VisibleValue {
     /// The value.
     pub sibling: Sibling,
-    /// Its dot in the previous group. A context of that group replaces the value if it covers this dot.
-    pub origin: Option<Dot>,
-    /// The request that wrote it.
-    pub request: Option<Request>,
+    /// The write. `None` for the sum of a counter.
+    pub dot: Option<Dot>,
 }
 
 /// The state of one key.
@@ -195,7 +185,7 @@ impl Object {
 
     /// Like [`Self::values`], with the dot of each value.
     #[must_use]
-    pub fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<PortableValue> {
+    pub fn visible(&self, conflicts: Conflicts, wall_ms: u64) -> Vec<VisibleValue> {
         let visible = |version: &Version| version.visible(wall_ms);
         match conflicts {
             Conflicts::Siblings => {

@@ -2,7 +2,7 @@
 
 use super::contract::Message;
 use super::message::{Body, Header, Objects};
-use super::object::{BEFORE_ANY_EXPIRY, Object, PortableValue};
+use super::object::{BEFORE_ANY_EXPIRY, Object, VisibleValue};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, codec};
 
@@ -31,7 +31,7 @@ pub struct Outline {
     /// The number that a request and its response share.
     pub id: Option<u64>,
     /// The keys that the body names, with the values that it carries.
-    pub keys: Vec<(Bytes, Vec<PortableValue>)>,
+    pub keys: Vec<(Bytes, Vec<VisibleValue>)>,
 }
 
 impl Message {
@@ -75,9 +75,8 @@ fn outline(body: Body) -> Outline {
 }
 
 /// Decodes the values of each key, including expired ones. A malformed object has none.
-fn values(objects: Objects) -> Vec<(Bytes, Vec<PortableValue>)> {
-    let entries = objects.entries.into_iter().filter(|entry| !entry.key.is_empty());
+fn values(objects: Objects) -> Vec<(Bytes, Vec<VisibleValue>)> {
     let decode =
         |record: &Bytes| Object::decode(record).unwrap_or_default().visible(Conflicts::Siblings, BEFORE_ANY_EXPIRY);
-    entries.map(|entry| (entry.key, decode(&entry.object))).collect()
+    objects.entries.into_iter().map(|entry| (entry.key, decode(&entry.object))).collect()
 }

@@ -172,6 +172,10 @@ impl Peer {
         self.wall_clock = Some(Reading { wall_ms: report.wall_ms, asked: report.probe.sent, received: now });
     }
 
+    pub fn inherit_wall_clock(&mut self, reading: Reading) {
+        self.wall_clock.get_or_insert(reading);
+    }
+
     pub fn wall_clock(&self) -> Option<Reading> {
         self.wall_clock
     }

@@ -8,7 +8,7 @@
 //! | `Tasks` | [`TIMED`], time, key | the key has garbage at that time |
 //! | `Tasks` | [`UNLISTED`], dot | an object contains the dot, and the clock does not list it yet |
 //!
-//! The modules `state` and `marks` own the other two tables.
+//! The modules `state`, `slot_totals` and `marks` own the other two tables.
 //!
 //! A *dot* names one write by its actor and a counter, 8 bytes each. The *floor* is the set of writes that every
 //! replica is known to have.

@@ -19,7 +19,7 @@ mod objects;
 
 use super::actor::Actor;
 use super::codec::mix;
-use super::contract::{Counts, Effect, Fault, Options, Start, Store};
+use super::contract::{Counts, Effect, Fault, Options, Slots, Start, Store};
 use super::counter::DuplicateIncrement;
 use super::dot_index::DotIndex;
 use super::garbage::Schedule;
@@ -44,6 +44,7 @@ const FIRST_ID_BITS: u32 = 40;
 #[derive(Debug)]
 pub(super) struct Replica {
     pub options: Options,
+    pub slots: Slots,
     pub state: DurableState,
     /// Issues the ids of this replica's writes.
     pub actor: Actor,
@@ -76,6 +77,7 @@ impl Replica {
 
         Ok(Self {
             options,
+            slots: Slots::default(),
             state,
             actor,
             peers,

@@ -171,7 +171,7 @@ pub(super) fn restore_lost(
     }
 
     for entry in &page.objects.entries {
-        if is_suspect(&step.object_record(&entry.key)?) {
+        if !replica.is_foreign(step, &entry.key) && is_suspect(&step.object_record(&entry.key)?) {
             restore_lost_versions(replica, step, page, entry)?;
         }
     }
@@ -206,7 +206,9 @@ fn restore_lost_versions(replica: &mut Replica, step: &mut Step<'_>, page: &Page
         }
     }
 
-    if has_mismatch || has_restored {
+    // A peer that has dropped a sealed key can have made this replica drop it too.
+    let is_served = replica.slots.served.contains(step.store.slot_of(&entry.key));
+    if is_served && (has_mismatch || has_restored) {
         replica.counts.scrub_differences += 1;
     }
     if has_restored {

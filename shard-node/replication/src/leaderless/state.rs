@@ -21,18 +21,19 @@ use super::clock::Clock;
 use super::contract::{Effect, Fault, Options, Start, Store, Table, Totals};
 use super::membership::Membership;
 use super::message::{Header, Responder};
+use super::slot_totals::SlotTotals;
 use super::step::Step;
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, DataId, Dot, NodeId, VersionVector, WriteId, codec};
+use fulcrum_types::{ConfigVersion, DataId, DataSize, Dot, NodeId, Slot, SlotSet, VersionVector, WriteId, codec};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::Deref;
 
-/// The key of the only record in [`Table::Clock`].
+/// The key of the [`State`] in [`Table::Clock`].
 const STATE_KEY: &[u8] = b"s";
 
-/// The record in [`Table::Clock`].
+/// The main record in [`Table::Clock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     /// Identifies the data. It changes when the replica may have lost acknowledged writes.
@@ -129,6 +130,7 @@ impl State {
 #[derive(Debug)]
 pub(super) struct DurableState {
     state: State,
+    slot_totals: SlotTotals,
     /// Changes were staged after the last flush.
     is_dirty: bool,
     /// The write of the last flush.
@@ -166,6 +168,7 @@ impl DurableState {
 
         Ok(Self {
             state: State { data: start.data, dropped_tail: start.dropped_tail, ready: false, is_resuming, ..stored },
+            slot_totals: SlotTotals::open(store)?,
             is_dirty: true,
             last_flushed: WriteId::ZERO,
             persisted: WriteId::ZERO,
@@ -199,6 +202,7 @@ impl DurableState {
             return;
         }
         step.store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.state)));
+        self.slot_totals.flush(step.store);
         self.is_dirty = false;
         self.last_flushed = self.last_flushed.next();
         self.pending_bases.push_back((self.last_flushed, self.state.clock.base()));
@@ -317,12 +321,19 @@ impl DurableState {
     }
 
     /// Replaces the share of one object in the totals.
-    pub fn update_totals(&mut self, old: Totals, new: Totals) {
-        let totals = &mut self.modify().totals;
-        totals.keys = (totals.keys + new.keys).saturating_sub(old.keys);
-        totals.keys_with_siblings =
-            (totals.keys_with_siblings + new.keys_with_siblings).saturating_sub(old.keys_with_siblings);
-        totals.bytes = (totals.bytes + new.bytes).saturating_sub(old.bytes);
+    pub fn update_totals(&mut self, slot: Slot, old: Totals, new: Totals) {
+        self.modify().totals.replace(old, new);
+        self.slot_totals.replace(slot, old, new);
+    }
+
+    /// Removes all other slots from the totals.
+    pub fn retain_totals(&mut self, slots: &SlotSet) {
+        let removed = self.slot_totals.retain(slots);
+        self.modify().totals.replace(removed, Totals::default());
+    }
+
+    pub fn largest_slot(&self) -> DataSize {
+        self.slot_totals.largest()
     }
 
     /// Records the floor of a running full copy. It reaches the disk with the first object that the copy changes.
@@ -374,6 +385,7 @@ impl DurableState {
 
     /// Forgets all writes. Their records stay in the store until [`Self::record_discarded_page`] reports the last one.
     pub fn start_discarding(&mut self, era: DataId) {
+        self.slot_totals.retain(&SlotSet::default());
         let state = self.modify();
         state.discarding = true;
         state.discarded = era;

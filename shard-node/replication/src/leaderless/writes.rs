@@ -178,7 +178,7 @@ impl Writes {
             parts.push(part);
         }
 
-        // No client waits for the writes of garbage collection and slot moves. Repair spreads them if they get lost.
+        // No client waits for the writes of garbage collection. Repair spreads them if they get lost.
         if self.open.is_empty() {
             return;
         }

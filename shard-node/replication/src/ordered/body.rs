@@ -243,8 +243,8 @@ pub enum Body {
     /// An encoded message between the replicas of a `leaderless` group. Its header has only the sender's data id, and
     /// the version of the sender's cluster map. An ordered core ignores it.
     Leaderless(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
-    /// Like [`Body::Leaderless`], but the runner handles it. It confirms a step of a slot move.
-    MoveProbe(bytes::Bytes),
+    /// An encoded report of how far the sender is with the group's split. The runner handles this message.
+    Split(bytes::Bytes),
     /// Node to node: the sender's disk is full. The runner handles this message.
     DiskFull {
         /// Whether the disk has no room for deletes either.

@@ -100,6 +100,12 @@ impl LocalState {
             log.add_evicted(after, bytes);
         }
 
+        // No second clock could contradict a wrong wall clock, so a single replica continues the time of its parent.
+        let mut time = GroupTime::default();
+        if restored.is_new_fork && hard.configuration.replicas.len() == 1 {
+            time.set(restored.compacted_time, now.mono);
+        }
+
         // The state machine is never behind the compacted entries, and what it has applied is committed.
         let last = log.last().index;
         let applied = restored.applied.max(log.compacted().index).min(last);
@@ -115,7 +121,7 @@ impl LocalState {
             metadata: MetadataView::default(),
             restart,
             wall_clocks: WallClocks::new(now, &options),
-            time: GroupTime::default(),
+            time,
             transfers: Transfers::default(),
             failover_backoff: FailoverBackoff::default(),
             hard,

@@ -18,6 +18,7 @@ fulcrum_server::declare_metrics! {
         rebuild_blocked: IntGauge =
             "1 while groups are under-replicated and cannot be rebuilt. The log gives the reason.",
         unbalanced: IntGauge = "1 while relocating replicas would even out the nodes or widen the spread over zones.",
+        splits_wanted: IntGauge = "Groups that should split, for their size, their load or a scale.",
         needs_disks: IntGauge =
             "1 while no relocation can bring a disk below 80 %, or no disk has room for a replica that must be replaced.",
         metadata_used_bytes: IntGauge = "Size of etcd's database, including its history.",
@@ -25,8 +26,8 @@ fulcrum_server::declare_metrics! {
         rebuilds_done_total: IntCounterVec = "Rebuilt replicas that joined the in-sync set.",
         changes_total: IntCounterVec[change] =
             "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for balance), \
-             remove (remove a replica), release (let a node delete the data of a removed replica) or hand_over (move \
-             a primary).",
+             remove (remove a replica), release (let a node delete the data of a removed replica), hand_over (move \
+             a primary) or split (plan a split).",
     }
 }
 
@@ -42,6 +43,7 @@ impl PlacementMetrics {
             &self.draining_nodes,
             &self.rebuild_blocked,
             &self.unbalanced,
+            &self.splits_wanted,
             &self.needs_disks,
             &self.metadata_used_bytes,
             &self.metadata_quota_bytes,
@@ -64,6 +66,7 @@ impl PlacementMetrics {
         self.needs_disks.set(i64::from(!assessment.disk_shortage.is_empty()));
         self.rebuild_blocked.set(i64::from(placement.rebuild_blocked().is_some()));
         self.unbalanced.set(i64::from(placement.is_unbalanced()));
+        self.splits_wanted.set(gauge(placement.splits_wanted()));
         let rebuilt = self.rebuilds_done_total.with_label_values(NO_LABELS);
         rebuilt.inc_by(placement.rebuilt().len() as u64);
     }

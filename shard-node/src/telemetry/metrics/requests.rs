@@ -30,7 +30,6 @@ impl RequestLabels {
             },
             Operation::Write(_) => (NO_LEVEL, "write"),
             Operation::Outcome { .. } => (NO_LEVEL, "outcome"),
-            Operation::Move(operation) => (NO_LEVEL, operation.name()),
             Operation::Transaction(step) => (NO_LEVEL, step.name()),
             Operation::Cut(cut) => (NO_LEVEL, cut.name()),
         };

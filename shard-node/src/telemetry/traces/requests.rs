@@ -312,12 +312,12 @@ fn set_receipt(span: &Span, receipt: &Receipt) {
     span.set_number("fulcrum.rounds", receipt.rounds.into());
 }
 
-/// Whether an operation of a client can cause a log entry. Backup cuts and slot moves belong to no client.
+/// Whether an operation of a client can cause a log entry. Backup cuts belong to no client.
 fn is_client_write(operation: &Operation) -> bool {
     match operation {
         Operation::Write(_) => true,
         Operation::Transaction(step) => !step.is_read(),
-        Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => false,
+        Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) => false,
     }
 }
 
@@ -330,7 +330,6 @@ fn span_name(operation: &Operation) -> &'static str {
         },
         Operation::Write(_) => "write",
         Operation::Outcome { .. } => "outcome",
-        Operation::Move(_) => "move",
         Operation::Cut(_) => "cut",
         Operation::Transaction(step) => step.name(),
     }

@@ -2,9 +2,10 @@
 //!
 //! Each [`Part`] has its own [`site`]. [`phases`] performs the maintenance, [`clients`] sends the checked load, and
 //! [`observations`] has its latencies. [`timeline`] runs the day itself, and [`plot`] draws it. [`ratios`] and
-//! [`floods`] compare work beside a light keyspace with the same work alone.
+//! [`floods`] compare work beside a light keyspace with the same work alone. Latencies count from the [`control`].
 
 mod clients;
+mod control;
 mod floods;
 mod observations;
 mod phases;
@@ -14,20 +15,20 @@ mod site;
 mod timeline;
 mod worker;
 
-use super::sandbox::Sandbox;
-use super::scale::Verdict;
+use super::sandbox::{KeptLogs, Sandbox};
 use super::zones::RoundTrips;
 use super::{ClusterOptions, until_signal};
 use crate::Plan;
-use crate::report::{Bar, Row, table};
+use crate::report::{Bar, Row, Verdict, table};
 use crate::scenario::name_of;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum, value_parser};
+use control::LightLoad;
 use floods::Flood;
 use phases::Phase;
 use site::Site;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use tokio::time::Instant;
 
 const FAR: RoundTrips = RoundTrips::equal(60);
@@ -42,7 +43,7 @@ pub(crate) struct DayOptions {
     parts: Vec<Part>,
     /// Phases of the parts `timeline`, `near` and `far`. Only `timeline` has `backup` and `restart`.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
-    #[arg(default_value = "import,scan,backup,restore,scale,restart,rebuild")]
+    #[arg(default_value = "import,scan,backup,restore,split,restart,rebuild,relocation")]
     phases: Vec<Phase>,
     /// Loads of the part `floods`.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
@@ -53,7 +54,7 @@ pub(crate) struct DayOptions {
     #[arg(long, default_value_t = 1_000, default_value_if("short", "true", "100"))]
     #[arg(value_parser = value_parser!(u64).range(1..=1_000_000))]
     node_mb: u64,
-    /// Size of the keyspace that is imported, restored and scaled, in MB. With --short: 50.
+    /// Size of the keyspace that is imported, restored and split, in MB. With --short: 50.
     #[arg(long, default_value_t = 200, default_value_if("short", "true", "50"))]
     #[arg(value_parser = value_parser!(u64).range(1..=1_000_000))]
     import_mb: u64,
@@ -135,27 +136,12 @@ async fn run_part(
         Part::Far => cluster.round_trips.or(Some(FAR)),
     };
     let site = Site::start(sandbox, cluster, round_trips).await?;
+    let control_sandbox = Sandbox::new()?;
+    let control_site = Site::start(&control_sandbox, cluster, round_trips).await?;
+    let control = LightLoad::create(&control_site, plan.mode).await?;
     match report.part {
-        Part::Timeline => timeline::run(&site, plan, options, report).await,
-        Part::Floods => floods::run(&site, plan, options, report).await,
-        Part::Near | Part::Far => ratios::run(&site, plan, options, report).await,
-    }
-}
-
-/// Copies the logs out of a sandbox when it is dropped, which also happens after a signal.
-struct KeptLogs<'a> {
-    sandbox: &'a Sandbox,
-    to: &'a Path,
-}
-
-impl Drop for KeptLogs<'_> {
-    fn drop(&mut self) {
-        let folders = [self.sandbox.path().to_owned(), self.sandbox.path().join("logs")];
-        let files = folders.iter().flat_map(fs::read_dir).flatten().flatten();
-        for log in files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log")) {
-            if let Err(error) = fs::copy(log.path(), self.to.join(log.file_name())) {
-                eprintln!("cannot keep {}: {error}", log.path().display());
-            }
-        }
+        Part::Timeline => timeline::run(&site, &control, plan, options, report).await,
+        Part::Floods => floods::run(&site, &control, plan, options, report).await,
+        Part::Near | Part::Far => ratios::run(&site, &control, plan, options, report).await,
     }
 }

@@ -38,6 +38,24 @@ impl Processes {
         round_trips: Option<RoundTrips>,
         credentials: Option<Credentials>,
     ) -> Result<Self> {
+        let has_zones = round_trips.is_some() || credentials.is_some();
+        let mut processes = Self::start_store(sandbox, options, round_trips, credentials).await?;
+        for number in 1..=u64::from(count) {
+            let zone = if has_zones { (number - 1) % 3 + 1 } else { number };
+            processes.add_node(sandbox, options, number, zone).await?;
+            processes.restart(Member::Node(number))?;
+        }
+        processes.add_router(sandbox, has_zones.then_some(A)).await?;
+        Ok(processes)
+    }
+
+    /// Starts only etcd. The caller adds the nodes and a router.
+    pub(super) async fn start_store(
+        sandbox: &Sandbox,
+        options: &ClusterOptions,
+        round_trips: Option<RoundTrips>,
+        credentials: Option<Credentials>,
+    ) -> Result<Self> {
         let programs = options.programs()?;
         let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
         for program in [Member::Node(1), Member::Router(1)].map(|member| programs.join(member.program())) {
@@ -45,23 +63,12 @@ impl Processes {
         }
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
         eprintln!("starting Fulcrum in {} ...", sandbox.path().display());
-        let has_zones = round_trips.is_some() || credentials.is_some();
         let cluster = Cluster::new("bench", programs, sandbox.path())?;
         let mut processes = Self { cluster, clients: Vec::new(), zones: round_trips.map(Zones::new), credentials };
 
         processes.add(sandbox, Member::Etcd, Some(STORE_ZONE)).await?.program = etcd.path;
         processes.restart(Member::Etcd)?;
         until_ready("etcd", async || processes.cluster.config(Member::Etcd).ready().map_err(Error::msg)).await?;
-
-        for number in 1..=u64::from(count) {
-            let zone = if has_zones { (number - 1) % 3 + 1 } else { number };
-            let config = processes.add(sandbox, Member::Node(number), Some(zone)).await?;
-            if let Some(mib) = options.memory_mib {
-                config.environment.push(("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB").into()));
-            }
-            processes.restart(Member::Node(number))?;
-        }
-        processes.add_router(sandbox, has_zones.then_some(A)).await?;
         Ok(processes)
     }
 
@@ -73,6 +80,21 @@ impl Processes {
         config.environment.extend(self.credentials.iter().flat_map(Credentials::of_services));
         if let (Some(zones), Some(zone), Member::Etcd | Member::Node(_)) = (&mut self.zones, zone, member) {
             config.proxy = Some(zones.proxies.add(zone, config.listen.parse()?).await?.to_string());
+        }
+        Ok(config)
+    }
+
+    /// Adds a shard-node without starting it.
+    pub(super) async fn add_node(
+        &mut self,
+        sandbox: &Sandbox,
+        options: &ClusterOptions,
+        number: u64,
+        zone: Zone,
+    ) -> Result<&mut ServerConfig> {
+        let config = self.add(sandbox, Member::Node(number), Some(zone)).await?;
+        if let Some(mib) = options.memory_mib {
+            config.environment.push(("FULCRUM__SHARD_NODE__MEMORY", format!("{mib}MiB").into()));
         }
         Ok(config)
     }

@@ -145,3 +145,21 @@ pub(super) async fn until_ready<T>(what: &str, mut probe: impl AsyncFnMut() -> R
         }
     }
 }
+
+/// Copies the logs out of a sandbox when it is dropped, which also happens after a signal.
+pub(super) struct KeptLogs<'a> {
+    pub(super) sandbox: &'a Sandbox,
+    pub(super) to: &'a Path,
+}
+
+impl Drop for KeptLogs<'_> {
+    fn drop(&mut self) {
+        let folders = [self.sandbox.path().to_owned(), self.sandbox.path().join("logs")];
+        let files = folders.iter().flat_map(std::fs::read_dir).flatten().flatten();
+        for log in files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log")) {
+            if let Err(error) = std::fs::copy(log.path(), self.to.join(log.file_name())) {
+                eprintln!("cannot keep {}: {error}", log.path().display());
+            }
+        }
+    }
+}

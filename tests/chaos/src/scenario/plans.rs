@@ -197,3 +197,7 @@ pub(super) fn random(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     let load = parameters.run_time.unwrap_or(ms(14_000));
     schedule::random(rng, load)
 }
+
+pub(super) fn random_with_gaps(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    schedule::with_gaps(rng, parameters.run_time.unwrap_or(ms(40_000)))
+}

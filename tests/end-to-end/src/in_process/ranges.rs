@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const MOST_OPEN: usize = 3;
 const WORKERS: usize = 4;
-/// Pause between two orders of a worker. It leaves CPU time for the move.
+/// Pause between two orders of a worker. It leaves CPU time for the split.
 const PAUSE: Duration = Duration::from_millis(50);
 
 fn open_orders(customer: &str) -> Range {

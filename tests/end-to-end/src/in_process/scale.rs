@@ -1,76 +1,91 @@
-//! A keyspace gets more and fewer groups while clients use it.
+//! The groups of a keyspace split while clients use it.
 
-use crate::in_process::scale_load::{FIXED, NAME, Scene, moved};
+use crate::in_process::scale_load::{FIXED, NAME, Scene};
 use crate::in_process::support::{Transactions, put, writes};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_client::{
-    IdempotencyKey, KeyspaceSpec, Level, Mode, Mutation, Outcome, Range, Row, Session, UnfinishedWrite, WriteOp,
-    WriteOutcome,
+    IdempotencyKey, Level, Mode, Mutation, Outcome, Range, Row, Session, UnfinishedWrite, WriteOp, WriteOutcome,
 };
 use fulcrum_cluster::limits::MAX_TRANSACTION_AGE;
+use fulcrum_cluster::placement::PlacementTimeouts;
+use fulcrum_os::entropy::random_u64;
 use fulcrum_test_support::eventually;
-use fulcrum_types::{
-    ClientId, CommitOutcome, CommitRequest, GroupId, OutcomeRequest, SLOTS, Sequence, TransactionOutcome,
-};
+use fulcrum_types::{ClientId, CommitOutcome, CommitRequest, OutcomeRequest, Sequence, TransactionOutcome};
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-/// Number of keys or requests of one kind. With this many, some of them are in slots that move.
+/// Number of keys or requests of one kind. With this many, some of them go to a child.
 const SEVERAL: u64 = 24;
-
-async fn groups(scene: &Scene) -> Vec<GroupId> {
-    scene.client.admin().show_keyspace(NAME).await.unwrap().groups
-}
 
 async fn rows(scene: &Scene) -> Vec<Row> {
     let scan = scene.client.keyspace(NAME).scan(Range::all());
     scan.rows().try_collect().await.unwrap()
 }
 
-async fn scale_up_and_down_under_load(mode: Mode) {
+async fn scale_under_load(mode: Mode) {
     let scene = Scene::new(3, mode, 2).await;
-    let (two, old) = (scene.slots().await, groups(&scene).await);
+    let two = scene.slots().await;
     let load = scene.load().await;
 
+    // The second scale splits several groups at once, and also children.
     scene.scale(3).await;
-    let three = scene.slots().await;
-    let grown = moved(&two, &three);
-    assert!(grown.iter().all(|(_, to)| !old.contains(to)), "{grown:?}");
-    let share = usize::from(SLOTS) / 3;
-    assert!(grown.len().abs_diff(share) < share / 4, "{} slots moved", grown.len());
-
-    scene.scale(2).await;
-    let shrunk = moved(&three, &scene.slots().await);
-    let emptied = shrunk[0].0;
-    assert!(shrunk.iter().all(|(from, _)| *from == emptied), "{shrunk:?}");
-    assert!(scene.slots().await.set_of(emptied).is_empty());
+    scene.scale(8).await;
+    for slots in scene.slots().await.sets().values() {
+        let first = two.sets().values().find(|first| slots.is_subset(first)).expect("slots of two groups have merged");
+        assert!(slots.len().abs_diff(first.len() / 4) <= 1, "{} of {} slots", slots.len(), first.len());
+    }
     load.finish().await;
     scene.check_rows().await;
 }
 
 #[tokio::test]
 async fn a_sync_keyspace_scales_without_errors() {
-    scale_up_and_down_under_load(Mode::Sync).await;
+    scale_under_load(Mode::Sync).await;
 }
 
 #[tokio::test]
 async fn an_async_keyspace_scales_without_errors() {
-    scale_up_and_down_under_load(Mode::Async).await;
+    scale_under_load(Mode::Async).await;
 }
 
 #[tokio::test]
 async fn a_raft_keyspace_scales_without_errors() {
-    scale_up_and_down_under_load(Mode::Raft).await;
+    scale_under_load(Mode::Raft).await;
 }
 
 #[tokio::test]
 async fn a_paxos_keyspace_scales_without_errors() {
-    scale_up_and_down_under_load(Mode::Paxos).await;
+    scale_under_load(Mode::Paxos).await;
+}
+
+#[tokio::test]
+async fn a_leaderless_keyspace_scales_without_errors() {
+    scale_under_load(Mode::Leaderless).await;
+}
+
+#[tokio::test]
+async fn groups_split_for_their_size_without_a_command() {
+    let scene = Scene::new(3, Mode::Sync, 1).await;
+    let load = scene.load().await;
+    let eager = PlacementTimeouts {
+        split_min_bytes: 1 << 20,
+        rebalance_after: Duration::from_secs(2),
+        ..PlacementTimeouts::default()
+    };
+    scene.cluster.store().set_placement_settings(&eager).await.unwrap();
+    for number in 0..96 {
+        let value = Vec::from_iter((0..4096).flat_map(|_| random_u64().to_le_bytes()));
+        scene.orders.put(format!("large/{number}"), value).await.unwrap();
+    }
+
+    eventually!("a half has split again", scene.slots().await.sets().len() > 2);
+    load.finish().await;
+    scene.check_rows().await;
 }
 
 /// Sends writes with fixed idempotency keys. The client library would choose a new key for each call.
@@ -127,15 +142,14 @@ impl RepeatedWrites {
 }
 
 #[tokio::test]
-async fn retried_writes_get_their_first_outcome_from_the_new_owner() {
+async fn retried_writes_get_their_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let repeated = RepeatedWrites::new(&scene).await;
     let (singles, batch) = (repeated.puts().await, repeated.batch().await);
     let before = rows(&scene).await;
     assert_eq!(before.len(), scene.fixed.len() + 2 * SEVERAL as usize);
 
-    // The first scale splits the parts of the batch. The second one joins parts from different groups.
-    for groups in [3, 1] {
+    for groups in [3, 6] {
         scene.scale(groups).await;
         for (sequence, outcome) in (1..).zip(&singles) {
             let key = format!("single/{sequence}").into();
@@ -150,7 +164,7 @@ async fn retried_writes_get_their_first_outcome_from_the_new_owner() {
 }
 
 #[tokio::test]
-async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
+async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let transactions = Transactions::at(scene.cluster.router_address());
     let began = Instant::now();
@@ -165,7 +179,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
     }
     let before = rows(&scene).await;
 
-    for groups in [3, 1] {
+    for groups in [3, 6] {
         scene.scale(groups).await;
         for commit in &commits {
             let by_id = OutcomeRequest { id: commit.id, ..OutcomeRequest::default() };
@@ -180,8 +194,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
                 let CommitOutcome::Committed { versions, .. } = again else { panic!("{again:?}") };
                 let version = |key: &Bytes| before.iter().find(|row| row.key == key).unwrap().value.version;
                 let first: Vec<_> = commit.writes.iter().map(|write| version(&write.what.key)).collect();
-                // A repeated commit in several groups may lack the versions.
-                assert!(versions == first || versions.is_empty() && first.len() > 1, "{versions:?}, {first:?}");
+                assert_eq!(versions, first);
             }
         }
     }
@@ -189,7 +202,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_new_owner() {
 }
 
 #[tokio::test]
-async fn scans_resume_and_values_expire_after_a_move() {
+async fn scans_resume_and_values_expire_after_a_split() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let brief = Mutation::Put { value: Bytes::from_static(b"value"), ttl: Some(Duration::from_secs(3)) };
     let puts = (0..SEVERAL).map(|number| WriteOp::new(format!("brief/{number}"), brief.clone()));
@@ -202,40 +215,40 @@ async fn scans_resume_and_values_expire_after_a_move() {
     scene.scale(3).await;
     let rest: Vec<_> = scan.after(first.resume.unwrap()).rows().try_collect().await.unwrap();
     assert!([first.rows, rest].concat() == scene.fixed);
-    // Without writes, a group removes a value only if the move has also transferred its expiry.
+    // Without writes, a group removes a value only if it has inherited its expiry.
     scene.until_key_count(scene.fixed.len()).await;
 }
 
 #[tokio::test]
-async fn an_emptied_group_is_removed_and_its_sessions_continue() {
+async fn a_session_from_before_several_splits_reads_its_writes() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
-    let (admin, session) = (scene.client.admin(), Session::new());
-    let spec = KeyspaceSpec {
-        groups: Some(4),
-        idempotency_retention: Some(Duration::from_secs(1)),
-        ..KeyspaceSpec::default()
-    };
-    let last = admin.create_keyspace("brief", spec).await.unwrap().groups[3];
-    let keys = || (0..64).map(|number| format!("key/{number}"));
-    // Transactions need no idempotency key, which could expire on a slow machine.
-    let write_all = async |value| {
-        let commit = scene.client.commit().in_session(&session);
-        let commit = keys().fold(commit, |commit, key| commit.put("brief", key, value));
+    let session = Session::new();
+    let keys = || (0..SEVERAL).map(|number| format!("key/{number}"));
+    let orders = scene.client.keyspace(NAME).in_session(&session).at(Level::Session);
+    for (value, groups) in [("first", 4), ("second", 6)] {
+        let commit =
+            keys().fold(scene.client.commit().in_session(&session), |commit, key| commit.put(NAME, key, value));
         assert!(commit.send().await.unwrap().committed());
-    };
-    write_all("before").await;
-    assert!(session.token().groups.contains_key(&last));
-
-    admin.scale_keyspace("brief", 3).await.unwrap();
-    eventually!("the group is removed", {
-        let groups = admin.status(Some("brief")).await.unwrap().groups;
-        groups.iter().all(|group| group.id != last.0)
-    });
-    let shown = admin.show_keyspace("brief").await.unwrap();
-    assert_eq!((shown.options.groups, shown.groups.len(), shown.retired.len()), (3, 3, 0));
-    let brief = scene.client.keyspace("brief").in_session(&session).at(Level::Session);
-    for item in brief.batch_get(keys()).await.unwrap().items {
-        assert_eq!(item.unwrap().unwrap().value, "before");
+        scene.scale(groups).await;
+        for item in orders.batch_get(keys()).await.unwrap().items {
+            assert_eq!(item.unwrap().unwrap().value, value);
+        }
     }
-    write_all("after").await;
+}
+
+#[tokio::test]
+async fn commits_of_increments_succeed_once_during_splits() {
+    let scene = Scene::new(3, Mode::Sync, 2).await;
+    let keys = || (0..8).map(|number| format!("counter/{number}"));
+    scene.begin_scale(8).await;
+    let mut commits = 0;
+    eventually!("the scale has ended", {
+        let commit = keys().fold(scene.client.commit(), |commit, key| commit.increment(NAME, key, 1));
+        assert!(commit.send().await.unwrap().committed());
+        commits += 1;
+        scene.slots().await.sets().len() == 8
+    });
+    for item in scene.client.keyspace(NAME).batch_get(keys()).await.unwrap().items {
+        assert_eq!(item.unwrap().unwrap().value, commits.to_string());
+    }
 }

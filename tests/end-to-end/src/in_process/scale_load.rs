@@ -1,4 +1,4 @@
-//! Test support for scaling: a cluster with one keyspace, and a load that checks every response.
+//! Test support for splits: a cluster with one keyspace, and a load that checks every response.
 
 use crate::in_process::support::start;
 use bytes::Bytes;
@@ -8,16 +8,15 @@ use fulcrum_lab::local_cluster::LocalCluster;
 use fulcrum_lab::recorded::LoadContext;
 use fulcrum_lab::recorded::bank::{Account, Bank, Statement, TransactionLimits};
 use fulcrum_lab::recorded::ledger::{Ledger, WriteKind};
-use fulcrum_metadata::ClusterEvent;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_test_support::eventually;
-use fulcrum_types::{GroupId, NodeId, SLOTS, Slot, SlotMove};
+use fulcrum_types::{GroupId, NodeId, SlotSet};
+use futures::TryStreamExt;
 use futures::future::try_join_all;
-use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// Name of the keyspace.
 pub const NAME: &str = "orders";
@@ -31,14 +30,8 @@ pub const ACCOUNT: &str = "account/";
 const FIXED_ROWS: usize = 300;
 const KEYS_PER_WRITER: usize = 24;
 const ACCOUNTS: usize = 16;
-/// Pause between two rounds of a task. It leaves CPU time for the move.
+/// Pause between two rounds of a task. It leaves CPU time for the splits.
 const PAUSE: Duration = Duration::from_millis(60);
-
-/// Returns the old and the new owner of each slot whose owner differs.
-pub fn moved(before: &SlotTable, after: &SlotTable) -> Vec<(GroupId, GroupId)> {
-    let owners = (0..SLOTS).map(|slot| (before.group_of(Slot(slot)), after.group_of(Slot(slot))));
-    owners.filter(|(old, new)| old != new).collect()
-}
 
 /// A cluster with the keyspace [`NAME`], which contains the fixed rows.
 pub struct Scene {
@@ -46,9 +39,17 @@ pub struct Scene {
     pub client: Client,
     /// The keyspace, with a session that has seen the fixed rows.
     pub orders: Keyspace,
-    /// The fixed rows. Every second one expires in an hour.
+    /// The fixed rows. In the ordered modes, every second one expires in an hour.
     pub fixed: Vec<Row>,
     mode: Mode,
+}
+
+/// A split that has sealed its slots and cannot end.
+pub struct HeldSeal {
+    pub parent: GroupId,
+    pub slots: SlotSet,
+    /// The number of groups after the split.
+    pub target: u32,
 }
 
 impl Scene {
@@ -66,7 +67,7 @@ impl Scene {
         client.admin().create_keyspace(NAME, spec).await.unwrap();
         let orders = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
         let puts = (0..FIXED_ROWS).map(|number| {
-            let ttl = number.is_multiple_of(2).then_some(Duration::from_secs(3600));
+            let ttl = (mode.is_ordered() && number.is_multiple_of(2)).then_some(Duration::from_secs(3600));
             let value = number.to_string().into();
             WriteOp::new(format!("{FIXED}{number}"), Mutation::Put { value, ttl })
         });
@@ -109,33 +110,39 @@ impl Scene {
         self.scaled(groups).await;
     }
 
-    /// Starts a scale. Calls `act` as soon as the map shows a decided batch, and returns the move of that batch.
-    pub async fn scale_and_interrupt(&self, groups: u32, act: impl FnOnce()) -> SlotMove {
-        let mut events = self.cluster.store().watch();
-        let decided = async {
-            loop {
-                let ClusterEvent::Map(map) = events.next().await.unwrap() else {
-                    continue;
-                };
-                let current = &map.keyspace_by_name(NAME).unwrap().scaling.current;
-                if let Some(current) = current.as_ref().filter(|current| current.decided.is_some()) {
-                    act();
-                    return current.clone();
-                }
-            }
-        };
-        let (decided, ()) = tokio::join!(timeout(LIMIT, decided), self.begin_scale(groups));
-        decided.expect("no batch was decided")
+    /// Starts a split, and partitions all nodes from the metadata store between its seal and its decision.
+    pub async fn hold_seal(&self) -> HeldSeal {
+        self.in_sync().await;
+        let faults = || self.cluster.nodes().filter_map(|node| self.cluster.node_faults(node));
+        faults().for_each(|faults| faults.partition_before_split());
+        let target = self.slots().await.sets().len() as u32 + 1;
+        self.begin_scale(target).await;
+        eventually!("a node tries to decide the split", faults().any(|faults| faults.is_partitioned()));
+        self.partition_metadata(true);
+
+        let map = self.map().await;
+        let (parent, plan) = map.split_plans().next().expect("another replica has aborted the split");
+        HeldSeal { parent, slots: plan.slots, target }
     }
 
-    /// Waits until no move runs and exactly `groups` groups own slots. Then waits until the router has that map.
+    /// Lets the split end, and waits until it or its repetition is decided.
+    pub async fn release_seal(&self, held: &HeldSeal) {
+        self.partition_metadata(false);
+        self.scaled(held.target).await;
+    }
+
+    pub fn partition_metadata(&self, is_partitioned: bool) {
+        for faults in self.cluster.nodes().filter_map(|node| self.cluster.node_faults(node)) {
+            faults.partition_metadata(is_partitioned);
+        }
+    }
+
+    /// Waits until the keyspace has exactly `groups` groups and no planned split, and the router has that map.
     pub async fn scaled(&self, groups: u32) {
         let version = eventually!("the scale is complete", {
             let map = self.map().await;
             let keyspace = map.keyspace_by_name(NAME).unwrap();
-            let owners = map.groups_of(keyspace.id);
-            let owners = owners.filter(|group| !keyspace.slots.set_of(*group).is_empty());
-            (keyspace.scaling.current.is_none() && owners.count() == groups as usize).then(|| map.version())
+            (keyspace.scaling.plans.is_empty() && keyspace.slots.sets().len() == groups as usize).then(|| map.version())
         });
         eventually!("the router has the map", {
             let status = self.client.admin().status(Some(NAME)).await.unwrap();
@@ -143,7 +150,7 @@ impl Scene {
         });
     }
 
-    /// Checks that the fixed rows are unchanged, and that the groups have deleted the keys that they do not own.
+    /// Checks that the fixed rows are unchanged, and that the groups count only the keys that they own.
     pub async fn check_rows(&self) {
         assert!(scan_fixed(&self.orders).await == self.fixed, "fixed rows have changed");
         let scan = self.client.keyspace(NAME).scan(Range::all());
@@ -163,16 +170,16 @@ impl Scene {
     /// Starts writers of all kinds, a scanner and, if the mode allows transactions, transfers.
     pub async fn load(&self) -> Load {
         let context = Arc::new(LoadContext::new(random_u64()));
-        let writers = [
-            ("single", &self.client, Style::Single),
-            ("batch", &self.client, Style::Batch),
-            ("pipeline", &self.client, Style::Pipeline),
-        ];
-        let writers = writers.map(|(name, client, style)| write(client.clone(), name, style, context.clone()));
-        let mut tasks: Vec<_> = writers.into_iter().map(tokio::spawn).collect();
+        let mut tasks = Vec::new();
+        for (name, style) in [("single", Style::Single), ("batch", Style::Batch), ("pipeline", Style::Pipeline)] {
+            tasks.push(match self.mode {
+                Mode::Leaderless => tokio::spawn(overwrite(self.client.clone(), name, context.clone())),
+                _ => tokio::spawn(write(self.client.clone(), name, style, context.clone())),
+            });
+        }
         tasks.push(tokio::spawn(scan(self.orders.clone(), self.fixed.clone(), context.clone())));
         let mut total_balance = 0;
-        if self.mode != Mode::Async {
+        if !matches!(self.mode, Mode::Async | Mode::Leaderless) {
             let id = self.map().await.keyspace_by_name(NAME).unwrap().id;
             let account = |number| Account { keyspace: NAME.into(), id, key: format!("{ACCOUNT}{number}").into() };
             let accounts = (0..ACCOUNTS).map(account).collect();
@@ -257,6 +264,21 @@ async fn write(client: Client, name: &str, style: Style, context: Arc<LoadContex
     assert!(ledger.checks().reads.holds(), "{name}: {:#?}", ledger.checks().reads);
 }
 
+/// Overwrites its own keys in a `leaderless` keyspace. A write that is applied twice, or a context that a child does
+/// not understand, leaves a sibling.
+async fn overwrite(client: Client, name: &str, context: Arc<LoadContext>) {
+    const KEYS: usize = 8;
+    let keyspace = client.keyspace(NAME).in_session(&Session::new()).at(Level::Session);
+    for round in rounds(context) {
+        let key = format!("{name}/{}", round % KEYS);
+        let siblings = keyspace.get(&key).siblings().await.unwrap().values;
+        let values: Vec<_> = siblings.into_iter().map(|sibling| sibling.value).collect();
+        assert_eq!(values, Vec::from_iter(round.checked_sub(KEYS).map(|last| last.to_string())), "{key}");
+        keyspace.put(&key, round.to_string()).await.unwrap();
+        sleep(PAUSE).await;
+    }
+}
+
 fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a> {
     let write = match op.mutation.value() {
         Some(value) => keyspace.put(&op.key, value),
@@ -265,8 +287,13 @@ fn request<'a>(keyspace: &'a Keyspace, op: &WriteOp) -> fulcrum_client::Write<'a
     write.only_if(op.condition.clone())
 }
 
+/// Omits the causal contexts, which contain the changing clock of a `leaderless` replica.
 pub async fn scan_fixed(keyspace: &Keyspace) -> Vec<Row> {
-    keyspace.scan(Range::prefix(FIXED)).rows().try_collect().await.unwrap()
+    let without_context = |mut row: Row| {
+        row.context.clear();
+        row
+    };
+    keyspace.scan(Range::prefix(FIXED)).rows().map_ok(without_context).try_collect().await.unwrap()
 }
 
 /// Every scan must return each fixed row once, with its original version and expiry.

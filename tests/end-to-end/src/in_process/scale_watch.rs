@@ -1,4 +1,4 @@
-//! Watches continue while slots move. The tests compare the reported versions of each key with the acknowledged ones.
+//! Watches continue while groups split. The tests compare the reported versions of each key with the acknowledged ones.
 
 use crate::in_process::scale_load::{LIMIT, NAME, Scene};
 use bytes::Bytes;
@@ -6,7 +6,6 @@ use fulcrum_client::{
     ChangeKind, Client, Config, GroupId, Keyspace, Mode, Mutation, Version, Watch, WatchEvent, WatchEvents, WatchToken,
     WriteOp, WriteOutcome,
 };
-use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,8 +85,6 @@ struct Observer {
     /// Number of keys whose last write was reported.
     complete: usize,
     groups: BTreeSet<GroupId>,
-    /// Whether the initial load had reached different keys in the slots of one group.
-    was_uneven: bool,
     /// Whether the watch has said that the current values are complete.
     is_loaded: bool,
 }
@@ -101,7 +98,6 @@ impl Observer {
             rows: 0,
             complete: 0,
             groups: BTreeSet::new(),
-            was_uneven: false,
             is_loaded: false,
         }
     }
@@ -109,6 +105,18 @@ impl Observer {
     async fn started(watch: Watch) -> Self {
         let mut observer = Self::new(watch);
         assert!(observer.step().await, "the first event must report progress");
+        observer
+    }
+
+    /// Opens a watch while a split has sealed slots. The watch waits for the end of that seal.
+    async fn opened_during_seal(scene: &Scene, watch: Watch) -> Self {
+        let held = scene.hold_seal().await;
+        let release = async {
+            sleep(Duration::from_millis(300)).await;
+            scene.release_seal(&held).await;
+        };
+        let mut observer = Self::new(watch);
+        tokio::join!(observer.step(), release);
         observer
     }
 
@@ -126,10 +134,7 @@ impl Observer {
         let event = timeout(LIMIT, self.events.try_next()).await.unwrap().unwrap().unwrap();
         self.groups.extend(event.group());
         let (key, value) = match event {
-            WatchEvent::Progress(progress) => {
-                self.was_uneven |= progress.position.loading.len() > 1;
-                return true;
-            }
+            WatchEvent::Progress(_) => return true,
             WatchEvent::CurrentComplete => {
                 assert!(!std::mem::replace(&mut self.is_loaded, true), "the current values were complete before");
                 return false;
@@ -181,12 +186,12 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let mut live = Observer::started(watch.clone()).await;
     let mut resuming = Observer::started(watch.clone().prefix(PREFIX)).await;
     let mut singles = join_all(keys[..24].iter().map(|key| Observer::started(watch.clone().key(key.clone())))).await;
-    let (old, old_singles): (_, Vec<_>) = (live.token(), singles.iter().map(Observer::token).collect());
+    let old = live.token();
 
     let scale = async {
         writer.during(scene.scale(3)).await;
         writer.write_all("between").await;
-        writer.during(scene.scale(2)).await;
+        writer.during(scene.scale(8)).await;
         writer.write_all(LAST).await;
     };
     // Only some of the watches of one key run during the scales. The others stay at their first token.
@@ -195,7 +200,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     tokio::join!(scale, live.read_all(64, usize::MAX), resuming.read_all(64, 97), read_singles);
     assert_eq!(live.reported, writer.written);
     assert_eq!(resuming.reported, writer.written);
-    assert_eq!((live.groups.len(), live.token().groups.len()), (3, 2));
+    assert_eq!((live.groups.len(), live.token().groups.len()), (8, 8));
 
     join_all(singles.iter_mut().map(|single| single.read_all(1, usize::MAX))).await;
     for (key, single) in keys.iter().zip(&singles) {
@@ -209,24 +214,12 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     late.read_all(64, usize::MAX).await;
     assert_eq!(late.reported, writer.written);
 
-    // After the removal of the emptied group, only the tokens that need it fail.
-    let retired = scene.client.admin().show_keyspace(NAME).await.unwrap().retired[0];
-    assert!(scene.cluster.store().remove_retired(retired).await.unwrap());
-    let moved = singles.iter().position(|single| single.groups.contains(&retired)).unwrap();
-    let single = watch.clone().key(keys[moved].clone());
-    for outdated in [watch.from(old), single.from(old_singles[moved].clone())] {
-        let error = eventually!("the router has seen the removal", {
-            let mut events = outdated.clone().events();
-            loop {
-                match events.try_next().await {
-                    Ok(Some(event)) if event.group() == Some(retired) => return None,
-                    Ok(_) => {}
-                    Err(error) => return Some(error),
-                }
-            }
-        });
-        assert_eq!(error.code(), "COMPACTED");
-    }
+    // The old token of all keys also resumes a watch of one key that has changed its group.
+    let key = &keys[singles.iter().position(|single| single.groups.len() > 1).unwrap()];
+    let mut narrowed = Observer::new(watch.key(key.clone()).from(old));
+    narrowed.read_all(1, usize::MAX).await;
+    assert_eq!((&narrowed.reported[key], narrowed.token().groups.len()), (&writer.written[key], 1));
+
     live.resume();
     writer.write_all(LAST).await;
     live.read_all(128, usize::MAX).await;
@@ -234,17 +227,62 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
 }
 
 #[tokio::test]
-async fn watches_of_a_sync_keyspace_follow_slots_away_and_back() {
+async fn watches_of_a_sync_keyspace_follow_children_and_their_children() {
     watches_report_every_version_once_and_in_order(Mode::Sync).await;
 }
 
 #[tokio::test]
-async fn watches_of_an_async_keyspace_follow_slots_away_and_back() {
+async fn watches_of_an_async_keyspace_follow_children_and_their_children() {
     watches_report_every_version_once_and_in_order(Mode::Async).await;
 }
 
 #[tokio::test]
-async fn an_initial_load_continues_while_slots_move() {
+async fn watches_of_a_raft_keyspace_follow_children_and_their_children() {
+    watches_report_every_version_once_and_in_order(Mode::Raft).await;
+}
+
+#[tokio::test]
+async fn a_watch_that_begins_during_a_seal_reports_exactly_the_later_changes() {
+    let scene = Scene::new(3, Mode::Paxos, 1).await;
+    let mut writer = Writer::new(&scene, 64);
+    writer.write_all("before").await;
+    writer.written.clear();
+
+    let mut observer = Observer::opened_during_seal(&scene, scene.client.keyspace(NAME).watch()).await;
+    writer.write_all(LAST).await;
+    observer.read_all(64, usize::MAX).await;
+    assert_eq!(observer.reported, writer.written);
+}
+
+#[tokio::test]
+async fn a_watch_reports_each_expiry_once_if_values_expire_throughout_a_split() {
+    const KEYS: u64 = 400;
+    let scene = Scene::new(3, Mode::Sync, 1).await;
+    let put = |number| {
+        let ttl = Some(Duration::from_millis(1_000 + 15 * number));
+        WriteOp::new(format!("{PREFIX}{number}"), Mutation::Put { value: "brief".into(), ttl })
+    };
+    let mut events = Observer::started(scene.client.keyspace(NAME).watch().prefix(PREFIX)).await.events;
+    scene.orders.batch_write(Vec::from_iter((0..KEYS).map(put))).await.unwrap();
+    let held = scene.hold_seal().await;
+    sleep(Duration::from_millis(1_500)).await;
+    scene.release_seal(&held).await;
+
+    let mut expired = BTreeSet::new();
+    let read = async {
+        while expired.len() < KEYS as usize {
+            if let WatchEvent::Change { change, .. } = events.try_next().await.unwrap().unwrap()
+                && matches!(change.kind, ChangeKind::Expire { .. })
+            {
+                assert!(expired.insert(change.key.clone()), "{change:?} is a repetition");
+            }
+        }
+    };
+    timeout(LIMIT, read).await.expect("expiries are missing");
+}
+
+#[tokio::test]
+async fn an_initial_load_continues_across_splits() {
     // A page has 512 rows, so each of the two groups needs three pages.
     const KEYS: usize = 2_560;
     let scene = Scene::new(3, Mode::Sync, 2).await;
@@ -256,16 +294,7 @@ async fn an_initial_load_continues_while_slots_move() {
     writer.during(scene.scale(3)).await;
     slow.load_one_page().await;
 
-    // The second watch starts while batches are being switched.
-    let mut fresh = Observer::new(watch);
-    let shrink = async {
-        scene.scale_and_interrupt(1, || ()).await;
-        fresh.load_one_page().await;
-        scene.scaled(1).await;
-    };
-    writer.during(shrink).await;
-    slow.load_one_page().await;
-    assert!(slow.was_uneven, "the slots of one group must have had different progress");
+    let mut fresh = writer.during(Observer::opened_during_seal(&scene, watch)).await;
 
     let read = async {
         while slow.rows < KEYS {

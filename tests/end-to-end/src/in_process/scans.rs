@@ -7,8 +7,8 @@ use fulcrum_client::{
     Client, DeleteProgress, Keyspace, KeyspaceSpec, Mode, Mutation, Range, Row, Scan, Session, WatchEvent, WatchEvents,
     WriteOp,
 };
+use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
-use fulcrum_types::SlotSet;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use std::pin::pin;
@@ -112,7 +112,7 @@ async fn every_mode_scans_in_reverse_counts_and_deletes_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_slot_move() {
+async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
     let mut scene = Scene::new(3, Mode::Sync, 1).await;
     let keyspace = scene.client.keyspace(NAME);
     fill(&keyspace, &numbered(4_000)).await;
@@ -130,7 +130,7 @@ async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_slot_move()
     assert_eq!((done.deleted, done.skipped), (4_000, 0));
     assert_eq!(keyspace.scan(Range::prefix("k/")).count().await.unwrap(), 0);
 
-    // The delete runs again and again, from before the first slot moves until after the last one.
+    // The delete runs again and again, from before the split until after it.
     scene.cluster.restart_node(primary).await.unwrap();
     scene.cluster.network().heal();
     let is_scaled = AtomicBool::new(false);
@@ -165,7 +165,7 @@ async fn a_range_within_one_partition_key_follows_its_slot_and_needs_no_other_gr
     let map = eventually!("the scale has ended", {
         let map = cluster.store().load_map().await.unwrap();
         let keyspace = map.keyspace_by_name("shop").unwrap();
-        let has_ended = keyspace.scaling.current.is_none() && keyspace.slots.set_of(old) != SlotSet::ALL;
+        let has_ended = keyspace.options.groups == 2;
         has_ended.then_some(map)
     });
     let owner = |prefix: &String| map.keyspace_by_name("shop").unwrap().group_of(prefix.as_bytes());
@@ -174,8 +174,20 @@ async fn a_range_within_one_partition_key_follows_its_slot_and_needs_no_other_gr
     shop.put(format!("{prefix}2"), "value").await.unwrap();
     assert!(matches!(next(events).await, WatchEvent::Change { group, .. } if group == new));
 
-    let [dead, alive] = [old, new].map(|group| map.groups()[&group].replicas[0]);
-    assert!(dead != alive && cluster.crash_node(dead).await);
+    let soon = Duration::from_millis(200);
+    let eager = PlacementTimeouts {
+        rebalance_after: soon,
+        rebalance_interval: soon,
+        failover_cooldown: Duration::ZERO,
+        ..PlacementTimeouts::default()
+    };
+    cluster.store().set_placement_settings(&eager).await.unwrap();
+    let dead = eventually!("balancing has separated the halves", {
+        let map = cluster.store().load_map().await.unwrap();
+        let (&[dead], &[alive]) = (map.replicas(old), map.replicas(new)) else { return None };
+        (dead != alive).then_some(dead)
+    });
+    assert!(cluster.crash_node(dead).await);
     assert!(shop.scan(Range::prefix("order/")).within(Duration::from_millis(200)).count().await.is_err());
     let page = pin!(shop.scan(Range::prefix(prefix)).reverse().pages()).try_next().await.unwrap().unwrap();
     assert!(page.keys == 2 && page.rows[0].key.ends_with(b"2") && page.receipts[0].group == new);

@@ -1,11 +1,14 @@
-//! Ten workers share one lock during a scale, a killed router, a pause beyond the time to live, and a failover.
+//! Ten workers share one lock during a split, a killed router, a pause beyond the time to live, and a failover.
 //!
 //! Each holder reads a counter, and writes the next number in a transaction whose only check is the fence. If such a
 //! transaction committed after the next holder had acquired the lock, two holders would commit the same number.
 
 use crate::processes::support::{ROUTER, TIMEOUT, World, announced, probe};
 use fulcrum_client::{Client, Config, Error, Lease, Lock};
+use fulcrum_cluster::ring::split_slots;
+use fulcrum_cluster::{KeyspaceOptions, slot_of};
 use fulcrum_test_support::wait::{self, until};
+use fulcrum_types::{Mode, SlotSet};
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -106,13 +109,14 @@ fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_l
     let routers = [world.router_address.clone(), announced(&other, "address")];
     let metrics = [world.metrics(ROUTER).to_owned(), announced(&other, "metrics")];
     until(TIMEOUT, || world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)).unwrap();
-    for (name, mode, groups) in [("data", "raft", "1"), ("locks", "sync", "2")] {
-        world.ok(&["keyspace", "create", name, "--mode", mode, "--groups", groups]);
+    for (name, mode) in [("data", "raft"), ("locks", "sync")] {
+        world.ok(&["keyspace", "create", name, "--mode", mode, "--groups", "1"]);
     }
-    // The scale to one group empties the group with the higher id.
-    let first = owner(&world, "job").0;
-    let second = (0..).map(|n| format!("job{n}")).find(|key| owner(&world, key).0 != first).unwrap();
-    let key = if owner(&world, &second).0 > first { second } else { "job".to_owned() };
+    // The lock is in the half that goes to the child.
+    let of_child = split_slots(&SlotSet::ALL);
+    let partitioning = KeyspaceOptions::of(Mode::Sync, 3).partitioning();
+    let mut keys = (0..).map(|n| format!("job{n}"));
+    let key = keys.find(|key| of_child.contains(slot_of(key.as_bytes(), partitioning))).unwrap();
     let shared = Shared::default();
     std::thread::scope(|scope| {
         let _stop = Stop(&shared);
@@ -127,8 +131,8 @@ fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_l
         assert!(attempts <= acquisitions + acquisitions / 10, "{attempts} attempts for {acquisitions} acquisitions");
 
         let (old_group, _) = owner(&world, &key);
-        world.ok(&["keyspace", "scale", "locks", "--groups", "1"]);
-        assert_ne!(owner(&world, &key).0, old_group, "the slot of the lock has moved");
+        world.ok(&["keyspace", "scale", "locks", "--groups", "2"]);
+        assert_ne!(owner(&world, &key).0, old_group, "the child owns the lock");
         shared.await_commits(WORKERS, "the scale");
 
         other.kill();

@@ -40,7 +40,7 @@ async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
 
     cluster.restart_node(1, NEXT).await;
     cluster.assert_blocked("n2 runs release").await;
-    cluster.move_slots(2).await;
+    cluster.begin_scale(2).await;
     cluster.restart_node(2, NEXT).await;
     cluster.restart_node(3, NEXT).await;
     cluster.assert_blocked(&format!("router {} runs release", cluster.world.router_address)).await;
@@ -119,12 +119,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a scale of the bank, unless the last one is still running. On a busy machine, it outlasts the test.
-    async fn move_slots(&self, groups: u32) {
-        let admin = self.client.admin();
-        if admin.show_keyspace(load::BANK).await.unwrap().scaling.is_none() {
-            admin.scale_keyspace(load::BANK, groups).await.unwrap();
-        }
+    async fn begin_scale(&self, groups: u32) {
+        self.client.admin().scale_keyspace(load::BANK, groups).await.unwrap();
     }
 
     /// Retries, because a node can be ready before it has registered, and its lease can outlast it.
@@ -144,11 +140,11 @@ impl Cluster {
         if output.status.success() { Ok(serde_json::from_slice(&output.stdout).unwrap()) } else { Err(text) }
     }
 
-    /// Finalizes while slots move, and waits until all groups and nodes use the next version.
+    /// Finalizes while a group splits, and waits until all groups and nodes use the next version.
     async fn finalize(&self) {
         let logs = self.world.logs();
         assert!(!ADDITIONS.iter().any(|addition| logs.contains(addition)), "{logs}");
-        self.move_slots(3).await;
+        self.begin_scale(3).await;
         let next = NEWEST.0 + 1;
         for previous in [NEWEST.0, next] {
             // The first attempts can fail, until the lease of the paused coordinator ends and n3 has registered.

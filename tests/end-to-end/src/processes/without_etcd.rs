@@ -46,7 +46,7 @@ fn taking_rights_away_needs_a_majority(tokens: &mut Tokens, root: &Path, app: &P
     assert_eq!(tokens.refused(Some(root), &["--deadline", "20s", "token", "revoke", "app"]), "INVALID");
 }
 
-/// The node is the first replica of a leaderless source, so it drives a move.
+/// The node is the first replica of a leaderless group, so it leads its split.
 async fn a_node_without_a_connection_takes_part_in_a_scale(tokens: &mut Tokens, root: &Path) {
     let first = tokens.ok(root, &["status", "leaderless"])["groups"][0]["replicas"][0]["node"].as_u64();
     let node = usize::try_from(first.unwrap()).unwrap();

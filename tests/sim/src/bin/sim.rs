@@ -19,7 +19,7 @@ struct Arguments {
     /// The kind of run [default: default]
     #[arg(long, value_enum)]
     kind: Option<Kind>,
-    /// Run every kind. Applications get twice as many seeds, and moves ten times as many
+    /// Run every kind. Applications get twice as many seeds, and splits five times as many
     #[arg(long, conflicts_with_all = ["kind", "mode", "seed"])]
     all_kinds: bool,
     /// Run the seeds that found bugs before, with their recorded features. --kind and --seed select among them

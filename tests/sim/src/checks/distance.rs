@@ -22,6 +22,7 @@ impl World {
         let is_violation = match observation {
             Observation::TookOver { group, .. } => self.took_over.insert(*group, self.now).is_some(),
             Observation::Evicted { .. } | Observation::TransactionResolved { on_its_own: true, .. } => true,
+            Observation::SplitAbandoned { .. } => true,
             _ => false,
         };
         if is_violation {
@@ -36,10 +37,10 @@ impl World {
         }
     }
 
-    /// Only conflicts and slot moves may abort a transaction. A conflict can leave a group without a vote, too.
+    /// Only conflicts and splits may abort a transaction. A conflict can leave a group without a vote, too.
     pub(crate) fn check_transaction_result(&mut self, result: &Result<Reply, RequestError>) {
         let Err(error) = result else { return };
-        let is_contended = self.plan.moves.is_some() || self.record.coverage.times(Situation::LockTimeout) > 0;
+        let is_contended = self.plan.splits.is_some() || self.record.coverage.times(Situation::LockTimeout) > 0;
         let is_violation = match error {
             RequestError::Aborted { cause: AbortCause::NotPrepared { .. }, .. } => !is_contended,
             RequestError::Aborted { cause, .. } => matches!(cause, AbortCause::OutOfTime | AbortCause::Abandoned),

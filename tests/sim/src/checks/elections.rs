@@ -67,8 +67,8 @@ impl World {
         };
         let groups = self.plan.groups.iter().filter(is_tested);
         let groups: Vec<GroupId> = groups.map(|plan| plan.group).collect();
-        // Moves and changes of the mode need the metadata store. Moves can also remove the groups.
-        if groups.is_empty() || self.plan.moves.is_some() || self.plan.has(Feature::ModeChanges) {
+        // Splits and changes of the mode need the metadata store.
+        if groups.is_empty() || self.plan.splits.is_some() || self.plan.has(Feature::ModeChanges) {
             return;
         }
         self.await_first_maps();

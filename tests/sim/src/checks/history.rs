@@ -2,7 +2,7 @@
 
 use crate::checks::disks::Inspection;
 use crate::plan::{Plan, Profile};
-use crate::workloads::moves::judge::JoinedLogs;
+use crate::workloads::splits::judge::JoinedLogs;
 use crate::workloads::watches::Watcher;
 use crate::world::RunFailure;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub struct Evidence<'a> {
     pub primaries: BTreeMap<GroupId, NodeId>,
     /// Groups in which a replica lost its disk, which may have held the only copy of some data.
     pub wiped: BTreeSet<GroupId>,
-    /// The logs of all groups, in runs with slot moves.
+    /// The logs of all groups, in runs with splits.
     pub joined: Option<JoinedLogs>,
 }
 
@@ -153,8 +153,8 @@ fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, S
     position.is_none_or(|(group, at)| logs.get(&group).is_none_or(|log| log.contains(at)))
 }
 
-/// Returns whether a session missed a write that an `async` group lost before the key moved to another group. Only the
-/// earlier owner can report that loss. `docs/design/scaling.md` states this limit.
+/// Returns whether a session missed a write that an `async` group lost before a child got the key. Only the
+/// parent can report that loss. `docs/design/scaling.md` states this limit.
 fn is_loss_at_an_earlier_owner(
     history: &History,
     violation: &Violation,

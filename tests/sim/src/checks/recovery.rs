@@ -34,10 +34,11 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (all applied)", due, World::is_quiet);
     let final_values = world.read_all_keys(due);
 
-    // In runs with moves, the batch clients write values that expire.
-    if world.plan.moves.is_none() {
+    // In runs with splits, the batch clients write values that expire.
+    if world.plan.splits.is_none() {
         expiry::check_values_expire(world, due);
     }
+    world.finish_splits(due);
     world.wait("progress (all applied)", due, World::is_quiet);
     world.wait("progress (watches)", due, World::are_watches_done);
     world.await_syncs();
@@ -57,7 +58,7 @@ fn is_client_write(event: &SimulationEvent) -> bool {
 
 fn run_checkers(world: &mut World, final_values: BTreeMap<Bytes, ObservedValue>) -> Result<u64, RunFailure> {
     let disks = world.inspect_all()?;
-    let joined = world.check_moves(&disks)?;
+    let joined = world.check_splits(&disks)?;
     let logs = world.sessions.iter_mut().flat_map(Session::take_logs);
     let evidence = Evidence {
         plan: &world.plan,

@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    pub(super) fn crash_all(&mut self, lasts: Time) {
+    pub(crate) fn crash_all(&mut self, lasts: Time) {
         if self.plan.fsync != Fsync::Always {
             return;
         }
@@ -141,7 +141,7 @@ impl World {
         self.count_crash_points_of_node(node);
     }
 
-    pub(super) fn wipe_if_tolerated(&mut self, node: NodeId, lasts: Time) {
+    pub(crate) fn wipe_if_tolerated(&mut self, node: NodeId, lasts: Time) {
         if self.may_lose_disk(node) {
             self.record_fault(Fault::Wipe, || node.to_string());
             self.wipe_disk(node, lasts);
@@ -178,6 +178,9 @@ impl World {
 
     /// Returns whether the node can lose its disk without losing acknowledged writes.
     fn may_lose_disk(&self, node: NodeId) -> bool {
+        if !self.may_lose_forks(node) {
+            return false;
+        }
         let has_intact_peer = |group| {
             let mut members = self.metadata.read(group).in_sync.iter();
             members.any(|member| member.node != node && self.is_intact(group, member))

@@ -5,7 +5,7 @@
 //! within the core end. Every other node gets a fault that stays: it is down, its disk hangs, or some of its links are
 //! cut in one or both directions. Each of these [checks] must then pass within the time limit for a recovery:
 //!
-//! 1. Every slot move ends.
+//! 1. Every split ends.
 //! 2. For 2 s, every group accepts writes and reads at its strongest level. Every repair has ended, at each replica
 //!    that can work with the serving ones.
 //! 3. A transaction over all groups commits. The groups resolve all transactions, also those of dead coordinators.
@@ -20,7 +20,7 @@
 //!
 //! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
 //! - It has removed the core's members just when it stopped hearing the metadata store, or when its disk began to hang.
-//! - Moves or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
+//! - Splits or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
 //! **Source.** TigerBeetle's simulator has such a liveness mode.
 
@@ -60,11 +60,11 @@ impl World {
             self.begin_lasting_fault(node, fault);
         }
         let needs_no_store = |plan: &GroupPlan| self.plan.mode_of(plan.group).is_voting() && self.has_begun(plan);
-        let may_lack_store = self.plan.moves.is_none() && self.plan.groups.iter().all(needs_no_store);
+        let may_lack_store = self.plan.splits.is_none() && self.plan.groups.iter().all(needs_no_store);
         self.metadata.is_unreachable = may_lack_store && rng.percent(50);
         self.await_last_swaps();
 
-        self.await_moves();
+        self.await_splits();
         self.await_groups();
         self.await_transactions(&mut rng);
         if self.failure.is_none() && !self.lasting_faults.is_empty() {

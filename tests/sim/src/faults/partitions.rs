@@ -43,7 +43,7 @@ impl World {
     }
 
     /// Returns the endpoints of all other nodes.
-    pub(super) fn peers_of(&self, node: NodeId) -> Vec<Endpoint> {
+    pub(crate) fn peers_of(&self, node: NodeId) -> Vec<Endpoint> {
         self.plan.nodes.iter().copied().filter(|other| *other != node).map(Endpoint::Node).collect()
     }
 

@@ -45,9 +45,9 @@ pub enum Feature {
     ClockSteps,
     /// The scrub of ordered groups runs almost without a pause.
     Scrubs,
-    /// A run with slot moves has transactions.
+    /// A run with splits has transactions.
     Transactions,
-    /// A run with slot moves lasts four times as long. Slots move several times, and tombstones expire.
+    /// A run with splits lasts four times as long. Seals time out, and tombstones expire.
     LongRun,
     /// [Backups](crate::workloads::transactions::backups) run beside the transactions.
     Backups,
@@ -59,7 +59,7 @@ pub enum Feature {
     ReadLocks,
     /// Some callers may not write, so their locks are [limited](crate::workloads::transactions::limited_locks).
     LimitedLocks,
-    /// No slots move in a run with applications.
+    /// No group splits in a run with applications.
     FixedSlots,
     /// Most applications transfer between counters.
     Counters,
@@ -67,6 +67,8 @@ pub enum Feature {
     Leases,
     /// All applications read and write ranges.
     Ranges,
+    /// Two watches follow the first keyspace across its splits.
+    KeyspaceWatches,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -114,6 +116,7 @@ impl Feature {
             Self::Counters => 40,
             Self::Leases => 50,
             Self::Ranges => 100,
+            Self::KeyspaceWatches => 40,
         }
     }
 
@@ -128,11 +131,13 @@ impl Feature {
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::TornWrites => !is_ordered,
             Self::LogEviction | Self::IdleClients | Self::Scrubs => is_ordered,
-            Self::ModeChanges | Self::ClockSteps => is_ordered && has_fixed_groups,
+            Self::ModeChanges => is_ordered && workload != Workload::Applications,
+            Self::ClockSteps => is_ordered && has_fixed_groups,
+            Self::KeyspaceWatches => is_ordered && !has_fixed_groups,
             Self::Watches => is_ordered && workload == Workload::SingleKeys,
-            Self::Transactions => workload == Workload::Moves && options.mode != Some(Mode::Async),
-            Self::LongRun => workload == Workload::Moves,
-            Self::Backups | Self::CompetingCuts => matches!(workload, Workload::Transactions | Workload::Moves),
+            Self::Transactions => is_ordered && workload == Workload::Splits && options.mode != Some(Mode::Async),
+            Self::LongRun => is_ordered && workload == Workload::Splits,
+            Self::Backups | Self::CompetingCuts => matches!(workload, Workload::Transactions | Workload::Splits),
             Self::PartialCuts => workload == Workload::Transactions,
             Self::ReadLocks | Self::LimitedLocks => workload != Workload::SingleKeys,
             Self::FixedSlots | Self::Counters | Self::Leases | Self::Ranges => workload == Workload::Applications,

@@ -62,7 +62,7 @@ pub(crate) fn draw(seed: u64, selection: Selection) -> Plan {
         safety_phase: rng.range(8, 14) * SEC,
         recovery_limit: 20 * SEC,
         transactions: None,
-        moves: None,
+        splits: None,
         applications: false,
         leaderless: None,
         nodes,

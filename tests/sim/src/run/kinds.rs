@@ -19,12 +19,14 @@ pub enum Kind {
     Paxos,
     /// Coordinators, and clients that commit transactions over several groups.
     Transactions,
-    /// Ranges, counters and locks, with transactions and slot moves.
+    /// Ranges, counters and locks, with transactions and splits.
     Applications,
-    /// Keyspaces that grow and shrink, so that slots move between groups.
-    Moves,
+    /// Ordered groups that split.
+    Splits,
     /// A `leaderless` keyspace.
     Leaderless,
+    /// Leaderless groups that split.
+    LeaderlessSplits,
 }
 
 impl Kind {
@@ -33,7 +35,7 @@ impl Kind {
     pub fn weight(self) -> u64 {
         match self {
             // These runs are short, and a rare order of events needs more of them.
-            Kind::Moves => 10,
+            Kind::Splits => 5,
             Kind::Applications => 2,
             _ => 1,
         }
@@ -49,8 +51,9 @@ impl Kind {
             Kind::Paxos => run_cluster(Workload::SingleKeys, Some(Mode::Paxos)),
             Kind::Transactions => run_cluster(Workload::Transactions, options.mode),
             Kind::Applications => run_cluster(Workload::Applications, options.mode),
-            Kind::Moves => run_cluster(Workload::Moves, options.mode),
+            Kind::Splits => run_cluster(Workload::Splits, options.mode),
             Kind::Leaderless => run_cluster(Workload::SingleKeys, Some(Mode::Leaderless)),
+            Kind::LeaderlessSplits => run_cluster(Workload::Splits, Some(Mode::Leaderless)),
         }
     }
 }

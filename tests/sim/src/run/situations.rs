@@ -104,8 +104,8 @@ pub enum Situation {
     LiveWithLastingFaults,
     /// They did so with a node that sends to the store, but hears no response.
     LiveWithoutStoreResponses,
-    /// A slot move ended while a node was faulty.
-    MovedWithLastingFaults,
+    /// A split ended while a node was faulty.
+    SplitEndedWithLastingFaults,
     /// All transactions were resolved while a node was faulty.
     ResolvedWithLastingFaults,
 
@@ -174,8 +174,8 @@ pub enum Situation {
     CutWithoutHomeGroup,
     /// The home group could not tell whether a cut contains a transaction.
     CutWithUndeterminedTransaction,
-    /// A cut had a slot twice or not at all.
-    CutBetweenOwners,
+    /// A cut paused a child that its first map lacked.
+    CutAddedChild,
 
     // Applications.
     /// An application wrote one item without a coordinator.
@@ -205,37 +205,33 @@ pub enum Situation {
     /// Replicated time was wrong by more than 500 ms.
     ReplicatedTimeFarOff,
 
-    // Slot moves.
-    /// The operator added groups to a keyspace.
-    ScaleUp,
-    /// The operator removed groups from a keyspace.
-    ScaleDown,
-    /// A driver claimed a move.
-    MoveClaimed,
-    /// The map recorded the seal of a batch of slots.
-    BatchSealedInMap,
-    /// The map gave a batch of slots to the destination.
-    BatchDecided,
-    /// A move finished, and all its slots have a new owner.
-    MoveFinished,
-    /// A move ended after it was cancelled.
-    MoveCancelled,
-    /// A driver cancelled its move.
-    MoveCancelledByDriver,
-    /// A driver got no response from the store.
-    MoveChangeWithUnknownOutcome,
-    /// Two drivers worked on one move.
-    TwoDrivers,
-    /// A request of a driver arrived again.
-    DriverRequestDuplicated,
-    /// A fault that a test had scheduled hit a move.
-    ScriptedMoveFault,
-    /// The operator removed a retired group.
-    GroupRemoved,
+    // Splits.
+    /// The map planned several splits at once.
+    ConcurrentSplits,
+    /// The store decided a split.
+    SplitDecided,
+    /// The parent of a decided split was itself a child.
+    ChildSplit,
+    /// A node gave up a split.
+    SplitAbandoned,
+    /// The store aborted a split that had no fork yet.
+    SplitAbortedBeforeFork,
+    /// The store aborted a split that had a fork.
+    SplitAbortedAfterFork,
+    /// A request to end a split never reached the store.
+    SplitRequestLost,
+    /// A request for a decision reached the store after the end of its split.
+    DecisionTooLate,
+    /// A fault hit a stage of a split.
+    FaultAtSplitStage,
+    /// A replica of a parent or a child installed a snapshot.
+    SnapshotAfterSplit,
+    /// A watch passed the entry that settles a split.
+    WatchPassedSplit,
     /// A key with a value changed its owner.
-    KeyMoved,
+    KeyInherited,
     /// A group answered a retry with an outcome that another group had recorded.
-    RetryAnsweredFromMovedOutcome,
+    RetryAnsweredByChild,
     /// A coordinator planned a commit again after `WrongGroup`.
     CommitPlannedAgain,
     /// A commit had another home group than an earlier request with its id.
@@ -268,13 +264,11 @@ impl Situation {
     /// Returns whether `sim --require-all` passes without this situation.
     #[must_use]
     pub fn is_optional(self) -> bool {
-        let needs_a_test = [Self::EngineRecovered, Self::ScriptedMoveFault];
+        let needs_a_test = [Self::EngineRecovered];
         let too_rare = [
             Self::DivergenceAfterUnverifiedElection,
             Self::WatchRestarted,
             Self::CutWithUndeterminedTransaction,
-            Self::BatchSealedInMap,
-            Self::MoveCancelledByDriver,
             Self::TooManySiblings,
             Self::MembersLostData,
         ];

@@ -1,6 +1,6 @@
-//! Simulation of applications that use ranges, counters and locks, during failovers and slot moves.
+//! Simulation of applications that use ranges, counters and locks, during failovers and splits.
 //!
-//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [moves].
+//! **Real code:** as in runs with [transactions](crate::workloads::transactions) and [splits].
 //! **Simulated:** the clients (`jobs`, `requests`). They use no queue for locks and never give up a lease by their own
 //! clock, so only the servers protect a lock.
 //!
@@ -8,7 +8,7 @@
 //! late, so that transactions stay prepared for longer and groups validate at different times. Clients lose a fifth of
 //! the responses to transfers, and repeat those commits.
 //!
-//! **Checks:** those of slot moves, which cover the changes that watches report, and [`serial_order`]. A transaction
+//! **Checks:** those of splits, which cover the changes that watches report, and [`serial_order`]. A transaction
 //! without reads must never abort with `ReadInvalidated`.
 
 mod jobs;
@@ -21,7 +21,7 @@ use crate::plan::features::Feature;
 use crate::plan::{Plan, Selection};
 use crate::run::situations::Situation;
 use crate::run::summary::Tally;
-use crate::workloads::moves;
+use crate::workloads::splits;
 use crate::workloads::transactions::TransactionEvent;
 use crate::workloads::transactions::checks::UNDECIDED;
 use crate::world::{RunFailure, World};
@@ -29,9 +29,9 @@ use fulcrum_checker::serial_order::{self, Operation, Verdict};
 use jobs::{Job, KEYS, Lease, Role, Workload};
 use requests::ActiveJob;
 
-/// Returns the plan of a seed with applications. They replace the clients of a run with transactions and moves.
+/// Returns the plan of a seed with applications. They replace the clients of a run with transactions and splits.
 pub(crate) fn draw_plan(seed: u64, selection: Selection) -> Plan {
-    let mut plan = moves::plan::draw(seed, selection, true);
+    let mut plan = splits::plan::draw(seed, selection, true);
     plan.applications = true;
     plan.safety_phase = 3 * SEC;
 
@@ -43,8 +43,8 @@ pub(crate) fn draw_plan(seed: u64, selection: Selection) -> Plan {
         transactions.clients = 0;
         transactions.crash_ppm /= 5;
     }
-    if let Some(moves) = plan.moves.as_mut().filter(|_| selection.features.contains(Feature::FixedSlots)) {
-        moves.first_scale = 2 * plan.safety_phase;
+    if let Some(splits) = plan.splits.as_mut().filter(|_| selection.features.contains(Feature::FixedSlots)) {
+        splits.groups_max = 0;
     }
     plan
 }
@@ -135,7 +135,7 @@ impl World {
 
     /// Checks the history of the applications.
     pub(crate) fn check_applications(&mut self) -> Result<(), RunFailure> {
-        let clock_error = self.moves.entries.clock_error();
+        let clock_error = self.splits.entries.clock_error();
         if self.plan.applications && clock_error > 500 * MS {
             self.record.count(Situation::ReplicatedTimeFarOff);
         }

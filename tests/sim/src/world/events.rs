@@ -7,7 +7,7 @@ use crate::environment::host::{Caller, SessionAttempt};
 use crate::environment::time::Time;
 use crate::faults::FaultEnd;
 use crate::workloads::leaderless::LeaderlessEvent;
-use crate::workloads::moves::MoveEvent;
+use crate::workloads::splits::SplitEvent;
 use crate::workloads::transactions::TransactionEvent;
 use fulcrum_replication::{CasId, CasOutcome, Message};
 use fulcrum_types::{Answered, BootId, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, NodeId, RequestError};
@@ -120,8 +120,8 @@ pub enum SimulationEvent {
     // Workloads.
     /// An event of transactions.
     Transactions(TransactionEvent),
-    /// An event of slot moves.
-    Moves(MoveEvent),
+    /// An event of splits.
+    Splits(SplitEvent),
     /// An event of a leaderless keyspace.
     Leaderless(LeaderlessEvent),
 }
@@ -183,7 +183,7 @@ impl World {
             E::ShareMetadata => self.share_metadata(),
 
             E::Transactions(event) => self.on_transaction_event(event),
-            E::Moves(event) => self.move_event(event),
+            E::Splits(event) => self.split_event(event),
             E::Leaderless(event) => self.on_leaderless_event(event),
         }
     }

@@ -34,8 +34,8 @@ pub enum Owner {
     Detached,
     /// The backup process and its attempt number.
     Backup(u64),
-    /// The driver of a slot move, and the process that runs it.
-    Driver(u64, Endpoint),
+    /// A watch of a keyspace.
+    Watch(usize),
     /// A call of a batch client, and that client.
     Batch(u64, Endpoint),
 }
@@ -45,16 +45,16 @@ impl Owner {
         match self {
             Owner::Node(node, ..) => Endpoint::Node(node),
             Owner::Coordinator(number, ..) => Endpoint::Coordinator(number as u64),
-            Owner::Client(number, _) => Endpoint::Client(number as u64),
+            Owner::Client(number, _) | Owner::Watch(number) => Endpoint::Client(number as u64),
             Owner::Script(_) | Owner::Detached => Endpoint::Client(0),
             Owner::Backup(_) => BACKUP_CLIENT,
-            Owner::Driver(_, endpoint) | Owner::Batch(_, endpoint) => endpoint,
+            Owner::Batch(_, endpoint) => endpoint,
         }
     }
 
     /// Whether the production code has chosen the timeout of the call.
     fn is_production_code(self) -> bool {
-        matches!(self, Owner::Node(..) | Owner::Coordinator(..) | Owner::Driver(..))
+        matches!(self, Owner::Node(..) | Owner::Coordinator(..))
     }
 }
 
@@ -194,8 +194,7 @@ impl World {
             Owner::Coordinator(number, incarnation, _) => {
                 self.transactions.coordinators[number].is_running(incarnation)
             }
-            Owner::Driver(number, _) => self.is_driver_running(number),
-            Owner::Client(..) | Owner::Script(_) | Owner::Detached | Owner::Backup(_) | Owner::Batch(..) => true,
+            _ => true,
         }
     }
 
@@ -239,7 +238,7 @@ impl World {
         }
     }
 
-    /// Handles a call whose keys have moved. A call to a home group goes to the new owner, and any other call ends.
+    /// Handles a call whose keys belong to a child now. A call to a home group goes there, and any other call ends.
     fn follow_slot(&mut self, number: u64, map: &ClusterMap) {
         let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         let Some(slot) = home_slot(&call.operation) else {
@@ -340,7 +339,7 @@ impl World {
             }
             error => error,
         };
-        if matches!(owner, Owner::Node(..) | Owner::Driver(..)) {
+        if matches!(owner, Owner::Node(..)) {
             self.fail_if_only_distance(|| format!("call {number} of {owner:?} to {} timed out: {error}", to.group));
         }
         self.end_call(number, Err(error));
@@ -361,7 +360,7 @@ impl World {
             Owner::Script(request) => self.script_requests.on_response(request, result),
             Owner::Detached => {}
             Owner::Backup(attempt) => self.on_cut_response(attempt, call.to, result),
-            Owner::Driver(driver, _) => self.driver_is_answered(driver, result),
+            Owner::Watch(watch) => self.on_poll_response(watch, call.to.group, result),
             Owner::Batch(batch, _) => self.batch_is_answered(batch, result),
         }
     }

@@ -55,7 +55,7 @@ impl World {
     /// Returns the factory of a node's protocol cores. They share the options of the plan, except for their mode.
     fn cores(&self) -> Cores {
         let template = self.plan.options.clone();
-        let tap = self.plan.moves.as_ref().map(|_| self.moves.entries.clone());
+        let tap = self.plan.splits.as_ref().map(|_| self.splits.entries.clone());
         Box::new(move |options, restored, now| {
             let Options { group, node, mode, mode_change, .. } = options;
             let options = Options { group, node, mode, mode_change, ..template.clone() };
@@ -84,7 +84,6 @@ impl World {
         }
 
         self.queue.at(self.now + interval, SimulationEvent::Tick(node, boot));
-        self.host_drivers(node);
     }
 
     pub(super) fn on_peer_message(&mut self, from: NodeId, to: NodeId, group: GroupId, message: Message) {
@@ -215,6 +214,7 @@ impl World {
         host.syncing = None;
         if let Some(done) = host.complete_batch() {
             self.deliver(node, Event::BatchDone(done));
+            self.note_forks(node);
         }
         self.begin_sync(node);
     }

@@ -22,6 +22,7 @@ impl World {
     }
 
     fn execute_output(&mut self, node: NodeId, output: Output) {
+        self.note_stage_of(&output);
         match output {
             Output::Send { to, group, message } => self.send_message(node, to, group, message),
             Output::Reply { id, result } => self.send_reply(node, id, result),
@@ -35,6 +36,7 @@ impl World {
             }
             Output::ReadConfiguration { group } => self.read_configuration(node, self.hosts[&node].boot, group),
             Output::ReadLease { group, node: holder } => self.read_node_lease(node, group, holder),
+            Output::EndSplit { child, configuration, .. } => self.send_split_end(node, child, configuration),
             Output::RecordDiskVersion { version } => self.host_mut(node).disk_version = version,
             Output::Observed(observation) => self.on_observation(node, &observation),
             Output::Fatal { reason } => self.fail("node stopped", format!("{node}: {reason}")),
@@ -119,6 +121,8 @@ impl World {
             Observation::CertificateOpened { .. } => Situation::LossCertificate,
             Observation::DivergenceRecorded { .. } => Situation::DivergenceRecorded,
 
+            Observation::SplitAbandoned { .. } => Situation::SplitAbandoned,
+            Observation::SnapshotInstalled { group, .. } if self.has_split(*group) => Situation::SnapshotAfterSplit,
             Observation::SnapshotInstalled { .. } => Situation::SnapshotInstalled,
             Observation::SnapshotStarted { .. } => Situation::SnapshotSent,
             Observation::Rebuilding { .. } if self.plan.leaderless.is_some() => {

@@ -21,10 +21,9 @@ impl World {
         groups.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node))).collect()
     }
 
-    /// Returns a key of a group that starts with a prefix which no client uses. `None` if the group has no slots.
+    /// Returns a key of a group that starts with a prefix which no client uses.
     pub(crate) fn unused_key(&self, group: GroupId, prefix: &str) -> Option<Bytes> {
         let keyspace = self.plan.map.keyspace_of(group)?;
-        keyspace.slots.slots_of(group).next()?;
         (0..).map(|number| Bytes::from(format!("{prefix} {number}"))).find(|key| keyspace.group_of(key) == group)
     }
 
@@ -62,12 +61,12 @@ impl World {
     }
 
     /// Returns whether every group has a primary that serves, all its replicas are in sync, and the metadata store has
-    /// its newest configuration. No slot move may be in progress.
+    /// its newest configuration. No split may be in progress.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_recorded = |group| self.metadata.read(group).version == self.newest_configuration(group).version;
         let mut groups = self.plan.groups.iter().map(|plan| plan.group);
-        let is_unchanging = self.are_moves_done() && self.are_mode_changes_done();
+        let is_unchanging = self.are_splits_done() && self.are_mode_changes_done();
         is_unchanging && groups.all(|group| self.is_group_settled(group) && is_recorded(group))
     }
 
@@ -139,7 +138,7 @@ impl World {
     /// Describes the state of the cluster, for the report of a failure.
     #[must_use]
     pub fn describe(&self) -> String {
-        let mut text = self.describe_moves();
+        let mut text = self.describe_splits();
         for GroupPlan { group, replicas, .. } in &self.plan.groups {
             text += &format!("{group}: {:?}\n", self.newest_configuration(*group));
             for node in replicas {
@@ -160,13 +159,16 @@ impl World {
         ))
     }
 
-    /// Returns the groups in which a replica lost its disk. Includes the groups that a scale has removed, because nodes
-    /// delete the loss certificates of such groups.
+    /// Returns the groups in which a replica lost its disk.
     #[must_use]
     pub fn wiped_groups(&self) -> BTreeSet<GroupId> {
         let wiped = |node: &NodeId| self.hosts[node].wiped_in.is_some();
         let groups = self.plan.groups.iter().filter(|plan| plan.replicas.iter().any(wiped));
-        let removed = self.plan.moves.iter().flat_map(|moves| &moves.removed_groups);
-        groups.chain(removed).map(|plan| plan.group).collect()
+        groups.map(|plan| plan.group).collect()
+    }
+
+    /// Returns whether a group was the parent or the child of a split.
+    pub(super) fn has_split(&self, group: GroupId) -> bool {
+        self.plan.map.keyspace_of(group).is_some_and(|keyspace| keyspace.scaling.has_split(group))
     }
 }

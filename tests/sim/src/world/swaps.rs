@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Returns whether a node can send to the store, and whether it can receive from it.
-    fn store_connection(&self, node: NodeId) -> (bool, bool) {
+    pub(crate) fn store_connection(&self, node: NodeId) -> (bool, bool) {
         if self.metadata.is_unreachable || self.without_store.is_unchecked(node) {
             return (false, false);
         }

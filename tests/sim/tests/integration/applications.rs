@@ -15,11 +15,11 @@ fn assert_reached(summary: &Summary, situations: &[Situation], least: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn applications_commit_ranges_transfer_and_lose_locks_while_slots_move() {
+fn applications_commit_ranges_transfer_and_lose_locks_while_groups_split() {
     use Situation::*;
     let situations = [
         (Feature::Ranges, &[CommitWithRanges, ReadOnlyCommitWithRanges, ConsistentReadOfRanges][..]),
-        (Feature::Counters, &[TransferByIncrements, KeyMoved]),
+        (Feature::Counters, &[TransferByIncrements, KeyInherited]),
         (Feature::Leases, &[LockAcquired, LeaseRenewed, FencedCommit, OldTokenRefused]),
     ];
     for (feature, situations) in situations {

@@ -14,7 +14,7 @@ fn all_options() -> [PlanOptions; 7] {
         swarm(Workload::SingleKeys).in_mode(Mode::Paxos),
         swarm(Workload::SingleKeys).in_mode(Mode::Leaderless),
         swarm(Workload::Transactions),
-        swarm(Workload::Moves),
+        swarm(Workload::Splits),
         swarm(Workload::Applications),
     ]
 }

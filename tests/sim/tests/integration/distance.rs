@@ -43,10 +43,10 @@ fn idle_groups_keep_their_leases_at_a_distance() {
 
 #[test]
 #[ignore = "long search"]
-fn transactions_and_slot_moves_finish_in_time_at_a_distance() {
+fn transactions_and_splits_finish_in_time_at_a_distance() {
     run_without_faults(4, PlanOptions::of(Workload::Transactions));
-    let summary = run_without_faults(4, PlanOptions::of(Workload::Moves));
-    assert!(summary.coverage.times(Situation::MoveFinished) > 0, "no move finished");
+    let summary = run_without_faults(4, PlanOptions::of(Workload::Splits));
+    assert!(summary.coverage.times(Situation::SplitDecided) > 0, "no split was decided");
 }
 
 #[test]

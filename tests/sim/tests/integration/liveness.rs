@@ -65,8 +65,8 @@ fn transactions_commit_and_resolve_while_faults_remain() {
 
 #[test]
 #[ignore = "long search"]
-fn moves_end_while_faults_remain() {
-    reach_with_lasting_faults(PlanOptions::of(Workload::Moves), Situation::MovedWithLastingFaults);
+fn splits_end_while_faults_remain() {
+    reach_with_lasting_faults(PlanOptions::of(Workload::Splits), Situation::SplitEndedWithLastingFaults);
 }
 
 #[cfg(planted)]

@@ -20,8 +20,8 @@ fn equal_replicas_never_differ_during_failovers_snapshots_and_expiry() {
 
 #[test]
 #[ignore = "long search"]
-fn equal_replicas_never_differ_during_slot_moves() {
-    compare_often(PlanOptions::of(Workload::Moves));
+fn equal_replicas_never_differ_during_splits() {
+    compare_often(PlanOptions::of(Workload::Splits));
 }
 
 #[test]

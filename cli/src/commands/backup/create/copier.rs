@@ -112,7 +112,7 @@ impl<'a> CutCopier<'a> {
     }
 
     /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
-    /// returns every key once while slots move.
+    /// returns every key once while groups split.
     async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
         let error_prefix = format!("cannot read keyspace '{}'", keyspace.name);
         let Some(&first_group) = keyspace.groups.first() else {

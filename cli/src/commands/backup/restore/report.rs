@@ -50,7 +50,7 @@ pub(super) fn print_result(
         ));
     }
     let names = if tokens.restored.is_empty() { "none".to_owned() } else { words(&tokens.restored) };
-    print(format!("restored the placement timeouts, and these tokens: {names}\n"))
+    print(format!("restored the placement settings, and these tokens: {names}\n"))
 }
 
 /// Fails if a restored keyspace differs from its backup.

@@ -153,7 +153,6 @@ unary!(admin.list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse, Read
 unary!(admin.get_keyspace(GetKeyspaceRequest) -> Keyspace, Read);
 unary!(admin.alter_keyspace(AlterKeyspaceRequest) -> Keyspace, Write);
 unary!(admin.scale_keyspace(ScaleKeyspaceRequest) -> Keyspace, Write);
-unary!(admin.list_moves(ListMovesRequest) -> ListMovesResponse, Read);
 unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, Write);
 unary!(admin.status(StatusRequest) -> StatusResponse, Read);
 unary!(admin.failover_report(FailoverReportRequest) -> FailoverReportResponse, Read);

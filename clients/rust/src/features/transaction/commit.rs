@@ -161,7 +161,7 @@ fn settled_abort(abort: RequestError, send_until: Instant) -> CommitError {
 /// Decodes the response to a commit with this number of writes.
 fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
     let committed = Committed::try_from(answer)?;
-    // The response to a repeated commit has no versions if slots have moved since the first one.
+    // The response to a repeated commit has no versions if a group has split since the first one.
     if let CommitOutcome::Committed { versions, .. } = &committed.outcome
         && !versions.is_empty()
     {

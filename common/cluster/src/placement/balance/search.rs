@@ -58,13 +58,16 @@ pub(super) struct Search<'a> {
     turn: &'a Turn<'a>,
     totals: &'a Totals,
     targets: Vec<Candidate<'a>>,
+    /// No target offers a higher gain than this one would.
+    ideal_target: Total,
     best: Option<(Rank, Reverse<Shift>)>,
 }
 
 impl<'a> Search<'a> {
     pub(super) fn new(turn: &'a Turn<'a>, totals: &'a Totals, targets: impl Iterator<Item = NodeId>) -> Self {
-        let targets = targets.map(|node| Candidate::new(turn, totals, node)).collect();
-        Self { turn, totals, targets, best: None }
+        let targets = Vec::from_iter(targets.map(|node| Candidate::new(turn, totals, node)));
+        let ideal_target = Total::lower_bound(targets.iter().map(|target| target.total));
+        Self { turn, totals, targets, ideal_target, best: None }
     }
 
     pub(super) fn best(&self) -> Option<Shift> {
@@ -87,10 +90,19 @@ impl<'a> Search<'a> {
         let is_well_placed = crowding == 0 && !from.disk.is_overfull();
         let moves_backup = configuration.primary != Some(from.node);
 
+        // Only a better balance can justify the relocation of a well-placed replica.
+        let rank_for_balance = |gain| Rank { zone_gain: 0, relief: None, balance_gain: Some(gain), moves_backup };
+        let highest = weight.gain(&from.total, &self.ideal_target).map(rank_for_balance);
+        if is_well_placed && (highest.is_none() || highest < self.best.map(|(rank, _)| rank)) {
+            return;
+        }
+
         for to in &self.targets {
             // Most pairs end here, before the comparison of the names of zones and machines.
+            let shift = Reverse(Shift { group: id, from: from.node, to: to.node });
             let balance_gain = weight.gain(&from.total, &to.total);
-            if (is_well_placed && balance_gain.is_none()) || to.disk.fit(bytes) < Fit::Ample {
+            let is_worse = is_well_placed && balance_gain.map(|gain| (rank_for_balance(gain), shift)) <= self.best;
+            if is_worse || to.disk.fit(bytes) < Fit::Ample {
                 continue;
             }
             let Some(zone_gain) = crowding.checked_sub(neighbours.crowding(to.load)) else { continue };
@@ -99,7 +111,7 @@ impl<'a> Search<'a> {
             let relief = to.disk.relieves(&from.disk, bytes).then_some(Relief { is_lasting, bytes });
             let is_useful = zone_gain > 0 || relief.is_some() || (balance_gain.is_some() && is_lasting);
             let rank = Rank { zone_gain, relief, balance_gain, moves_backup };
-            let found = Some((rank, Reverse(Shift { group: id, from: from.node, to: to.node })));
+            let found = Some((rank, shift));
             if is_useful && found > self.best && !group.involves(to.node) && !neighbours.share_machine_with(to.load) {
                 self.best = found;
             }

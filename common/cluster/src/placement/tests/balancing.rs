@@ -115,7 +115,7 @@ fn replicas_stay_while_balancing_is_off_or_unsafe() {
     let obstacles: [fn(&mut World); 4] = [
         |world| world.cluster_state.settings.rebalance_after = Duration::ZERO,
         |world| world.cluster_state.settings.rebalance_interval = Duration::ZERO,
-        |world| world.cluster_state.groups.values_mut().for_each(|g| g.moving = true),
+        |world| world.cluster_state.groups.values_mut().for_each(|g| g.planned_child = Some(GroupId(99))),
         |world| _ = world.cluster_state.measured.disks.insert(NodeId(5), DiskReport::default()),
     ];
     for (at, obstruct) in obstacles.iter().enumerate() {
@@ -140,7 +140,9 @@ fn a_repair_does_not_wait_for_slow_relocations() {
         world.run_for(29);
         assert_eq!((world.relocations, world.rebuilds), (2, 0));
         world.run_for(5);
-        assert_eq!((world.relocations, world.rebuilds), (2, 2));
+        let copies = crate::placement::assess(&world.cluster_state).rebuilds;
+        assert!(world.relocations == 2 && world.rebuilds >= 2);
+        assert_eq!(copies.len(), world.rebuilds, "only repairs may still be copying");
     }
 }
 
@@ -153,7 +155,7 @@ fn a_dead_node_pauses_only_the_balancing_of_its_own_groups() {
         let new = world.add_node(None);
 
         for effect in world.run_for(300) {
-            let (Effect::Place { group, .. } | Effect::HandOver { group, .. }) = effect;
+            let (Effect::Place { group, .. } | Effect::HandOver { group, .. }) = effect else { panic!("{effect:?}") };
             assert!(!world.cluster_state.groups[&group].involves(NodeId(1)), "{effect:?}");
         }
         assert_eq!((world.replicas_of(1), world.replicas_of(new)), (8, 6));

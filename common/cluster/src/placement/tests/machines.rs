@@ -137,3 +137,15 @@ fn random_failures_and_drains_keep_replicas_apart() {
 fn random_failures_and_drains_keep_replicas_apart_in_a_few_seeds() {
     fail_and_drain(2);
 }
+
+#[test]
+fn a_larger_cluster_rebuilds_more_replicas_at_a_time() {
+    let [small, large] = [4, 24].map(|nodes| {
+        let mut world = World::new(nodes, 0, 8 * nodes, 3);
+        world.catch_up = 1000;
+        world.set_alive(1, false);
+        world.run_for(35);
+        world.rebuilds
+    });
+    assert!(small == 3 && large >= 12, "{small} and {large} rebuilds");
+}

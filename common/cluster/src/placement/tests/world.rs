@@ -1,7 +1,9 @@
 //! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
 //! `sync`, `raft` or `leaderless` protocol would.
 
-use crate::placement::{ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place};
+use crate::placement::{
+    ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, Rebuild, place,
+};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,6 +36,7 @@ pub fn settings() -> PlacementTimeouts {
         rebalance_interval: Duration::from_secs(3),
         failover_cooldown: Duration::from_secs(10),
         rebalance_after: Duration::from_secs(20),
+        ..PlacementTimeouts::default()
     }
 }
 
@@ -62,9 +65,7 @@ impl World {
                 min_in_sync: wanted / 2 + 1,
                 placed: replicas,
                 configuration,
-                moving: false,
-                primary_zone: None,
-                write_quorum: None,
+                ..GroupEntry::default()
             };
             cluster_state.groups.insert(id, entry);
         }
@@ -280,10 +281,11 @@ impl World {
         }
     }
 
-    /// Asserts the limits on rebuilds: the cluster-wide maximum, and at most one per receiving node. A node on which a
+    /// Asserts the limits on rebuilds: the maximum of each machine, and one per receiving node. A node on which a
     /// learner is already catching up must not receive a rebuild.
     fn check_rebuilds(&self, effects: &[Effect]) {
         let mut receivers = BTreeSet::new();
+        let mut started = Vec::new();
         for effect in effects {
             let Effect::Place { group, replicas, .. } = effect else {
                 continue;
@@ -296,18 +298,23 @@ impl World {
                     has_source && c.replicas.contains(node) && !c.is_in_sync(*node)
                 });
                 assert!(!busy && receivers.insert(*node), "{node} receives two replicas at a time: {effects:?}");
+                started.push(Rebuild { group: *group, node: *node });
             }
         }
         if receivers.is_empty() {
             return;
         }
 
-        let running = crate::placement::assess(&self.cluster_state).rebuilds.len();
-        let most = self.cluster_state.settings.rebuilds;
-        assert!(
-            receivers.len() <= most.saturating_sub(running),
-            "too many rebuilds, {running} already running: {effects:?}"
-        );
+        let state = &self.cluster_state;
+        let copies = [crate::placement::assess(state).rebuilds, started.clone()].concat();
+        let sender = |copy: &Rebuild| state.groups[&copy.group].configuration.primary.filter(|n| state.is_alive(*n));
+        let same_machine = |a: NodeId, b: NodeId| a == b || state.machines([a, b]) == 1;
+        for new in &started {
+            let received = copies.iter().filter(|copy| same_machine(copy.node, new.node)).count();
+            let senders = copies.iter().filter_map(|copy| sender(copy).zip(sender(new)));
+            let sent = senders.filter(|(a, b)| same_machine(*a, *b)).count();
+            assert!(sent.max(received) <= state.settings.rebuilds, "{new:?} overloads a machine: {copies:?}");
+        }
     }
 
     fn run(&mut self, effect: &Effect) {
@@ -335,6 +342,8 @@ impl World {
                 *c = c.clone().stored_in(c.store_version().next());
                 self.hand_overs += 1;
             }
+            // The tests of splits carry these out.
+            Effect::PlanSplits(_) | Effect::AbortSplit { .. } => {}
         }
     }
 

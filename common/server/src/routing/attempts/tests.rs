@@ -250,16 +250,16 @@ fn a_coalesced_request_fails_if_one_operation_fails_and_is_retried_after_other_e
 }
 
 #[test]
-fn pauses_for_a_moving_slot_stay_short_for_1_s() {
+fn a_write_outlasts_a_seal_and_pauses_briefly_at_first() {
     let (view, group) = led_by(1);
     let mut write = Attempts::new(group, SAFE, 0);
     let (mut spent, mut longest) = (Duration::ZERO, Duration::ZERO);
-    while spent < 2 * MOVE_IS_SLOW {
+    while spent < Duration::from_secs(4) {
         assert_eq!(write.next(&view), Next::Send(NodeId(1)));
         let Next::Pause(pause) = write.after(&view, NodeId(1), rejected(RequestError::SlotMoving), spent) else {
             panic!("the write must wait")
         };
-        assert!(pause <= MOVE_PAUSE_MAX || spent >= MOVE_IS_SLOW, "{pause:?} at {spent:?}");
+        assert!(pause <= FAILOVER_PAUSE_MAX || spent >= Duration::from_millis(400), "{pause:?} at {spent:?}");
         (spent, longest) = (spent + pause, longest.max(pause));
     }
     assert_eq!(longest, PAUSE_MAX);
@@ -267,12 +267,12 @@ fn pauses_for_a_moving_slot_stay_short_for_1_s() {
 }
 
 #[test]
-fn a_prepare_waits_100_ms_for_a_moving_slot() {
+fn a_prepare_waits_100_ms_for_a_sealed_slot() {
     let (view, group) = led_by(1);
     let mut prepare = Attempts { is_prepare: true, ..Attempts::new(group, SAFE, 0) };
     let mut after = |spent| prepare.after(&view, NodeId(1), rejected(RequestError::SlotMoving), spent);
-    assert!(matches!(after(MOVE_IS_SLOW), Next::Pause(_)));
-    let late = after(MOVE_IS_SLOW + PREPARE_WAITS_FOR_MOVE);
+    assert!(matches!(after(Duration::from_secs(1)), Next::Pause(_)));
+    let late = after(Duration::from_secs(1) + PREPARE_WAITS_FOR_SEAL);
     assert_eq!(late, Next::Fail(RequestError::SlotMoving));
 }
 
@@ -314,6 +314,33 @@ fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
     };
     assert!(third != second && third != NodeId(1));
     assert_eq!(attempts.after(&view, third, rejected(7), EARLY), Next::Fail(compacted(7)));
+}
+
+#[test]
+fn a_read_of_compacted_log_entries_waits_briefly_for_stale_replicas() {
+    let (view, group) = led_by(1);
+    let level = Level::Bounded(Duration::from_secs(2));
+    let compacted = RequestError::Compacted { group, after: LogPosition::default(), kept_after: Index(9) };
+    let stale = RequestError::CannotServe { level, bound: None, hint: Some(NodeId(1)) };
+    let mut attempts = Attempts::new(group, RequestKind::Read(level), 0);
+
+    let mut waited = Duration::ZERO;
+    let mut next = attempts.next(&view);
+    while waited < Duration::from_secs(2) {
+        next = match next {
+            Next::Send(NodeId(1)) => {
+                attempts.after(&view, NodeId(1), AttemptError::Rejected(compacted.clone()), waited)
+            }
+            Next::Send(node) => attempts.after(&view, node, AttemptError::Rejected(stale.clone()), waited),
+            Next::Pause(pause) => {
+                waited += pause;
+                attempts.next(&view)
+            }
+            Next::Fail(_) => break,
+        };
+    }
+    assert_eq!(next, Next::Fail(compacted));
+    assert!(waited >= Duration::from_secs(1), "{waited:?}");
 }
 
 /// Returns a view with one leaderless group, and its replicas in the order of preference.

@@ -35,9 +35,8 @@ pub(in crate::routing) struct Attempt {
 impl Attempt {
     /// Creates the next attempt of `request`, which starts at `now`.
     pub(in crate::routing) fn new(request: &RoutedRequest, earlier: &Attempts, map: &ClusterMap, now: Instant) -> Self {
-        // An attempt may end before the deadline only if another one can follow. A step of a move can be large, and
-        // repeating it would only add load.
-        let is_repeatable = request.kind.may_repeat() && !matches!(request.operation, Operation::Move(_));
+        // An attempt may end before the deadline only if another one can follow.
+        let is_repeatable = request.kind.may_repeat();
         let mut timeout = request.until.saturating_duration_since(now);
         if is_repeatable {
             let is_large = request.operation.bytes() >= LARGE_BYTES;

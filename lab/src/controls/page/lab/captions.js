@@ -104,6 +104,12 @@ const BY_TYPE = {
   state: ({ change, before, state }, context) => CHANGED[change](before, state, context),
 };
 
+/** What the log entries of a split do. */
+const SPLIT_STEPS = {
+  seal: "seals half of the group's slots. Each replica forks its state at the first seal, and copies no data.",
+  settle: "follows the decision in the cluster map. The group keeps only its own slots.",
+};
+
 /** The caption of a message that `who` sends to the parties `to`, by its kind. */
 const SENT = {
   heartbeat: (_, { who, to }) => minor("heartbeat", `${who} sends a heartbeat to ${to}.`),
@@ -118,6 +124,7 @@ const SENT = {
         `${who} announces itself with the empty entry ${range}. Its commit will also commit all entries of earlier epochs.`,
       );
     }
+    if (kind === "split" && SPLIT_STEPS[text]) return major(`${text} ${range}`, `Entry ${range} ${SPLIT_STEPS[text]}`);
 
     const isStep = entries.length === 1 && kind !== "write" && kind !== "other";
     const content = isStep ? withText(kind, text) : text;
@@ -197,8 +204,7 @@ const SENT = {
   resolve: ({ text, group }, { who }) => major("resolve", `Phase 2: ${who} tells g${group} the decision: ${text}.`),
   forget: ({ group }, { who }) => minor("forget", `${who} tells g${group} that every group knows the decision.`),
 
-  move: ({ text, group }, { who }) =>
-    major(`move: ${text}`, `${who} asks g${group} for the step “${text}” of a slot move.`),
+  split: (_, { who, to }) => minor("split report", `${who} tells ${to} whether it is ready, or has forked its state.`),
   reply: answer,
   error: answer,
   other: (_, { who, to }) => minor("message", `${who} sends a message to ${to}.`),

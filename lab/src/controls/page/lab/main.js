@@ -15,7 +15,7 @@ import { hasLabKey, notices, post, takeLabKey } from "./controls.js";
 import { diagram, keepingDiagramInView } from "./diagram.js";
 import { faults, nodeColumn } from "./faults.js";
 import { ring } from "./ring.js";
-import { catalogue, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
+import { catalogue, isAboutRing, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
 import { tradeoff } from "./tradeoff.js";
 
 const NO_KEY = "The controls need the key of this lab. Open the whole address that fulcrum lab printed.";
@@ -29,6 +29,7 @@ function cards({ state, history, width, lost }) {
   const write = hasLabKey() ? (body) => post("write", body) : null;
 
   const stage = [
+    isAboutRing(lab) && ring(live),
     replicas(state, width, nodeColumn(state.lab, locked)),
     timeline(state, history, width, lab.faults),
     diagram(live, width, busy),
@@ -41,7 +42,7 @@ function cards({ state, history, width, lost }) {
       [catalogue(lab, busy), costs(state, comparison(state)), records],
       [faults(state.lab, locked), inDoubt(state)],
     ),
-    ring(live),
+    !isAboutRing(lab) && ring(live),
     tradeoff(lab, busy),
     el("div.columns", null, keys(live, write), sizes(state)),
     terms,

@@ -1,4 +1,4 @@
-// The lab's ring: the slot and the group of a key, and the keys that a new group takes.
+// The lab's ring: the slot and the group of a key, and the keys that a split gives to a new group.
 //
 // The lab computes every placement with the production code. This module only draws the result.
 
@@ -12,9 +12,11 @@ const ADDED_MAX = 3;
 const RADIUS = { inner: 104, outer: 166, keys: 178, all: 196 };
 /** The least distance between the dots of two example keys, as a share of the ring. */
 const KEY_GAP = 0.011;
-const INTRODUCTION =
-  "The hash of a key selects one of 1,024 slots on a ring, and each slot belongs to a group. " +
-  "Add a group to see which keys must move. This is a preview, and changes nothing.";
+const INTRODUCTION = "The hash of a key selects one of 1,024 slots on a ring, and each slot belongs to a group.";
+const PREVIEW = "“Split a group” is a preview, and changes nothing.";
+const REAL = "These are the real slots of the scenario's keyspace.";
+/** The scenario that splits a group, and its keyspace. */
+export const LESSON = { id: "add-a-group", keyspace: "parts" };
 
 let query = { keyspace: null, key: "user/42", added: 0 };
 /** The last request, and the response to it or to an earlier one. */
@@ -26,16 +28,22 @@ function ask(changes) {
   change();
 }
 
-/** Loads the ring if the query or the slots of its keyspace have changed, or if the metadata store has returned. */
-async function load({ name, groups, scale }, hasMetadata) {
+/** Scrolls to the ring, and lets it follow the lesson. */
+export function showRing() {
+  ask({ keyspace: null, added: 0 });
+  document.getElementById("ring").scrollIntoView();
+}
+
+/** Loads the ring if the query or `version` has changed. */
+async function load(name, version) {
   const body = { ...query, keyspace: name };
-  const request = JSON.stringify([body, groups, scale?.done, hasMetadata]);
+  const request = JSON.stringify([body, version]);
   if (request === loaded.request) return;
   loaded.request = request;
 
   // Only the response to the newest request counts.
   const response = await post("ring", body).then(
-    (ring) => ({ ring: { ...ring, added: body.added }, error: null }),
+    (ring) => ({ ring: { ...ring, added: ring.groups.length - new Set(ring.consistent.before).size }, error: null }),
     (error) => ({ error: error.message }),
   );
   if (request !== loaded.request) return;
@@ -44,15 +52,20 @@ async function load({ name, groups, scale }, hasMetadata) {
 }
 
 export function ring({ keyspaces, lab }) {
-  const keyspace = keyspaces.find(({ name }) => name === query.keyspace) ?? keyspaces[0];
-  if (keyspace && hasLabKey()) load(keyspace, lab.metadata);
+  // The lab has the slots of the lesson from its second step on, and keeps them after the run.
+  const steps = lab.run?.id === LESSON.id ? lab.run.steps.length : 0;
+  const names = keyspaces.map(({ name }) => name).filter((name) => name !== LESSON.keyspace);
+  if (steps > 1) names.unshift(LESSON.keyspace);
 
-  const names = keyspaces.map(({ name }) => name);
+  const name = names.includes(query.keyspace) ? query.keyspace : names[0];
+  const groups = keyspaces.find((keyspace) => keyspace.name === name)?.groups;
+  if (name && hasLabKey()) load(name, [groups, steps, lab.metadata]);
+
   return rememberCard([query, loaded.ring, loaded.error, String(names)], () =>
     card(
       "ring",
-      { title: "Consistent hashing", note: "which group has a key", tools: tools(names, keyspace?.name) },
-      el("p.story", null, INTRODUCTION),
+      { title: "Consistent hashing", note: "which group has a key", tools: tools(names, name) },
+      el("p.story", null, `${INTRODUCTION} ${name === LESSON.keyspace ? REAL : PREVIEW}`),
       el("p.bad", { role: "alert", hidden: !loaded.error }, loaded.error),
       loaded.ring && [
         el(
@@ -77,8 +90,8 @@ function tools(names, name) {
     el("label.fields", null, "Key", el("input", { ...input, oninput: ({ target }) => ask({ key: target.value }) })),
     el(
       "button.play",
-      { off: query.added === ADDED_MAX, onclick: () => ask({ added: query.added + 1 }) },
-      "Add a group",
+      { off: query.added === ADDED_MAX || name === LESSON.keyspace, onclick: () => ask({ added: query.added + 1 }) },
+      "Split a group",
     ),
     el("button.quiet", { off: query.added === 0, onclick: () => ask({ added: 0 }) }, "Reset"),
   );
@@ -90,7 +103,7 @@ function legend({ added }) {
 }
 
 /** One method of placement: its ring, the slots of each group, and the example keys. */
-function placement(method, title, { [method]: { before, after }, groups, key, examples, added }) {
+function placement(method, title, { [method]: { before, after }, groups, slots, key, examples, added }) {
   const moves = (slot) => before[slot] !== after[slot];
   const hue = (group) => groupHue(groups.indexOf(group));
   const count = (owners, group) => number(owners.filter((owner) => owner === group).length);
@@ -113,7 +126,7 @@ function placement(method, title, { [method]: { before, after }, groups, key, ex
     "div.placement",
     { "data-method": method },
     el("h3", null, title),
-    circle({ after, groups, key, examples, added, moves, hue }),
+    circle({ after, groups, slots, key, examples, added, moves, hue }),
     el(
       "div",
       null,
@@ -131,11 +144,12 @@ function placement(method, title, { [method]: { before, after }, groups, key, ex
   );
 }
 
-/** Draws the slots clockwise from the top. */
-function circle({ after, groups, key, examples, added, moves, hue }) {
-  const slots = [...after.keys()];
-  const at = (slot, radius) => {
-    const angle = (2 * Math.PI * slot) / slots.length;
+/** Draws the slots in ring order, clockwise from the top. */
+function circle({ after, groups, slots, key, examples, added, moves, hue }) {
+  const ranks = new Map(slots.map((slot, rank) => [slot, rank]));
+  // `offset` goes from 0 at the start of the slot to 1 at its end.
+  const at = (slot, radius, offset = 0.5) => {
+    const angle = (2 * Math.PI * (ranks.get(slot) + offset)) / slots.length;
     return [Math.sin(angle), -Math.cos(angle)].map((part) => (part * radius).toFixed(2));
   };
 
@@ -144,7 +158,7 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
   const track = (group, position) => {
     const from = RADIUS.inner + position * pitch;
     const to = from + pitch * 0.82;
-    const tick = (slot) => `M${at(slot, from)}L${at(slot, to)} ${at(slot + 1, to)} ${at(slot + 1, from)}z`;
+    const tick = (slot) => `M${at(slot, from, 0)}L${at(slot, to, 0)} ${at(slot, to, 1)} ${at(slot, from, 1)}z`;
     const owned = slots.filter((slot) => after[slot] === group);
     const staying = owned.filter((slot) => !moves(slot));
     return el(
@@ -158,11 +172,11 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
 
   // A dot marks each example key, and a needle the user's key.
   const dot = ({ slot, row }) => {
-    const [cx, cy] = at(slot + 0.5, RADIUS.keys + (row - 0.5) * 11);
+    const [cx, cy] = at(slot, RADIUS.keys + (row - 0.5) * 11);
     return el("circle.example", { cx, cy, r: 4.5, class: `${hue(after[slot])} ${moves(slot) ? "moves" : ""}` });
   };
-  const [x, y] = at(key.slot + 0.5, RADIUS.inner - 23);
-  const [cx, cy] = at(key.slot + 0.5, RADIUS.inner + (groups.indexOf(after[key.slot]) + 0.41) * pitch);
+  const [x, y] = at(key.slot, RADIUS.inner - 23);
+  const [cx, cy] = at(key.slot, RADIUS.inner + (groups.indexOf(after[key.slot]) + 0.41) * pitch);
 
   // The figure in the centre.
   const moved = slots.filter(moves);
@@ -174,7 +188,7 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
     "svg",
     { viewBox: `${-all} ${-all} ${2 * all} ${2 * all}`, role: "img", "aria-label": `${figure} ${unit}` },
     groups.map(track),
-    inRows(examples, slots.length * KEY_GAP).map(dot),
+    inRows(examples, ranks, slots.length * KEY_GAP).map(dot),
     el("path.needle", { d: `M${x},${y}L${cx},${cy}` }),
     el("circle.needle", { cx, cy, r: 5, class: hue(after[key.slot]) }),
     el("rect.slot", { x: x - 19, y: y - 10, width: 38, height: 20, rx: 10 }),
@@ -185,13 +199,13 @@ function circle({ after, groups, key, examples, added, moves, hue }) {
 }
 
 /** Gives each key the innermost row in which no other key is within `gap` slots. */
-function inRows(keys, gap) {
+function inRows(keys, ranks, gap) {
   const ends = [];
   return keys
-    .toSorted((a, b) => a.slot - b.slot)
+    .toSorted((a, b) => ranks.get(a.slot) - ranks.get(b.slot))
     .map(({ slot }) => {
-      const row = [...ends, -Infinity].findIndex((end) => slot - end >= gap);
-      ends[row] = slot;
+      const row = [...ends, -Infinity].findIndex((end) => ranks.get(slot) - end >= gap);
+      ends[row] = ranks.get(slot);
       return { slot, row };
     });
 }

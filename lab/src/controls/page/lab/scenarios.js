@@ -5,6 +5,7 @@ import { showMoment } from "../timeline.js";
 import { change, view } from "../view.js";
 import { control } from "./controls.js";
 import { showDiagram, showScenarioStep } from "./diagram.js";
+import { LESSON, showRing } from "./ring.js";
 
 const PLAY = "M6 4l10 6-10 6z";
 const VERDICTS = {
@@ -43,16 +44,21 @@ function chosenScenario(lab) {
   return lab.scenarios.find((scenario) => scenario.id === id) ?? lab.scenarios[0];
 }
 
+/** Whether the ring belongs beside the chosen scenario. */
+export const isAboutRing = (lab) => chosenScenario(lab).id === LESSON.id;
+
 function choose(id) {
   chosenId = id;
   change();
-  document.getElementById("scenario").scrollIntoView({ block: "nearest" });
+  if (id === LESSON.id) showRing();
+  else document.getElementById("scenario").scrollIntoView({ block: "nearest" });
 }
 
 function play(id) {
   chosenId = id;
   change({ moment: null, chartEnd: null, keyspace: "", focus: FOCUS });
-  showDiagram();
+  if (id === LESSON.id) showRing();
+  else showDiagram();
   control(`scenarios/${id}`);
 }
 
@@ -90,7 +96,7 @@ export function scenario(history, busy) {
     el("div.start", null, start),
     el("div", { role: "status" }, status),
     el("ol.steps", null, items),
-    id === "add-a-group" && el("a.link.more", { href: "#ring" }, "See the ring"),
+    run && id === LESSON.id && el("a.link.more", { href: "#diagram" }, "See the messages"),
     run && notesButton(),
   );
 }

@@ -145,21 +145,15 @@ mod tests {
     }
 
     #[test]
-    fn repeated_writes_of_a_key_are_sent_one_at_a_time_during_a_move() {
-        let mut keyspace = (*keyspace()).clone();
-        keyspace.scaling.current = Some(fulcrum_types::SlotMove {
-            remaining: [keyspace.slot_of(b"m")].into_iter().collect(),
-            ..Default::default()
-        });
-        let (keyspace, now) = (Arc::new(keyspace), Instant::now());
+    fn repeated_writes_of_a_key_are_sent_one_at_a_time_during_a_split() {
+        let (keyspace, now) = (keyspace(), Instant::now());
         let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
         let mut coalescer = Coalescer::new(&key_issuer);
-        let mut requests = Vec::new();
         for (id, key) in (0..).zip(["{m}1", "stays", "{m}2", "{m}1", "stays", "{m}1"]) {
-            requests.extend(coalescer.add_write(id, &keyspace, single(id, put(key.into(), 1)), now));
+            coalescer.defer_write(id, &keyspace, single(id, put(key.into(), 1)), now);
         }
         let Remainder { concurrent: rest, sequences } = coalescer.flush();
-        let mut at_once: Vec<u64> = requests.into_iter().chain(rest).flat_map(|one| one.ids()).collect();
+        let mut at_once: Vec<u64> = rest.into_iter().flat_map(|one| one.ids()).collect();
         at_once.sort_unstable();
         assert_eq!(at_once, [2]);
         let ids = |of_key: Vec<CoalescedRequest>| of_key.into_iter().flat_map(|one| one.ids()).collect();

@@ -2,7 +2,7 @@
 
 use super::*;
 use fulcrum_test_support::Rng;
-use fulcrum_types::{Change, ChangeKind, GroupId, LogPosition, OwnershipChange, SlotSet, Version};
+use fulcrum_types::{Change, ChangeKind, GroupId, LogPosition, SlotSet, Split, Version};
 use tokio::time::Instant;
 
 fn origin(applied: LogPosition) -> Origin {
@@ -30,13 +30,13 @@ fn change(index: u64, ordinal: u32, key: String) -> Change {
     Change { position: at(index), ordinal, time: Default::default(), key: key.into(), kind }
 }
 
-/// Answers a poll like a node that has applied `applied` entries. Each entry has 2 changes, and each 37th adopts slots.
+/// Answers a poll like a node that has applied `applied` entries. Each entry has 2 changes, and each 37th a split.
 fn poll(after: Cursor, selection: &Selection, applied: u64) -> WatchPage {
-    let mut page = WatchPage { changes: Vec::new(), reached: after, ownership: None, origin: origin(at(applied)) };
+    let mut page = WatchPage { changes: Vec::new(), reached: after, split: None, origin: origin(at(applied)) };
     for index in after.position.index.0..=applied {
         if index % 37 == 0 && index > after.position.index.0 {
-            let adopted = OwnershipChange::Adopted { slots: SlotSet::ALL, from: GroupId(2), sealed_at: at(0) };
-            return WatchPage { reached: Cursor::within(at(index)), ownership: Some(Box::new(adopted)), ..page };
+            let split = Split { child: GroupId(2), slots: SlotSet::ALL, position: at(0) };
+            return WatchPage { reached: Cursor::within(at(index)), split: Some(Box::new(split)), ..page };
         }
         let unsent = (0..2).filter(|ordinal| (Index(index), *ordinal) >= rank(after));
         let changes = unsent.map(|ordinal| change(index, ordinal, (index * u64::from(ordinal + 7) % 31).to_string()));
@@ -52,14 +52,14 @@ struct Client {
     is_idle: bool,
     cursor: Cursor,
     changes: Vec<Change>,
-    adoptions: usize,
+    splits: usize,
 }
 
 impl Client {
     fn new(fan_out: &mut FanOut, selection: Selection) -> Self {
         let subscriber = Subscriber::new(&selection);
         fan_out.join(subscriber.clone());
-        Self { selection, subscriber, cursor: Cursor::behind(at(0)), is_idle: false, changes: Vec::new(), adoptions: 0 }
+        Self { selection, subscriber, cursor: Cursor::behind(at(0)), is_idle: false, changes: Vec::new(), splits: 0 }
     }
 
     fn take_wakeup(&self) -> bool {
@@ -73,7 +73,7 @@ impl Client {
     fn receive(&mut self, page: WatchPage) {
         self.cursor = page.reached;
         self.changes.extend(page.changes);
-        self.adoptions += usize::from(page.ownership.is_some());
+        self.splits += usize::from(page.split.is_some());
     }
 
     fn step(&mut self, fan_out: &mut FanOut, applied: u64, rng: &mut Rng) {
@@ -146,7 +146,7 @@ fn every_member_gets_its_changes_once_despite_evictions_resumes_and_failovers() 
             while alone.cursor != Cursor::behind(at(applied)) {
                 alone.receive(poll(alone.cursor, &alone.selection, applied));
             }
-            assert_eq!((client.changes, client.adoptions), (alone.changes, alone.adoptions), "seed {seed}");
+            assert_eq!((client.changes, client.splits), (alone.changes, alone.splits), "seed {seed}");
         }
     }
 }
@@ -171,7 +171,7 @@ fn a_member_that_fills_the_pages_leaves_the_polls_even_if_it_never_reads() {
     let narrow = Client::new(&mut fan_out, Selection::Key("1".into()));
     fan_out.next_poll();
     let changes = (0..1_000).map(|ordinal| change(1, ordinal, ordinal.to_string())).collect();
-    let page = Arc::new(WatchPage { changes, reached: Cursor::behind(at(1)), ownership: None, origin: origin(at(2)) });
+    let page = Arc::new(WatchPage { changes, reached: Cursor::behind(at(1)), split: None, origin: origin(at(2)) });
     fan_out.publish(&page).unwrap();
     assert!(!fan_out.next_poll().1.matches(b"2"));
     assert!(matches!(broad.read(&mut fan_out), Lookup::Bulk));

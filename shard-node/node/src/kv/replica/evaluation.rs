@@ -54,11 +54,7 @@ impl LocalReplica {
             ReadKind::Query(Query::Get { keys, coalesced }) => self.get(node, keys, *coalesced)?,
             ReadKind::Query(Query::Scan(scan) | Query::Current(scan)) => Ok(self.scan(store, read, scan)?),
             ReadKind::Query(Query::Changes(query)) => search::answer_poll(self, node, query)?,
-            ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(store, key, *slot)?)),
-            ReadKind::Pull { id, pull, budget } => {
-                let time = self.log.replicated_time(read.arrived).unwrap_or(self.machine.time());
-                Ok(self.move_answer(read.arrived, self.machine.pull(store, *id, pull, *budget, time)?))
-            }
+            ReadKind::Outcome(key, _) => Ok(Answer::Outcome(self.machine.outcome(store, key)?)),
             ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
                 Ok(answer) => Ok(Answer::Transaction(answer)),
                 Err(TransactionReadError::Rejected(error)) => Err(error),
@@ -164,7 +160,7 @@ impl LocalReplica {
     /// The position for the receipt of a read. The outcome of an earlier write gets that write's position, if its
     /// version tells the index.
     pub(crate) fn position_of(&self, answer: &Result<Answer, RequestError>) -> LogPosition {
-        let versions_are_indexes = !self.machine.moves().has_moved() && self.machine.version_bases().are_zero();
+        let versions_are_indexes = !self.machine.ownership().has_split() && self.machine.version_bases().are_zero();
         let written_at = match answer {
             Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if versions_are_indexes => index_of(outcomes),
             _ => None,

@@ -4,7 +4,7 @@
 //! slot and has not sealed it. The map is checked at admission. The state is checked when a command is applied or a
 //! read is evaluated, because a seal can precede either.
 //!
-//! A slot move *seals* a slot with a log entry, after which the source no longer serves it. The errors tell the router
+//! A split *seals* a slot with a log entry, after which the parent no longer serves it. The errors tell the router
 //! what to do: `WrongGroup` asks for a newer map, `SlotMoving` for a retry, and `CannotServe` for another replica.
 
 use super::LocalReplica;
@@ -20,7 +20,11 @@ impl LocalReplica {
             return Err(wrong_group(node));
         }
         // Other replicas may lag behind. They redirect the request, or check the slot when they evaluate it.
-        if self.machine.moves().serves(slot) || !self.log.is_primary() { Ok(()) } else { Err(RequestError::SlotMoving) }
+        if self.machine.ownership().serves(slot) || !self.log.is_primary() {
+            Ok(())
+        } else {
+            Err(RequestError::SlotMoving)
+        }
     }
 
     /// Runs [`LocalReplica::check_slot`] for the slot of a key.
@@ -36,15 +40,15 @@ impl LocalReplica {
     /// The slots whose rows a scan returns. `None` if the state holds no other keys.
     pub(crate) fn scanned_slots(&self, read: &Read) -> Option<SlotSet> {
         let wanted = read.slots.as_deref().unwrap_or(&self.mapped_slots);
-        let may_hold_other_keys = self.machine.moves().has_moved() || *wanted != self.mapped_slots;
-        may_hold_other_keys.then_some(*wanted)
+        let owned = self.machine.ownership().owned_slots().unwrap_or(self.mapped_slots);
+        (*wanted != owned).then_some(*wanted)
     }
 
     /// Checks that the applied state allows this replica to evaluate a read.
     pub(crate) fn check_served(&self, node: &NodeContext, read: &Read) -> Result<(), RequestError> {
         let Some(is_served) = self.serves_read(read) else { return Ok(()) };
-        // A replica that has not begun the group's last move has an outdated record of its slots, or none.
-        let is_current = self.machine.moves().has_begun(self.keyspace.scaling.last_move(self.id));
+        // A state from before the group's first split does not know its slots. In a child, it lacks the parent's keys.
+        let is_current = (self.machine.ownership().has_split() || !self.has_split) && !self.predates_group();
 
         // The primary will serve the slot again or lose it soon. Another replica may only lag.
         if is_served && is_current {
@@ -58,35 +62,35 @@ impl LocalReplica {
 
     /// Whether the applied state serves the slots of a read. `None` if the read concerns no slot.
     fn serves_read(&self, read: &Read) -> Option<bool> {
-        let moves = self.machine.moves();
+        let ownership = self.machine.ownership();
         let wanted = read.slots.as_deref().unwrap_or(&self.mapped_slots);
 
         Some(match &read.kind {
-            ReadKind::Query(Query::Get { keys, .. }) => moves.serves_keys(keys.iter()),
+            ReadKind::Query(Query::Get { keys, .. }) => ownership.serves_keys(keys.iter()),
             ReadKind::Transactional(TransactionRead::Observe { keys, ranges, .. }) => {
-                moves.serves_keys(keys.iter().chain(ranges.iter().map(|query| &query.range.start)))
+                ownership.serves_keys(keys.iter().chain(ranges.iter().map(|query| &query.range.start)))
             }
             ReadKind::Transactional(TransactionRead::Validate { reads, ranges, .. }) => {
                 let starts = ranges.iter().map(|check| &check.range.start);
-                moves.serves_keys(reads.iter().map(|read| &read.key).chain(starts))
+                ownership.serves_keys(reads.iter().map(|read| &read.key).chain(starts))
             }
             ReadKind::Outcome(_, slot) | ReadKind::Transactional(TransactionRead::LookUp(_, Some(slot))) => {
-                moves.serves(*slot)
+                ownership.serves(*slot)
             }
             ReadKind::Query(Query::Scan(_) | Query::Current(_)) => {
-                moves.served_slots().is_none_or(|served| wanted.is_subset(&served))
+                ownership.served_slots().is_none_or(|served| wanted.is_subset(&served))
             }
 
             // Only the first poll of a watch depends on the state. Later polls follow the slots through the log.
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, selection: Selection::Key(key), .. }))
                 if read.slots.is_none() =>
             {
-                moves.serves(moves.slot_of(key))
+                ownership.serves(ownership.slot_of(key))
             }
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, .. })) => {
-                moves.owned_slots().unwrap_or(self.mapped_slots) == *wanted
+                ownership.seal().is_none() && ownership.owned_slots().unwrap_or(self.mapped_slots) == *wanted
             }
-            ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) | ReadKind::Pull { .. } => return None,
+            ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) => return None,
         })
     }
 }

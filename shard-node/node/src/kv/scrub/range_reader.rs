@@ -140,13 +140,17 @@ mod tests {
         let (expected, steps) = read_all(&store, || {});
         assert_eq!(steps, RECORDS.div_ceil(WORK_PER_STEP));
 
-        // The recovery moves the records into tables. With this seed, the cache is too small for them.
-        let mut disk = SimulatedDisk::new(1, &memory).unwrap();
-        let mirror = disk.recover(false).unwrap();
-        let cold = Store::new(disk.open(open(&mirror)));
-        let blocking_reads = cold.counts().blocking_reads;
-        let (found, cold_steps) = read_all(&cold, || disk.run_for(Duration::from_millis(25)));
-        assert!(cold_steps > steps, "no step has missed a block");
-        assert_eq!((found, cold.counts().blocking_reads), (expected, blocking_reads));
+        // The recovery moves the records into tables. The seed decides which blocks are then in memory.
+        let mut has_missed = false;
+        for seed in 0..8 {
+            let mut disk = SimulatedDisk::new(seed, &memory).unwrap();
+            let mirror = disk.recover(false).unwrap();
+            let cold = Store::new(disk.open(open(&mirror)));
+            let blocking_reads = cold.counts().blocking_reads;
+            let (found, cold_steps) = read_all(&cold, || disk.run_for(Duration::from_millis(25)));
+            has_missed |= cold_steps > steps;
+            assert_eq!((found, cold.counts().blocking_reads), (expected, blocking_reads));
+        }
+        assert!(has_missed, "no step has missed a block");
     }
 }

@@ -6,7 +6,7 @@
 
 use super::value::ValueRecord;
 use bytes::Bytes;
-use fulcrum_types::{OwnershipChange, Version};
+use fulcrum_types::{Split, Version};
 use serde::{Deserialize, Serialize};
 
 /// The annotation of one entry.
@@ -26,9 +26,9 @@ pub(super) struct EntryAnnotation {
     pub(super) expired: Vec<(Bytes, Version)>,
     /// Writes of the transactions that this entry committed. The entry's command does not include these writes.
     pub(super) committed: Vec<CommittedWrite>,
-    /// The slots that the entry released or adopted.
-    pub(super) ownership: Option<Box<OwnershipChange>>,
-    /// Whether the entry changed the owned slots without a release or an adoption.
+    /// The split whose slots the entry gave up.
+    pub(super) split: Option<Box<Split>>,
+    /// Whether the entry gave up slots that it had not sealed.
     pub(super) slots_reset: bool,
 }
 

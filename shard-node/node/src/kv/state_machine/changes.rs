@@ -13,7 +13,7 @@ use super::{Command, VersionBases};
 use bytes::Bytes;
 use fulcrum_storage::AnnotatedEntry;
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version, VersionedValue, WriteOp};
+use fulcrum_types::{Change, ChangeKind, Entry, Payload, Split, Version, VersionedValue, WriteOp};
 
 /// Returns the changes of an applied entry, in order.
 ///
@@ -40,28 +40,27 @@ pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Ve
     Ok(list.changes)
 }
 
-/// Returns the slots that an applied entry released or adopted, if any.
+/// Returns the split whose slots an applied entry gave up, if any.
 ///
 /// # Errors
 /// The entry's annotation is damaged.
-pub fn ownership_change_of(annotated: &AnnotatedEntry) -> Result<Option<OwnershipChange>, Malformed> {
-    let ownership = move_annotation(annotated)?.and_then(|annotation| annotation.ownership);
-    Ok(ownership.map(|change| *change))
+pub fn split_of(annotated: &AnnotatedEntry) -> Result<Option<Split>, Malformed> {
+    let split = split_annotation(annotated)?.and_then(|annotation| annotation.split);
+    Ok(split.map(|split| *split))
 }
 
-/// Returns whether an applied entry changed the owned slots without a release or an adoption. A watch cannot follow the
-/// slots across such an entry.
+/// Returns whether an applied entry gave up slots that it had not sealed. A watch cannot follow those slots.
 ///
 /// # Errors
 /// The annotation is damaged.
 pub fn resets_slots(annotated: &AnnotatedEntry) -> Result<bool, Malformed> {
-    Ok(move_annotation(annotated)?.is_some_and(|annotation| annotation.slots_reset))
+    Ok(split_annotation(annotated)?.is_some_and(|annotation| annotation.slots_reset))
 }
 
-/// Decodes the annotation of an entry if the entry is a step of a slot move.
-fn move_annotation(annotated: &AnnotatedEntry) -> Result<Option<EntryAnnotation>, Malformed> {
+/// Decodes the annotation of an entry if the entry is a step of a split.
+fn split_annotation(annotated: &AnnotatedEntry) -> Result<Option<EntryAnnotation>, Malformed> {
     match &annotated.entry.payload {
-        Payload::Command(bytes) if Command::is_move(bytes) => {
+        Payload::Command(bytes) if Command::is_split(bytes) => {
             annotated.annotation.as_deref().map(codec::decode).transpose()
         }
         _ => Ok(None),

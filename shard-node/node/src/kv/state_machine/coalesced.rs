@@ -59,7 +59,7 @@ fn result_of(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, Req
         | ApplyOutcome::Several(_)
         | ApplyOutcome::Transaction(_)
         | ApplyOutcome::Cut(_)
-        | ApplyOutcome::Move(_) => {
+        | ApplyOutcome::Sealed { .. } => {
             unreachable!("a write cannot have this outcome")
         }
     }

@@ -12,6 +12,9 @@ use fulcrum_storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Stor
 /// Sentinel due time for when no record is scheduled.
 pub(super) const NEVER: u64 = u64::MAX;
 
+/// Opening an index passes at most this many deleted entries. After a split, all entries can be foreign keys.
+const SKIPPED_MAX: usize = 4_096;
+
 /// An index in the store whose keys consist of a time and a subject.
 pub(super) struct DueIndex {
     place: Place,
@@ -38,15 +41,16 @@ impl DueIndex {
 
     /// Opens an index, and reads its earliest time.
     pub(super) fn load(reader: &impl Reader, place: Place, kind: StateKind) -> Result<Self, StorageError> {
-        let first = reader.range(Space::State, &place.key(kind, &[]), &place.end(kind)).next();
-        let next_ms = match first.transpose()? {
-            Some((index_key, _)) => DueEntry::decode(index_key)?.at_ms,
-            None => NEVER,
-        };
-        Ok(Self { place, kind, next_ms })
+        for (skipped, record) in reader.records(Space::State, &place.key(kind, &[]), &place.end(kind)).enumerate() {
+            let record = record?;
+            if record.value.is_some() || skipped == SKIPPED_MAX {
+                return Ok(Self { place, kind, next_ms: DueEntry::decode(record.key)?.at_ms });
+            }
+        }
+        Ok(Self { place, kind, next_ms: NEVER })
     }
 
-    /// The time of the earliest entry, or [`NEVER`].
+    /// A time that no entry precedes, or [`NEVER`].
     pub(super) fn next_ms(&self) -> u64 {
         self.next_ms
     }
@@ -95,9 +99,15 @@ impl DueIndex {
         }
 
         let start = self.place.key(self.kind, &from_ms.to_be_bytes());
-        for record in store.range(Space::State, &start, &self.place.end(self.kind)) {
-            let (index_key, _) = record?;
-            let entry = DueEntry::decode(index_key)?;
+        for record in store.records(Space::State, &start, &self.place.end(self.kind)) {
+            let record = record?;
+            let entry = DueEntry::decode(record.key)?;
+
+            // A foreign key in the future ends the walk too. Replicas drop those at different times, which is harmless
+            // because the index of values does not store its earliest time.
+            if record.value.is_none() && (self.kind != StateKind::Due || entry.at_ms <= now_ms) {
+                continue;
+            }
             if entries.len() == limit || entry.at_ms > now_ms {
                 return Ok((entries, entry.at_ms));
             }

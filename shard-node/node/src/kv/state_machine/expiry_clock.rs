@@ -85,22 +85,6 @@ impl Leases {
     }
 }
 
-/// A reading of the expiry clock. The source of a slot move sends one with each page while it has leases.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct ExpiryReading {
-    /// Values with this expiry time or an earlier one have expired.
-    pub(super) time: ReplicatedTime,
-    /// How long the last lease still runs.
-    pub(super) leases_ms: u64,
-}
-
-impl ExpiryReading {
-    /// How much longer the holder of a lease can rely on a value with this expiry time.
-    pub(super) fn promised_ms(self, expires_at_ms: u64) -> u64 {
-        expires_at_ms.saturating_sub(self.time.0).min(self.leases_ms)
-    }
-}
-
 /// The expiry clock of a group.
 pub(crate) struct ExpiryClock {
     place: Place,
@@ -117,11 +101,11 @@ impl ExpiryClock {
 
     /// What the clock shows at the last entry.
     pub(super) fn now(&self) -> ReplicatedTime {
-        self.read_without_gap(self.time).time
+        self.read_without_gap(self.time)
     }
 
     /// What the clock will show if the next entry has this epoch and replicated time.
-    pub(super) fn read_at(&self, epoch: Epoch, time: ReplicatedTime) -> ExpiryReading {
+    pub(super) fn read_at(&self, epoch: Epoch, time: ReplicatedTime) -> ReplicatedTime {
         let counted = if self.must_skip(epoch, time) { self.time } else { time.max(self.time) };
         self.read_without_gap(counted)
     }
@@ -182,11 +166,8 @@ impl ExpiryClock {
     }
 
     /// What the clock shows at the replicated time `time`, given the gaps that it has skipped so far.
-    fn read_without_gap(&self, time: ReplicatedTime) -> ExpiryReading {
-        ExpiryReading {
-            time: ReplicatedTime(time.0.saturating_sub(self.leases.lag_ms(time))),
-            leases_ms: self.leases.until_ms.saturating_sub(time.0),
-        }
+    fn read_without_gap(&self, time: ReplicatedTime) -> ReplicatedTime {
+        ReplicatedTime(time.0.saturating_sub(self.leases.lag_ms(time)))
     }
 
     fn stage(&self, store: &mut Store) {

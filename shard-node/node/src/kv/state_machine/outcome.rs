@@ -3,7 +3,7 @@
 use fulcrum_storage::StorageError;
 use fulcrum_types::codec::Malformed;
 use fulcrum_types::{
-    CutAnswer, Index, MoveState, Participant, RequestError, TransactionAnswer, TransactionId, WriteOutcome,
+    CutAnswer, GroupId, Index, Participant, RequestError, TransactionAnswer, TransactionId, WriteOutcome,
 };
 
 /// Result of applying an entry. It is the same on every replica.
@@ -23,8 +23,11 @@ pub enum ApplyOutcome {
     Transaction(TransactionAnswer),
     /// The result of a step of a backup cut.
     Cut(CutAnswer),
-    /// The state of a slot move after one of its steps.
-    Move(Box<MoveState>),
+    /// The entry sealed the slots of a split. The state after it is the first state of the child.
+    Sealed {
+        /// The new group.
+        child: GroupId,
+    },
     /// A key is locked. Nothing changed, and nothing was recorded. The primary must propose the command again.
     Blocked {
         /// The transaction that holds the lock.
@@ -67,7 +70,7 @@ pub enum ApplyRejection {
     /// The group is paused for a backup.
     #[error("the group's transactions are paused for a backup")]
     PausedForBackup,
-    /// The group does not serve a slot of the request, or a slot move has changed how the transaction is split.
+    /// The group does not serve a slot of the request, or a split has changed the participants of the transaction.
     #[error("a slot of the request is moving to another group")]
     SlotMoving,
     /// Another group is the home group of the transaction.

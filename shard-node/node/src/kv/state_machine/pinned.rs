@@ -9,14 +9,14 @@
 use super::damaged;
 use super::expiry_clock::ExpiryClock;
 use super::limits::Limits;
-use super::moves::Ownership;
+use super::ownership::Ownership;
 use super::place::Place;
 use super::transactions::{TransactionRecord, decode_intent};
 use super::value::Summary;
 use bytes::Bytes;
-use fulcrum_cluster::{lock_queue, slot_of};
+use fulcrum_cluster::lock_queue;
 use fulcrum_storage::{Generation, Reader, RecordIter, STATE_PREFIX, Space, StateKind, StorageError};
-use fulcrum_types::{CutIntent, CutPage, CutVerdict, GroupId, ReplicatedTime, SlotSet, TransactionId, VersionedValue};
+use fulcrum_types::{CutIntent, CutPage, CutVerdict, GroupId, ReplicatedTime, TransactionId, VersionedValue};
 use std::iter::Peekable;
 
 /// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
@@ -47,7 +47,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     pub(crate) fn page(&self, start: &[u8], max_bytes: usize) -> Result<CutPage, StorageError> {
         let mut values = self.cursor(StateKind::Value, start);
         let mut intents = self.cursor(StateKind::Intent, start);
-        let owned = Ownership::load(self.reader, self.place)?.owned();
+        let owned = Ownership::load(self.reader, self.place, self.limits)?.owned_slots();
         let now = ExpiryClock::load(self.reader, self.place, self.time)?.now();
         let mut page = CutPage { slots: owned.map(Box::new), ..CutPage::default() };
         let mut bytes = 0;
@@ -62,7 +62,7 @@ impl<'a, R: Reader> PinnedState<'a, R> {
 
             // A key can have a value, an intent, or both.
             if let Some(stored) = values.take(&key)?
-                && let Some(row) = self.row(&key, stored, owned.as_ref(), now)?
+                && let Some(row) = self.row(&key, stored, now)?
             {
                 bytes += row.value.len();
                 page.rows.push((key.clone(), row));
@@ -80,16 +80,9 @@ impl<'a, R: Reader> PinnedState<'a, R> {
         RecordCursor { records: records.peekable(), work: 0 }
     }
 
-    /// Returns the value of a key if it belongs in a backup. Slots of other groups and the queues of locks do not.
-    fn row(
-        &self,
-        key: &Bytes,
-        stored: Bytes,
-        owned: Option<&SlotSet>,
-        now: ReplicatedTime,
-    ) -> Result<Option<VersionedValue>, StorageError> {
-        let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(key, self.limits.partitioning)));
-        if !is_owned || lock_queue::is_entry(key) {
+    /// Returns the value of a key if it belongs in a backup. The queues of locks do not.
+    fn row(&self, key: &Bytes, stored: Bytes, now: ReplicatedTime) -> Result<Option<VersionedValue>, StorageError> {
+        if lock_queue::is_entry(key) {
             return Ok(None);
         }
 

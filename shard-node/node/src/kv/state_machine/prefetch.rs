@@ -5,14 +5,10 @@
 //!
 //! [`Fetch`]: fulcrum_storage::Fetch
 
-use super::moves::MovedRecord;
 use super::value::NO_EXPIRY;
 use super::{Command, StateMachine, SweepLimits};
 use fulcrum_storage::Store;
-use fulcrum_types::{
-    Condition, Entry, MoveRequest, MoveStep, Mutation, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest,
-    codec,
-};
+use fulcrum_types::{Condition, Entry, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest};
 
 impl StateMachine {
     /// Reads the records for an entry with this command.
@@ -38,20 +34,19 @@ impl StateMachine {
             }
             Some(Command::Forget(ids)) => {
                 for id in ids {
-                    self.transactions.prefetch_overdue(store, &self.moves, *id, now);
+                    self.transactions.prefetch_overdue(store, *id, now);
                 }
             }
-            Some(Command::Move(operation)) => self.prefetch_move(store, &operation.request),
-            Some(Command::Cut(_) | Command::Upgrade(_)) | None => {}
+            Some(Command::Split(_) | Command::Cut(_) | Command::Upgrade(_)) | None => {}
         }
 
         // Every entry also sweeps due records.
         let sweep_limits = SweepLimits::for_writes(writes);
-        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, now).time;
+        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, now);
         for due in self.values.due().prefetch(store, expiry_time.0, sweep_limits.values) {
             self.values.prefetch(store, &due.subject, &Condition::None);
         }
-        self.transactions.prefetch_sweep(store, &self.moves, now, sweep_limits.transactions);
+        self.transactions.prefetch_sweep(store, now, sweep_limits.transactions);
         self.retries.prefetch_sweep(store, now, sweep_limits.retries);
     }
 
@@ -59,7 +54,7 @@ impl StateMachine {
     fn prefetch_writes(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) -> usize {
         let ops = requests.iter().flat_map(|request| &request.ops);
         self.values.prefetch_cached(ops.clone().map(|op| &op.key[..]));
-        self.retries.prefetch(store, &self.moves, requests, now);
+        self.retries.prefetch(store, requests, now);
         for op in ops.clone() {
             self.prefetch_write(store, op, now);
         }
@@ -68,9 +63,6 @@ impl StateMachine {
 
     fn prefetch_write(&mut self, store: &Store, op: &WriteOp, now: ReplicatedTime) {
         self.values.prefetch(store, &op.key, &op.condition);
-        if let Mutation::Renew { .. } = op.mutation {
-            drop(self.moves.last_renewal(store, &op.key));
-        }
 
         // The entry itself sweeps a value that has already expired.
         let expires_at_ms = op.mutation.expires_at_ms(now.0, None);
@@ -80,7 +72,7 @@ impl StateMachine {
     }
 
     fn prefetch_transaction(&mut self, store: &Store, id: TransactionId, now: ReplicatedTime) {
-        self.transactions.prefetch(store, &mut self.values, &self.moves, id, now);
+        self.transactions.prefetch(store, &mut self.values, id, now);
     }
 
     fn prefetch_part(&mut self, store: &Store, id: TransactionId, part: &Part, now: ReplicatedTime) {
@@ -93,27 +85,6 @@ impl StateMachine {
         }
         for test in &part.conditions {
             self.values.prefetch(store, &test.key, &test.condition);
-        }
-    }
-
-    /// Reads the records that an import replaces, or that a purge examines.
-    fn prefetch_move(&mut self, store: &Store, request: &MoveRequest) {
-        match request {
-            MoveRequest::Step(MoveStep::Purge { budget }) => self.moves.prefetch_purge(store, *budget as usize),
-            MoveRequest::Step(MoveStep::Import { page, copy_start, .. }) => {
-                let mut rest = page.records.clone();
-                while let Ok(record) = codec::take(&mut rest) {
-                    match record {
-                        // The initial copy brings only new keys, so their import reads nothing.
-                        MovedRecord::Key(..) if copy_start.is_some() => {}
-                        MovedRecord::Key(key, _) => self.values.prefetch(store, &key, &Condition::None),
-                        MovedRecord::Client(client) => self.retries.prefetch_import(store, &client),
-                        MovedRecord::Marker(marker) => self.transactions.prefetch_marker(store, &self.moves, &marker),
-                        MovedRecord::Leases(_) => {}
-                    }
-                }
-            }
-            _ => {}
         }
     }
 }

@@ -13,11 +13,11 @@ use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
 };
 use fulcrum_types::{
-    Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, Slot, SlotSet, VersionedValue,
+    DataSize, Direction, IdempotencyKey, KeyRange, RecordedOutcome, ReplicatedTime, ScanQuery, SlotSet, VersionedValue,
 };
 use xxhash_rust::xxh3::Xxh3;
 
-/// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
+/// After this many consecutive keys of other slots, a scan jumps past their partition. During a split, a group can
 /// hold a large partition that it does not serve. Reading all of it would block the event loop.
 const SEEK_AFTER: usize = 32;
 
@@ -54,27 +54,25 @@ impl StateMachine {
         self.expiry_clock.has_leases()
     }
 
-    /// The slots that the group owns and has not sealed. `None` if the group has never taken part in a move.
+    /// The slots that the group owns and has not sealed. `None` before the first step of a split.
     #[must_use]
     pub fn served_slots(&self) -> Option<SlotSet> {
-        self.moves.served_slots()
+        self.ownership.served_slots()
     }
 
     /// The version bases, which turn the index of an applied entry into its version.
     #[must_use]
     pub fn version_bases(&self) -> &VersionBases {
-        self.moves.version_bases()
+        self.ownership.version_bases()
     }
 
-    /// The cost of copying the keys that clients have created here. A slot move sizes its pages by its growth.
-    pub(crate) fn added_work(&self) -> u64 {
-        self.values.added()
+    pub(crate) fn largest_slot(&self) -> DataSize {
+        self.values.largest_slot()
     }
 
-    /// Returns the recorded outcome of a request that wrote a key in `slot`. The outcome covers the request's writes in
-    /// this group.
-    pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
-        self.retries.outcome(store, &self.moves, key, slot, self.time)
+    /// Returns the recorded outcome of a request. It covers the request's writes in this group.
+    pub fn outcome(&self, store: &Store, key: &IdempotencyKey) -> Result<RecordedOutcome, StorageError> {
+        self.retries.outcome(store, &self.ownership, key, self.time)
     }
 
     /// Returns the value of a key.
@@ -118,7 +116,7 @@ impl StateMachine {
                 Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
 
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
-                Some(_) if slots.is_some_and(|slots| !slots.contains(self.moves.slot_of(&key))) => {
+                Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {
                     skipped_work += record.work() - record.wasted();
                     foreign_keys += 1;
                     if foreign_keys >= SEEK_AFTER

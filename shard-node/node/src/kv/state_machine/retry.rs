@@ -23,29 +23,24 @@
 //!
 //! [`Limits::idle_client`]: super::Limits::idle_client
 
-mod moved;
 mod prefetch;
 mod recent;
 mod record;
 mod sweep;
 
-pub(super) use moved::{ClientExport, MovedClient};
 #[cfg(test)]
 pub(super) use recent::RECENT_MAX;
 pub(super) use record::{Client, RequestOutcomes, without_slots};
 
 use super::due::{DueIndex, NEVER};
 use super::limits::{Limits, millis};
-use super::moves::{ListedChange, Moves};
+use super::ownership::Ownership;
 use super::place::Place;
 use super::writer::EntryWriter;
 use super::{ApplyRejection, damaged, read_decoded};
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{
-    ClientId, IdempotencyKey, Index, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOutcome, codec,
-};
-use record::slot_bit;
+use fulcrum_types::{ClientId, IdempotencyKey, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOutcome, codec};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -63,13 +58,6 @@ pub(super) enum RetryStatus {
     Applied(RequestOutcomes),
     /// The request must not be applied.
     Rejected(ApplyRejection),
-}
-
-/// Whether the table already has outcomes of the request that it records.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Recording {
-    First,
-    Replacement,
 }
 
 /// The retry table of a group.
@@ -147,17 +135,17 @@ impl RetryTable {
         time.0.saturating_sub(self.skipped_ms)
     }
 
-    /// Checks a request before it is applied. See [`Moves::id_time`] for `id_time`.
+    /// Checks a request before it is applied.
     pub(super) fn check(
         &self,
         store: &Store,
         key: &IdempotencyKey,
-        id_time: ReplicatedTime,
+        now: ReplicatedTime,
     ) -> Result<RetryStatus, StorageError> {
         if key.sequence.0 == u64::MAX {
             return Ok(RetryStatus::Rejected(ApplyRejection::SequenceTooHigh));
         }
-        if has_mark(key) && self.is_old_id(key, id_time) {
+        if has_mark(key) && self.is_old_id(key, now) {
             return Ok(RetryStatus::Rejected(ApplyRejection::OutcomeExpired));
         }
         self.find(store, key)
@@ -175,19 +163,18 @@ impl RetryTable {
         Ok(recorded.map_or(RetryStatus::New, RetryStatus::Applied))
     }
 
-    /// Returns the recorded outcome of a request that wrote a key in `slot`.
+    /// Returns the recorded outcome of a request.
     pub(super) fn outcome(
         &self,
         store: &Store,
-        moves: &Moves,
+        ownership: &Ownership,
         key: &IdempotencyKey,
-        slot: Slot,
         now: ReplicatedTime,
     ) -> Result<RecordedOutcome, StorageError> {
         // If the client id is old, the group may have applied the request and forgotten it since. Clients without a
         // mark need not renew their ids, so for them this holds only if the record of the client is gone too.
         let may_have_forgotten =
-            self.is_old_id(key, moves.id_time(now)) && (has_mark(key) || self.client(store, key.client)?.is_none());
+            self.is_old_id(key, now) && (has_mark(key) || self.client(store, key.client)?.is_none());
         let unknown = if may_have_forgotten { RecordedOutcome::Expired } else { RecordedOutcome::NotSeen };
 
         let mut recorded = match self.find(store, key)? {
@@ -196,20 +183,17 @@ impl RetryTable {
             RetryStatus::Rejected(_) => return Ok(RecordedOutcome::Expired),
         };
 
-        // After a move, the record can lack some slots of the request, and can include slots that have left.
-        if let Some(owned) = moves.owned_slots() {
-            if recorded.iter().all(|(written, _)| *written != slot) {
-                return Ok(unknown);
-            }
-            recorded.retain(|(written, _)| owned.contains(*written));
+        // After a split, the record can include slots of the other half.
+        if let Some(owned) = ownership.owned_slots() {
+            recorded.retain(|(slot, _)| owned.contains(*slot));
         }
         Ok(RecordedOutcome::Known(without_slots(recorded)))
     }
 
     /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
     /// replicated time is ahead.
-    fn is_old_id(&self, key: &IdempotencyKey, id_time: ReplicatedTime) -> bool {
-        let age_ms = id_time.0.saturating_sub(key.issued_at_ms);
+    fn is_old_id(&self, key: &IdempotencyKey, now: ReplicatedTime) -> bool {
+        let age_ms = now.0.saturating_sub(key.issued_at_ms);
         age_ms > self.limits.retry_window_ms() + self.limits.idle_client_ms() / 2
     }
 
@@ -219,7 +203,6 @@ impl RetryTable {
         writer: &mut EntryWriter<'_>,
         key: &IdempotencyKey,
         mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
-        recording: Recording,
     ) -> Result<(), StorageError> {
         // Renew the client's record, and take over the mark from its request.
         let id = key.client;
@@ -229,16 +212,17 @@ impl RetryTable {
         };
         let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
         client.keep_until(self.clock(writer.moment.time).saturating_add(life_ms));
-        raise_mark(writer, id, &mut client, key.low_water.0);
+        client.raise_mark(key.low_water.0);
 
         // Prefer the client's record, which costs no further write.
-        let has_room = recording == Recording::First && client.recent.room() > 0;
-        let is_recent = has_room && may_use_client_record(writer.moves, key, outcomes.len());
+        let has_room = client.recent.room() > 0;
+        let is_recent = has_room && may_use_client_record(key, outcomes.len());
         if is_recent && let Some((slot, outcome)) = outcomes.next() {
-            client.slots |= slot_bit(slot);
             client.recent.insert(key.sequence.0, slot, &outcome);
         } else {
-            self.put_outcomes(writer, id, &mut client, key.sequence.0, outcomes.collect(), recording);
+            let record = codec::encode(&RequestOutcomes::from_iter(outcomes));
+            client.note_stored(key.sequence.0);
+            writer.store.put_new(Space::State, self.place.outcome(id, key.sequence.0), record);
         }
 
         // Delete old outcomes in batches, so that most writes cause no scan.
@@ -273,37 +257,7 @@ impl RetryTable {
         if recent.is_some() || !client.stored.contains(&sequence) {
             return Ok(recent);
         }
-        let record: Option<(Index, RequestOutcomes)> =
-            read_decoded(store, &self.place.outcome(id, sequence), "outcome")?;
-        Ok(record.map(|(_, outcomes)| outcomes))
-    }
-
-    /// Stores the outcomes of a request in a record of their own. The record also holds the index of the current entry,
-    /// under which a slot move lists it.
-    fn put_outcomes(
-        &self,
-        writer: &mut EntryWriter<'_>,
-        id: ClientId,
-        client: &mut Client,
-        sequence: u64,
-        outcomes: RequestOutcomes,
-        recording: Recording,
-    ) {
-        for (slot, _) in &outcomes {
-            client.slots |= slot_bit(*slot);
-        }
-        client.recent.remove(sequence);
-        client.note_stored(sequence);
-
-        let index = writer.moment.index;
-        let put = if recording == Recording::First { Store::put_new } else { Store::put };
-        put(writer.store, Space::State, self.place.outcome(id, sequence), codec::encode(&(index, &outcomes)));
-
-        // The outcomes must follow their slots to another group.
-        let is_moving = outcomes.iter().any(|(slot, _)| writer.moves.is_leaving(*slot));
-        if is_moving && let Some(listed) = writer.moves.listed_key(index, ListedChange::Outcome(id, sequence)) {
-            put(writer.store, Space::State, listed, Bytes::new());
-        }
+        read_decoded(store, &self.place.outcome(id, sequence), "outcome")
     }
 }
 
@@ -312,27 +266,7 @@ fn has_mark(key: &IdempotencyKey) -> bool {
     key.low_water != Sequence::ZERO
 }
 
-/// Whether the outcome of a request with this number of writes may go into its client's record. A move reads such
-/// outcomes only in its first pass, so its source adds none.
-fn may_use_client_record(moves: &Moves, key: &IdempotencyKey, writes: usize) -> bool {
-    has_mark(key) && writes == 1 && !moves.is_source()
-}
-
-/// Raises the client's mark to `low_water`, unless it is higher already.
-fn raise_mark(writer: &mut EntryWriter<'_>, id: ClientId, client: &mut Client, low_water: u64) {
-    if low_water <= client.low_water {
-        return;
-    }
-    client.low_water = low_water;
-    client.recent.remove_below(low_water);
-
-    // A slot move needs only the latest change of the mark.
-    let index = writer.moment.index;
-    if client.raised_at != index {
-        writer.moves.unlist(writer.store, client.raised_at, ListedChange::Mark(id));
-        if let Some(listed) = writer.moves.listed_key(index, ListedChange::Mark(id)) {
-            writer.store.put_new(Space::State, listed, Bytes::new());
-        }
-        client.raised_at = index;
-    }
+/// Whether the outcome of a request with this number of writes may go into its client's record.
+fn may_use_client_record(key: &IdempotencyKey, writes: usize) -> bool {
+    has_mark(key) && writes == 1
 }

@@ -7,9 +7,9 @@ mod encodings;
 mod increments;
 mod large_values;
 mod leases;
-mod moves;
 mod renewals;
 mod retries;
+mod splits;
 mod transactions;
 mod upgrade;
 
@@ -17,12 +17,11 @@ use super::value::Summary;
 use super::*;
 use bytes::Bytes;
 use fastrand::Rng;
-use fulcrum_cluster::Partitioning;
 use fulcrum_storage::{GroupStore, MemoryDisk, StateKind, Store};
 use fulcrum_types::{
-    ClientId, Condition, CutAnswer, DataSize, Direction, Epoch, IdempotencyKey, Index, KeyRange, LogPosition,
-    MoveState, Mutation, Participant, RecordedOutcome, RequestError, ScanQuery, Sequence, Slot, TransactionAnswer,
-    TransactionId, Version, WriteOp, WriteOutcome, WriteRequest,
+    ClientId, Condition, CutAnswer, DataSize, Direction, Epoch, IdempotencyKey, Index, KeyRange, LogPosition, Mutation,
+    RecordedOutcome, RequestError, ScanQuery, Sequence, TransactionAnswer, Version, WriteOp, WriteOutcome,
+    WriteRequest,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +51,8 @@ impl Bench {
         let index = self.machine.applied().position.index.next();
         let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
         let outcome = self.apply_prefetched(&entry);
-        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.place.generation, StateKind::Value);
+        let (start, end) =
+            fulcrum_storage::state_range(self.machine.place.group, self.machine.place.generation, StateKind::Value);
         let (mut counted, mut large) = (DataSize::default(), 0);
         for (key, stored) in self.store.range(Space::State, &start, &end).map(Result::unwrap) {
             let summary = Summary::decode(stored).unwrap();
@@ -88,7 +88,7 @@ impl Bench {
 
     fn restart(&mut self) {
         let (generation, limits) = (self.machine.place.generation, self.machine.limits.clone());
-        self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 10_000).unwrap();
+        self.machine = StateMachine::open(&self.store, self.machine.place.group, generation, limits, 10_000).unwrap();
     }
 
     fn get(&mut self, key: &'static str) -> Option<(Bytes, u64)> {
@@ -98,7 +98,7 @@ impl Bench {
 
     /// Number of records of one kind in the store.
     fn count(&self, kind: StateKind) -> usize {
-        let (start, end) = fulcrum_storage::state_range(GROUP, self.machine.place.generation, kind);
+        let (start, end) = fulcrum_storage::state_range(self.machine.place.group, self.machine.place.generation, kind);
         self.store.range(Space::State, &start, &end).count()
     }
 }

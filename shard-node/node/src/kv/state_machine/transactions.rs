@@ -26,7 +26,6 @@ mod decide;
 mod intents;
 mod keys;
 mod locks;
-mod markers;
 mod prepare;
 mod ranges;
 mod reads;
@@ -42,18 +41,14 @@ pub use reads::Intent;
 pub use record::{CommitRecord, PreparedTransaction};
 
 pub(super) use intents::decode_intent;
-pub(super) use keys::id_from_key;
-pub(super) use markers::Marker;
 pub(super) use record::TransactionRecord;
 
 use super::ApplyOutcome;
 use super::due::DueIndex;
 use super::limits::Limits;
-use super::moves::{ListedChange, Moves};
 use super::outcome::ApplyRejection;
 use super::place::Place;
 use super::writer::EntryWriter;
-use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{AbortCause, Decision, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote};
 use ranges::EntryRanges;
@@ -142,7 +137,7 @@ impl Transactions {
 
     /// Returns how a transaction ended in this group, as home group or as participant.
     pub(crate) fn verdict_on(&self, store: &Store, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
-        Ok(match self.own_record(store, id)? {
+        Ok(match self.record(store, id)? {
             Some(
                 TransactionRecord::Committed(CommitRecord { fingerprint, .. })
                 | TransactionRecord::Resolved { fingerprint, .. },
@@ -161,8 +156,8 @@ impl Transactions {
 
     /// Rejects a transaction that is too old at `now`, or whose begin time is further ahead than the replicated time of
     /// any group can be.
-    fn check_age(&self, moves: &Moves, begun_at_ms: u64, now: ReplicatedTime) -> Result<(), ApplyRejection> {
-        if moves.id_time(now).0 > begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()) {
+    fn check_age(&self, begun_at_ms: u64, now: ReplicatedTime) -> Result<(), ApplyRejection> {
+        if now.0 > begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()) {
             return Err(ApplyRejection::OutcomeExpired);
         }
         if begun_at_ms > now.0.saturating_add(self.limits.spread_ms()) {
@@ -172,8 +167,8 @@ impl Transactions {
     }
 
     /// Whether a transaction exceeds the maximum transaction age.
-    fn is_too_old(&self, moves: &Moves, id: TransactionId, now: ReplicatedTime) -> bool {
-        self.check_age(moves, id.begun_at_ms, now) == Err(ApplyRejection::OutcomeExpired)
+    fn is_too_old(&self, id: TransactionId, now: ReplicatedTime) -> bool {
+        self.check_age(id.begun_at_ms, now) == Err(ApplyRejection::OutcomeExpired)
     }
 
     /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
@@ -182,16 +177,25 @@ impl Transactions {
         id.begun_at_ms.saturating_add(self.limits.max_transaction_age_ms()).saturating_add(1)
     }
 
-    /// Reads the record that this group has written. The module `markers` adds those of other groups.
-    fn own_record(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
+    /// Closes the open transactions of a fork, because its parent finishes them. Decisions stay for late commands.
+    pub(super) fn leave_to_parent(&mut self, writer: &mut EntryWriter<'_>) {
+        for (id, prepared) in self.open.prepared().clone() {
+            for key in &prepared.exclusive {
+                writer.store.delete(Space::State, self.intent_key(key));
+            }
+            self.open.remove_prepared(writer.store, id);
+            self.delete_record(writer.store, id);
+        }
+
+        let unresolved: Vec<TransactionId> = self.open.unresolved().keys().copied().collect();
+        self.mark_resolved(writer, &unresolved);
+    }
+
+    fn record(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionRecord>, StorageError> {
         TransactionRecord::read(store, self.place, id)
     }
 
-    /// Writes a record, and lists it for a running slot move.
     fn put_record(&self, writer: &mut EntryWriter<'_>, id: TransactionId, record: &TransactionRecord) {
-        if let Some(listed) = writer.moves.listed_key(writer.moment.index, ListedChange::Transaction(id)) {
-            writer.store.put(Space::State, listed, Bytes::new());
-        }
         writer.store.put(Space::State, TransactionRecord::key(self.place, id), record.encode());
     }
 

@@ -69,16 +69,6 @@ impl ValueRecord {
         due_ms
     }
 
-    /// Converts [`Self::due_ms`] to the replicated time of a group that is `shift_ms` ahead.
-    pub(super) fn shift_due_time(&mut self, shift_ms: i64) {
-        let (Content::Value { expires_at_ms: due_ms, .. } | Content::Tombstone { until_ms: due_ms }) =
-            &mut self.content;
-        if *due_ms != NO_EXPIRY {
-            // The result must not become 0, which would mean that the value never expires.
-            *due_ms = due_ms.saturating_add_signed(shift_ms).max(1);
-        }
-    }
-
     /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
     pub(super) fn encode(&self) -> Bytes {
         let (value, due_ms) = match &self.content {
@@ -213,14 +203,6 @@ impl Summary {
 }
 
 impl Place {
-    /// Turns a record of the kind `Value` into an encoded [`ValueRecord`]. Reads the value if it is large.
-    pub(super) fn encoded_record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<Bytes, StorageError> {
-        if stored.first() != Some(&LARGE) {
-            return Ok(stored);
-        }
-        Ok(self.record(reader, key, stored)?.encode())
-    }
-
     /// Decodes a record of the kind `Value`. Reads the value if it is large.
     pub(super) fn record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<ValueRecord, StorageError> {
         if stored.first() != Some(&LARGE) {

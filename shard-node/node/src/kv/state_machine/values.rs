@@ -7,14 +7,15 @@
 //! index. Until it is swept, an expired value stays stored but invisible.
 
 use super::cache::Cache;
+use super::damaged;
 use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
-use super::moves::added_cost;
 use super::place::Place;
 use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
 use bytes::Bytes;
-use fulcrum_storage::{Reader, RecordIter, Space, StateKind, StorageError, Store};
-use fulcrum_types::{Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, Version};
+use fulcrum_cluster::{Partitioning, slot_of};
+use fulcrum_storage::{KeptSlots, Reader, RecordIter, Space, StateKind, StorageError, Store};
+use fulcrum_types::{Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version};
 
 /// The records of a group's keys.
 pub(crate) struct Values {
@@ -25,9 +26,9 @@ pub(crate) struct Values {
     /// How long a tombstone stays.
     tombstone_ms: u64,
     size: DataSize,
-    /// The cost of copying the keys that clients have created since this state was opened. A slot move sizes its pages
-    /// by the growth of this number. It differs between replicas.
-    added: u64,
+    partitioning: Partitioning,
+    slot_sizes: SlotSizes,
+    has_unstaged_sizes: bool,
 }
 
 impl Values {
@@ -39,15 +40,25 @@ impl Values {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let due = DueIndex::load(store, place, StateKind::Due)?;
-        Ok(Self { place, cache: Cache::new(cache_bytes), due, tombstone_ms: limits.tombstone_ms(), size, added: 0 })
+        let stored = store.get(Space::State, &place.key(StateKind::SlotSizes, &[]))?.unwrap_or_default();
+        Ok(Self {
+            place,
+            cache: Cache::new(cache_bytes),
+            due,
+            tombstone_ms: limits.tombstone_ms(),
+            size,
+            partitioning: limits.partitioning,
+            slot_sizes: SlotSizes::decode(&stored).map_err(|e| damaged("sizes of slots", e))?,
+            has_unstaged_sizes: false,
+        })
     }
 
     pub(super) fn size(&self) -> DataSize {
         self.size
     }
 
-    pub(super) fn added(&self) -> u64 {
-        self.added
+    pub(super) fn largest_slot(&self) -> DataSize {
+        self.slot_sizes.largest()
     }
 
     pub(super) fn due(&self) -> &DueIndex {
@@ -184,7 +195,7 @@ impl Values {
         record: &ValueRecord,
         now: ReplicatedTime,
     ) {
-        self.added += self.write_record(store, key, replaced, record);
+        self.write_record(store, key, replaced, record);
 
         let due_ms = record.due_ms();
         let is_scheduled = replaced.due_ms > now.0 && replaced.due_ms <= due_ms;
@@ -206,25 +217,32 @@ impl Values {
         self.put(store, key, replaced, &tombstone, now);
     }
 
-    /// Writes a record that a slot move has copied from another group.
-    pub(super) fn import(
-        &mut self,
-        store: &mut Store,
-        key: &[u8],
-        replaced: &Summary,
-        mut record: ValueRecord,
-        now: ReplicatedTime,
-    ) {
-        // This group's time can be ahead of the source's, so the retention of a tombstone starts again.
-        if let Content::Tombstone { until_ms } = &mut record.content {
-            *until_ms = now.0.saturating_add(self.tombstone_ms).max(*until_ms);
-        }
-        if record.due_ms() != NO_EXPIRY {
-            self.schedule(store, record.due_ms(), key);
-        }
+    /// Removes the keys of all other slots. No command reads them again, so their cached records just age.
+    pub(super) fn retain(&mut self, store: &mut Store, slots: SlotSet) {
+        store.retain_slots(
+            self.place.group,
+            self.place.generation,
+            KeptSlots { partitioning: self.partitioning, slots },
+        );
+        self.slot_sizes.retain(&slots);
+        self.size = self.slot_sizes.total();
+        self.has_unstaged_sizes = true;
+    }
 
-        // The record does not count as added. Only the keys that clients add can outrun a move.
-        self.write_record(store, key, replaced, &record);
+    /// Stores the sizes of the slots, if they have changed.
+    pub(super) fn stage_sizes(&mut self, store: &mut Store) {
+        if std::mem::take(&mut self.has_unstaged_sizes) {
+            let sizes = self.slot_sizes.as_bytes();
+            store.put_encoded(self.place.prefix(StateKind::SlotSizes), &[], |to| to.extend_from_slice(sizes));
+        }
+    }
+
+    fn resize(&mut self, key: &[u8], old: DataSize, new: DataSize) {
+        if old != new {
+            self.size.replace(old, new);
+            self.slot_sizes.replace(slot_of(key, self.partitioning), old, new);
+            self.has_unstaged_sizes = true;
+        }
     }
 
     /// Postpones the expiry of the value `found`. It writes only the summary of a large value. The key's entry in the
@@ -235,7 +253,7 @@ impl Values {
 
     /// Deletes the record of a key without leaving a tombstone.
     pub(super) fn delete_record(&mut self, store: &mut Store, key: &[u8], deleted: &Summary) {
-        self.size.replace(deleted.size(key), Default::default());
+        self.resize(key, deleted.size(key), Default::default());
         if deleted.is_large() {
             store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
         }
@@ -258,32 +276,25 @@ impl Values {
         self.due.take(store, now.0, limit)
     }
 
-    /// Writes the summary of a record and its large value. Returns the work that this adds to a slot move.
-    fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) -> u64 {
+    /// Writes the summary of a record and its large value.
+    fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) {
         let summary = Summary::from(record.clone());
-        self.size.replace(replaced.size(key), summary.size(key));
-        let encoded_summary = self.write_stored(store, key, &summary);
-        let mut move_cost = added_cost(key, encoded_summary);
+        self.resize(key, replaced.size(key), summary.size(key));
+        self.write_stored(store, key, &summary);
 
         // A large value has a record of its own, which must go when a small value replaces it.
         if let Content::Value { value, .. } = &record.content
             && summary.is_large()
         {
             store.put(Space::State, self.place.key(StateKind::LargeValue, key), value.clone());
-            move_cost = added_cost(key, value);
         } else if replaced.is_large() {
             store.delete(Space::State, self.place.key(StateKind::LargeValue, key));
         }
-
-        // Only a new key adds to what a move must copy.
-        let is_new_key = replaced.length.is_none();
-        if is_new_key { move_cost } else { 0 }
     }
 
-    /// Writes a record of the kind `Value`. Returns its encoding.
-    fn write_stored<'a>(&mut self, store: &'a mut Store, key: &[u8], summary: &Summary) -> &'a [u8] {
+    /// Writes a record of the kind `Value`.
+    fn write_stored(&mut self, store: &mut Store, key: &[u8], summary: &Summary) {
         let stored = store.put_encoded(self.place.prefix(StateKind::Value), key, |to| summary.encode(to));
         self.cache.update(key, stored);
-        stored
     }
 }

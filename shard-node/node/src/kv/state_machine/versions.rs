@@ -1,17 +1,17 @@
 //! Version bases. The version of a write is the index of its entry plus the base that applies at that index.
 //!
-//! Keys that arrive from another group can have versions above this group's indexes. A slot move therefore raises the
-//! base, so that the versions of a key never go back. A restore raises it too.
+//! A restore raises the base, so that the versions of a key never go back. A child continues the indexes and the bases
+//! of its parent.
 //!
 //! Versions must stay below [`Version::bound_at`] of the current time, because a restore starts there.
 //!
-//! For example, a group at index 100 imports a key with version 5,000. It adds a base of 4,900 plus a margin, which
+//! For example, a group at index 100 must exceed version 5,000. It adds a base of 4,900 plus a margin, which
 //! applies from index 100 on. Earlier entries keep their versions.
 
 use fulcrum_types::{Index, ReplicatedTime, Version};
 use serde::{Deserialize, Serialize};
 
-/// Least and most by which the base rises more than it must. The later batches of the same move then rarely need
+/// Least and most by which the base rises more than it must. The later batches of a restore then rarely need
 /// another row. Within this range, the margin ends at the bound of the current time.
 const MARGIN_MIN: u64 = 1_000;
 const MARGIN_MAX: u64 = 1_000_000;
@@ -50,6 +50,7 @@ impl VersionBases {
 
     /// Makes the versions at `index` and later higher than `highest_used`. Returns whether a base was added.
     pub(super) fn raise_above(&mut self, index: Index, highest_used: Version, now: ReplicatedTime) -> bool {
+        let highest_used = highest_used.min(RESTORED_VERSION_MAX);
         let is_too_low = self.version_at(index) <= highest_used;
         if is_too_low {
             let room = Version::bound_at(now.0).0.saturating_sub(highest_used.0);
@@ -57,10 +58,5 @@ impl VersionBases {
             self.0.push((index, (highest_used.0 - index.0).saturating_add(margin)));
         }
         is_too_low
-    }
-
-    /// Like [`Self::raise_above`], for a version that a client has chosen.
-    pub(super) fn raise_for_restore(&mut self, index: Index, highest_used: Version, now: ReplicatedTime) -> bool {
-        self.raise_above(index, highest_used.min(RESTORED_VERSION_MAX), now)
     }
 }

@@ -1,12 +1,11 @@
 //! Changes keys on behalf of one log entry: by plain writes, by committed transactions, and by expiry.
 //!
-//! A change of a key has three effects, which [`EntryWriter`] keeps together. It writes the record, it lists the key
-//! for a running slot move, and it annotates the entry for watches.
+//! [`EntryWriter`] keeps the two effects of a change together. It writes the record, and annotates the entry for watches.
 
 use super::annotation::{CommittedWrite, EntryAnnotation};
 use super::due::DueEntry;
 use super::expiry_clock::{ExpiryClock, lease_ms};
-use super::moves::Moves;
+use super::ownership::Ownership;
 use super::value::{Content, Summary, ValueRecord};
 use super::values::Values;
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use fulcrum_types::{
     Entry, Epoch, GroupId, Index, LogPosition, Mutation, ReplicatedTime, Version, WriteOp, WriteOutcome, codec,
 };
 
-/// Shortest and longest delay of an expiry whose slot is moving, in milliseconds.
+/// Shortest and longest delay of an expiry whose slot is sealed, in milliseconds.
 const POSTPONE_MIN_MS: u64 = 500;
 const POSTPONE_MAX_MS: u64 = 10_000;
 
@@ -41,7 +40,7 @@ impl Moment {
 pub(crate) struct EntryWriter<'a> {
     pub(super) store: &'a mut Store,
     pub(super) values: &'a mut Values,
-    pub(super) moves: &'a mut Moves,
+    pub(super) ownership: &'a mut Ownership,
     pub(super) expiry_clock: &'a mut ExpiryClock,
     pub(super) moment: Moment,
     pub(super) annotation: EntryAnnotation,
@@ -51,14 +50,14 @@ impl<'a> EntryWriter<'a> {
     pub(super) fn new(
         store: &'a mut Store,
         values: &'a mut Values,
-        moves: &'a mut Moves,
+        ownership: &'a mut Ownership,
         expiry_clock: &'a mut ExpiryClock,
         entry: &Entry,
     ) -> Self {
         let LogPosition { epoch, index } = entry.position;
-        let version = moves.version_bases().version_at(index);
+        let version = ownership.version_bases().version_at(index);
         let moment = Moment { epoch, index, time: entry.time, expiry_time: expiry_clock.now(), version };
-        Self { store, values, moves, expiry_clock, moment, annotation: EntryAnnotation::default() }
+        Self { store, values, ownership, expiry_clock, moment, annotation: EntryAnnotation::default() }
     }
 
     /// Stores the annotation, if the entry needs one. Call it after the last change.
@@ -82,7 +81,7 @@ impl<'a> EntryWriter<'a> {
         let Moment { version, expiry_time: now, .. } = self.moment;
         // The writes of a restore name a version that all later versions must exceed.
         if let Some(floor) = WriteOp::restore_floor(&op.context) {
-            self.moves.raise_versions_for_restore(self.store, self.moment, floor);
+            self.ownership.raise_versions_for_restore(self.store, self.moment, floor);
         }
 
         // Decide whether the write takes effect.
@@ -130,7 +129,6 @@ impl<'a> EntryWriter<'a> {
 
         let due_ms = self.expiry_clock.expiry_after(&op.mutation, Some(found.due_ms));
         if due_ms != found.due_ms {
-            self.moves.touch_renewed(self.store, &op.key, self.moment.version)?;
             self.values.renew(self.store, &op.key, found, due_ms);
         }
         Ok(WriteOutcome::Applied { version, existed: true })
@@ -155,10 +153,9 @@ impl<'a> EntryWriter<'a> {
         Ok(())
     }
 
-    /// Replaces the record of a key, and lists the change for a running slot move.
+    /// Replaces the record of a key.
     fn replace(&mut self, key: &[u8], replaced: &Summary, record: &ValueRecord) {
         let Moment { time: now, expiry_time, .. } = self.moment;
-        self.moves.touch(self.store, key, replaced.version, record.version);
         match record.content {
             Content::Value { .. } => self.values.put(self.store, key, replaced, record, expiry_time),
             Content::Tombstone { .. } => self.values.put_tombstone(self.store, key, replaced, record.version, now),
@@ -178,7 +175,7 @@ impl<'a> EntryWriter<'a> {
             let found = self.read_summary(&key)?;
             match found.expired_version(now) {
                 // Only the group that serves a slot may remove a value, because a watch must see the expiry once.
-                Some(_) if !self.moves.serves_keys([&key].into_iter()) => self.postpone_if_moving(&key, &found),
+                Some(_) if !self.ownership.serves_keys([&key].into_iter()) => self.postpone(&key, &found),
                 // The intent may be an increment, which precedes this expiry if it commits. Watches must see that
                 // order, so the resolve schedules the key again.
                 Some(_) if has_intent(&key) && found.is_counter() => {}
@@ -196,23 +193,16 @@ impl<'a> EntryWriter<'a> {
     /// Removes an expired value. Its tombstone keeps the value's version. A reader therefore sees an absent key with
     /// that version both before and after the removal.
     fn expire(&mut self, key: Bytes, expired: &Summary, version: Version) {
-        self.moves.touch(self.store, &key, Some(version), self.moment.version);
         self.values.put_tombstone(self.store, &key, expired, version, self.moment.time);
         self.annotation.expired.push((key, version));
     }
 
-    /// Schedules an expired value again if this group may serve its slot after the current move.
-    fn postpone_if_moving(&mut self, key: &[u8], expired: &Summary) {
-        if !self.moves.is_moving(key) {
-            return;
-        }
-
+    /// Schedules an expired value of a sealed slot again. Either the child or, after an abort, this group removes it.
+    fn postpone(&mut self, key: &[u8], expired: &Summary) {
         // The delay equals the time since the expiry, so it doubles with each postponement, within its limits.
         let now = self.moment.expiry_time;
         let delay_ms = (now.0 - expired.due_ms).clamp(POSTPONE_MIN_MS, POSTPONE_MAX_MS);
-        let until = ReplicatedTime(now.0.saturating_add(delay_ms));
-        self.values.schedule(self.store, until.0, key);
-        self.moves.note_postponed(self.store, until);
+        self.values.schedule(self.store, now.0.saturating_add(delay_ms), key);
     }
 }
 

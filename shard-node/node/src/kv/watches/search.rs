@@ -2,17 +2,17 @@
 //!
 //! One search covers a bounded part of the log, so that a watch that is far behind cannot block the event loop.
 //!
-//! A search also stops where the group's slots change. If an entry releases or adopts slots, the response reports that,
+//! A search also stops where the group's slots change. If an entry gives slots to a child, the response reports that,
 //! and the watch follows the slots. If an entry *resets* them after a loss of data, no watch can follow, and the poll
 //! fails with `Compacted`.
 
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
-use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
+use crate::kv::state_machine::{ApplyError, changes_of, resets_slots, split_of};
 use crate::log::ReplicaFault;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_storage::Fetch;
-use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, OwnershipChange, ReplicatedTime, RequestError};
+use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, ReplicatedTime, RequestError, Split};
 
 /// About how many bytes of log one poll searches at a time.
 const LOG_BYTES_PER_SEARCH: usize = 512 * 1024;
@@ -29,8 +29,8 @@ pub(super) struct FoundChanges {
     pub(super) reached: Cursor,
     /// Replicated time of the last entry searched.
     time: ReplicatedTime,
-    /// Set if the search stopped because the entry at `reached` released or adopted slots.
-    ownership: Option<Box<OwnershipChange>>,
+    /// Set if the search stopped because the entry at `reached` gave slots to a child.
+    split: Option<Box<Split>>,
     /// The entry after `reached`, if no watch may pass it. See [`resets_slots`].
     reset_at: Option<Index>,
 }
@@ -48,7 +48,7 @@ pub(crate) fn answer_poll(
             changes: Vec::new(),
             reached: Cursor::behind(applied.position),
             time: applied.time,
-            ownership: None,
+            split: None,
         }));
     };
 
@@ -69,16 +69,11 @@ pub(crate) fn answer_poll(
         return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
     }
 
-    Ok(Ok(Answer::Changes {
-        changes: found.changes,
-        reached: found.reached,
-        time: found.time,
-        ownership: found.ownership,
-    }))
+    Ok(Ok(Answer::Changes { changes: found.changes, reached: found.reached, time: found.time, split: found.split }))
 }
 
 /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,
-/// or report a change of slot ownership, damage, or a cursor that was compacted or lost in a failover.
+/// or report a split, damage, or a cursor that was compacted or lost in a failover.
 pub(super) fn search_in_memory(
     replica: &LocalReplica,
     node: &NodeContext,
@@ -93,13 +88,13 @@ pub(super) fn search_in_memory(
 
     match fetch.attempt(|| search_log(replica, node, after, max_bytes, selects)) {
         None | Some(Err(ReplicaFault::Unreadable(_))) => Ok(None),
-        Some(Ok(found)) if found.ownership.is_some() || found.reset_at.is_some() => Ok(None),
+        Some(Ok(found)) if found.split.is_some() || found.reset_at.is_some() => Ok(None),
         Some(found) => found.map(Some),
     }
 }
 
 /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
-/// at a change of slot ownership.
+/// at a split.
 fn search_log(
     replica: &LocalReplica,
     node: &NodeContext,
@@ -110,7 +105,7 @@ fn search_log(
     // Search only applied entries, because their annotations tell what they have changed.
     let applied = replica.machine.applied();
     let mut found =
-        FoundChanges { changes: Vec::new(), reached: after, time: applied.time, ownership: None, reset_at: None };
+        FoundChanges { changes: Vec::new(), reached: after, time: applied.time, split: None, reset_at: None };
     let first = first_index_after(after);
     let last = applied.position.index.min(Index(first.0 + ENTRIES_PER_SEARCH as u64 - 1));
     if first > last {
@@ -132,13 +127,13 @@ fn search_log(
         }
         found.time = annotated.entry.time;
 
-        // A change of ownership comes before the entry's changes of keys, and has a response of its own.
+        // A split comes before the entry's changes of keys, and has a response of its own.
         let already_sent = if index == after.position.index { after.part } else { None };
         if already_sent.is_none()
-            && let Some(ownership) = ownership_change_of(&annotated).map_err(damaged)?
+            && let Some(split) = split_of(&annotated).map_err(damaged)?
         {
             found.reached = Cursor::within(position);
-            found.ownership = Some(Box::new(ownership));
+            found.split = Some(Box::new(split));
             break;
         }
 

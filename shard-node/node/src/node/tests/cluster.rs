@@ -204,7 +204,7 @@ impl World {
                 }
             }
             Output::Call { call, to, operation, .. } => self.asked.push((from, call, to, operation)),
-            Output::RecordDiskVersion { .. } => {}
+            Output::RecordDiskVersion { .. } | Output::EndSplit { .. } => {}
             Output::Observed(observation) => self.observed.push((from, observation)),
             Output::Fatal { reason } => panic!("node {from}: {reason}"),
         }

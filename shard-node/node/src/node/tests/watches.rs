@@ -192,13 +192,12 @@ fn a_watch_cannot_start_at_a_key_of_another_group() {
     assert!(refused >= 3, "only {refused} keys were rejected");
 }
 
-/// Applies a step of a slot move as the entry at `index`.
-fn move_step(bench: &mut Bench, index: u64, step: MoveStep) {
-    let (id, request) = (MoveId(1), MoveRequest::Step(step));
+/// Applies a step of a split as the entry at `index`.
+fn split_step(bench: &mut Bench, index: u64, step: SplitStep) {
     let change = LogChange::Append(vec![Entry {
         position: position(1, index),
         time: ReplicatedTime(1000 + index),
-        payload: Payload::Command(Command::Move(Box::new(MoveOperation { id, request })).encode()),
+        payload: Payload::Command(Command::Split(Box::new(step)).encode()),
     }]);
     let id = WriteId(index);
     commit(bench, Effect::Write { id, change }, Index(index));
@@ -206,26 +205,27 @@ fn move_step(bench: &mut Bench, index: u64, step: MoveStep) {
 }
 
 #[test]
-fn a_poll_wakes_at_a_release_and_fails_where_slots_change_without_one() {
+fn a_poll_wakes_at_a_split_and_fails_where_slots_change_without_one() {
     let mut bench = applied(2);
     let (owned, slots): (_, SlotSet) = (SlotSet::ALL, [Slot(7)].into_iter().collect());
     let poll = |after| step(after, Selection::Prefix("unwritten".into()), 100, 500);
     bench.ask(1, 1, poll(behind(2)));
-    move_step(&mut bench, 3, MoveStep::Begin { owned, moving: slots });
+    let child = GroupId(9);
+    let settle = |owned| SplitStep { owned, map_version: MapVersion(5), plan: None, seals: false };
+    split_step(&mut bench, 3, SplitStep { plan: Some(SplitPlan { child, slots }), seals: true, ..settle(owned) });
     assert!(bench.replies().is_empty());
 
-    let (to, adoption) = (GroupId(9), Adoption::default());
-    move_step(&mut bench, 4, MoveStep::Release { slots, to, adoption });
-    let Answer::Changes { reached, ownership, .. } = bench.replies().remove(0).1.unwrap().answer else {
+    split_step(&mut bench, 4, settle(owned - slots));
+    let Answer::Changes { reached, split, .. } = bench.replies().remove(0).1.unwrap().answer else {
         panic!("expected changes")
     };
     assert_eq!(reached, Cursor::within(position(1, 4)));
-    assert!(matches!(ownership.as_deref(), Some(OwnershipChange::Released { .. })));
+    assert_eq!(split.as_deref(), Some(&Split { child, slots, position: position(1, 3) }));
 
     bench.ask(1, 2, poll(reached));
     iterations(&mut bench, 1);
-    assert!(bench.replies().is_empty(), "the release was reported twice");
-    move_step(&mut bench, 5, MoveStep::End { owned });
+    assert!(bench.replies().is_empty(), "the split was reported twice");
+    split_step(&mut bench, 5, settle(SlotSet::from_iter([Slot(8)])));
     assert_eq!(bench.replies().remove(0).1.unwrap_err().code(), "COMPACTED");
 }
 

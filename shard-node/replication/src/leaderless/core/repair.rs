@@ -89,8 +89,7 @@ impl Core {
         retirement::revoke_if_lost(&mut self.replica);
         self.cover_reports(step);
 
-        // A takeover does not wait for the next tick.
-        if !self.replica.state.ready {
+        if is_urgent(&self.replica) {
             self.advance_transfer(step.now.mono);
         }
     }
@@ -184,6 +183,11 @@ fn detect_silent_peers(replica: &mut Replica, now: Mono) {
     }
 }
 
+/// Whether a takeover or a split waits for repair, which then pulls without a delay.
+fn is_urgent(replica: &Replica) -> bool {
+    !replica.state.ready || replica.slots.is_splitting
+}
+
 /// The reachable peer with the oldest uncovered report, once the writes of that report have had time to arrive.
 fn next_source(replica: &Replica, now: Mono) -> Option<NodeId> {
     let (probed_at, node) = replica
@@ -192,8 +196,8 @@ fn next_source(replica: &Replica, now: Mono) -> Option<NodeId> {
         .filter_map(|(node, peer)| Some((peer.oldest_uncovered_report()?.probe.sent, *node)))
         .min()?;
 
-    // The writes of a recent report are probably on their way. A takeover does not wait for them.
-    let delay = if replica.state.ready { replica.options.retry_after / 2 } else { Duration::ZERO };
+    // The writes of a recent report are probably on their way.
+    let delay = if is_urgent(replica) { Duration::ZERO } else { replica.options.retry_after / 2 };
     (now.since(probed_at) >= delay).then_some(node)
 }
 

@@ -36,7 +36,7 @@ impl Core {
         requests: Vec<WriteRequest>,
         deadline: Mono,
     ) -> Result<(), Fault> {
-        let mut attempt = Attempt::new(&self.replica, step, id, requests, deadline);
+        let mut attempt = Attempt::new(&self.replica, id, requests, deadline);
         if let Err(error) = self.admit_write(step.now.mono, &attempt) {
             step.reply(id, Err(error));
             return Ok(());
@@ -50,9 +50,8 @@ impl Core {
         self.advance_attempt(step, inquiry_id, attempt)
     }
 
-    /// Rejects the writes that the core has received but not applied. The runner must call this when the replica stops
-    /// serving a slot.
-    pub fn cancel_attempts(&mut self) {
+    /// Rejects the writes that the core has received but not applied.
+    pub(super) fn cancel_attempts(&mut self) {
         self.attempts.values_mut().for_each(Attempt::cancel);
     }
 
@@ -106,6 +105,7 @@ impl Core {
         let required = attempt.required_quorum(&self.replica);
         let admission = match self.admit(step.now.mono, attempt.deadline, required) {
             _ if attempt.is_cancelled() => Err(RequestError::NotReady),
+            _ if !attempt.is_served(&self.replica, step) => Err(RequestError::SlotMoving),
             // The peers have not answered in time. Report that, because a retry at another replica may succeed.
             Err(RequestError::DeadlineExceeded) => Err(self.replica.quorums().no_quorum(required)),
             admission => admission,

@@ -31,6 +31,11 @@ use fulcrum_types::{DataId, Dot, Mono, NodeId, VersionVector};
 impl Core {
     /// Raises the floor and takes the steps of retirement, as far as the covered reports allow.
     pub(super) fn raise_floor(&mut self, now: Mono) {
+        // A peer may have forked already, and its reports say nothing about its fork.
+        if self.replica.slots.is_splitting {
+            return;
+        }
+
         // The disks of lost members can return. After a retirement without them, they would discard their writes.
         if self.forced_start.is_data_incomplete(&self.replica) {
             return;

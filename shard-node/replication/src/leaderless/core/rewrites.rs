@@ -68,9 +68,9 @@ impl Core {
             return Ok(record.len());
         }
 
-        // Only a context of this group and timeline covers values by their dots.
+        // Only a context of this keyspace and timeline covers values by their dots.
         let context = match Context::decode(&op.key, &op.context) {
-            Some(context) if context.group == self.replica.options.group && context.timeline == self.timeline() => {
+            Some(context) if context.root == self.replica.options.root && context.timeline == self.timeline() => {
                 context
             }
             _ => return Ok(record.len()),

@@ -7,7 +7,7 @@ use crate::leaderless::contract::{Fault, Visitor};
 use crate::leaderless::marks::Request;
 use crate::leaderless::membership::Membership;
 use crate::leaderless::message::{Body, Entry, Header, Objects};
-use crate::leaderless::object::{Object, PortableValue, Version};
+use crate::leaderless::object::{Object, Version};
 use crate::leaderless::records::{DotRecord, decode};
 use crate::leaderless::state::State;
 use crate::leaderless::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
@@ -212,7 +212,6 @@ fn encodings_match_the_golden_file() {
         .with::<State>("State")
         .with::<Version>("Version")
         .with::<DotRecord>("Indexed")
-        .with::<PortableValue>("PortableValue")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
@@ -234,7 +233,7 @@ fn records_and_hashes_match_the_golden_file() {
         .with_bytes("context", &Context::of(GroupId(1), &object, NO_FLOOR, |_| false).encode(&KEY))
         .with_text("digest", &object.digest().to_string())
         .with_text("checksum", &object.checksum(0, &KEY).to_string())
-        .with_text("request", &Request::new(key, &KEY, Slot(9), 1).hash.to_string());
+        .with_text("request", &Request::new(key, &KEY, 1).hash.to_string());
     for table in [Table::Objects, Table::Dots, Table::Tasks, Table::Marks] {
         for (key, record) in store.table(table) {
             golden = golden.with_bytes(&format!("{table:?} {key:02x?}"), record);

@@ -75,6 +75,9 @@ impl Replica {
         sender: &Sender<'_>,
         entry: &Entry,
     ) -> Result<Option<MergeOutcome>, Fault> {
+        if self.is_foreign(step, &entry.key) {
+            return self.merge_foreign(step, sender, entry);
+        }
         let Some(theirs) = decode(&entry.object) else {
             return Ok(None);
         };
@@ -96,7 +99,7 @@ impl Replica {
         let collected = self.copies_of_collected_writes(step, &stored.object, &theirs)?;
         let rescued = self.rescue_from_forged_context(&stored.object, &theirs);
         let is_known = |dot| stored.object.context.covers(dot) || self.state.floor.covers(dot);
-        let extends_context = !entry.key.is_empty() && entry.dots.iter().any(|write| !is_known(write.dot));
+        let extends_context = entry.dots.iter().any(|write| !is_known(write.dot));
         let losers_before = self.loser_count(&stored.object);
 
         // Merge the versions. The object is also saved if only its context has grown.
@@ -122,6 +125,22 @@ impl Replica {
 
         let sender_differs = stored.object.digest() != theirs.digest();
         Ok(Some(MergeOutcome { changed, sender_differs, record: stored.record }))
+    }
+
+    /// Lists the writes of a foreign key without storing its object. The clock would otherwise keep a gap.
+    fn merge_foreign(
+        &mut self,
+        step: &mut Step<'_>,
+        sender: &Sender<'_>,
+        entry: &Entry,
+    ) -> Result<Option<MergeOutcome>, Fault> {
+        let absent = Object::default();
+        if !self.accepts(sender, &absent, &entry.dots, &absent) {
+            return Ok(None);
+        }
+        self.list_entry(step, entry)?;
+        self.duplicate_increments.remove(&entry.key);
+        Ok(Some(MergeOutcome { changed: false, sender_differs: false, record: Bytes::new() }))
     }
 
     /// Whether a peer's object may be merged. The replica accepts an unknown write of a sealed actor only from a peer

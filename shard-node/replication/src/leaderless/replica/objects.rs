@@ -17,7 +17,7 @@ use crate::leaderless::object::{Object, Version};
 use crate::leaderless::records::{DotRecord, UNLISTED, decode_stored, dot_of, garbage_key, timed_key, unlisted_key};
 use crate::leaderless::step::Step;
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, Dot, codec};
+use fulcrum_types::{Conflicts, Dot, SlotSet, codec};
 
 /// Writes that arrive out of order may split the clock into one range per this many bytes of `page_bytes`.
 const PAGE_BYTES_PER_RANGE: usize = 1024;
@@ -54,6 +54,11 @@ impl Footprint {
 }
 
 impl Replica {
+    /// Whether a split has given the key to another group.
+    pub fn is_foreign(&self, step: &Step<'_>, key: &[u8]) -> bool {
+        self.slots.kept != SlotSet::ALL && !self.slots.kept.contains(step.store.slot_of(key))
+    }
+
     /// Reads the object of a key. It is empty if the key has no record.
     pub fn load(&self, step: &mut Step<'_>, key: &[u8]) -> Result<StoredObject, Fault> {
         let record = step.object_record(key)?;
@@ -78,7 +83,9 @@ impl Replica {
         // The totals and the timed task still describe the previous record.
         let new = Footprint::of(key, object, &stored.record, self.options.conflicts);
         let old = std::mem::replace(&mut stored.footprint, new);
-        self.state.update_totals(old.totals, new.totals);
+        if old.totals != new.totals {
+            self.state.update_totals(step.store.slot_of(key), old.totals, new.totals);
+        }
         if old.expiry_ms != new.expiry_ms {
             if let Some(at_ms) = old.expiry_ms {
                 self.state.stage(step, Table::Tasks, &timed_key(at_ms, key), None);
@@ -138,7 +145,7 @@ impl Replica {
 
     /// The context of a client that has seen all versions of `object` except those that `is_hidden` selects.
     pub fn context_for(&self, object: &Object, is_hidden: impl Fn(&Version) -> bool) -> Context {
-        let context = Context::of(self.options.group, object, &self.state.floor, is_hidden);
+        let context = Context::of(self.options.root, object, &self.state.floor, is_hidden);
         Context { timeline: self.state.timelines.admitted, ..context }
     }
 

@@ -64,9 +64,9 @@ impl Restart {
             started: now,
             has_stepped: false,
             is_data_id_stored: stored.is_some_and(|hard| hard.data == restored.data),
-            // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
-            // proof, because the disk may have reverted to an older copy.
-            is_log_confirmed: stored.is_none(),
+            // Only an empty disk or a new fork proves that this replica acknowledged nothing. A stored hard state with
+            // epoch 0 is no proof, because the disk may have reverted to an older copy.
+            is_log_confirmed: stored.is_none() || restored.is_new_fork,
             dropped_tail_id: restored.dropped_tail,
             awaits_disk_check: stored.is_some() && restored.unchecked,
             answers: Answers::default(),

@@ -6,7 +6,7 @@
 //! | `async` | the primary |
 //! | `raft`, `paxos` | a majority of the voters, and the primary |
 //!
-//! Some entries must survive a failover even in `async`, such as the steps of a slot move. The primary *protects* them:
+//! Some entries must survive a failover even in `async`, such as the steps of a split. The primary *protects* them:
 //! it moves its `barrier` to the end of the log, and commits as in `sync` up to there.
 
 use super::Primary;

@@ -159,6 +159,8 @@ impl Primary {
         let Some(peer) = self.peers.get(&to) else { return 0 };
         match &peer.flow {
             Flow::Snapshot(outgoing) => outgoing.unconfirmed_bytes(),
+            // A peer under repair confirms its entries only afterwards, so they must not hold back the chunks.
+            _ if local.transfers.detached().iter().any(|outgoing| outgoing.receiver() == to) => 0,
             _ if peer.persisted < local.log().compacted().index => peer.in_flight.bytes(),
             _ => 0,
         }

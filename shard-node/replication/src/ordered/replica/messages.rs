@@ -147,7 +147,7 @@ impl OrderedReplica {
             // The runner handles these messages.
             Body::NodeHeartbeat(_)
             | Body::Leaderless(_)
-            | Body::MoveProbe(_)
+            | Body::Split(_)
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
             | Body::DiskFull { .. }

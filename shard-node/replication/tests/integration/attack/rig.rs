@@ -34,6 +34,7 @@ impl Rig {
             boot: BootId(100),
             data: DataId(ME),
             reverted: false,
+            is_new_fork: false,
             unchecked: false,
             dropped_tail: 0,
             hard_state: None,

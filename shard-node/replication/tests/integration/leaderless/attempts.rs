@@ -3,9 +3,10 @@
 use super::script::{A, B, BLIND, C, MAJORITIES, ONE, group};
 use super::world::World;
 use bytes::Bytes;
-use fulcrum_replication::leaderless::{MemoryStore, RequestId, Table};
+use fulcrum_replication::leaderless::{MemoryStore, RequestId, Slots, Table};
 use fulcrum_types::{
-    ClientId, Conflicts, IdempotencyKey, Mutation, NodeId, RequestError, Sequence, WriteOp, WriteOutcome, WriteRequest,
+    ClientId, Conflicts, IdempotencyKey, Mutation, NodeId, RequestError, Sequence, SlotSet, WriteOp, WriteOutcome,
+    WriteRequest,
 };
 use std::time::Duration;
 
@@ -250,11 +251,11 @@ fn batch_whose_contexts_name_too_many_requests_is_rejected() {
 }
 
 #[test]
-fn cancelled_attempt_is_not_applied() {
+fn attempt_for_a_sealed_slot_is_not_applied() {
     let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
     let id = world.write(A, put(1, "sealed", BLIND));
-    world.node(A).core.as_mut().unwrap().cancel_attempts();
-    assert_eq!(world.wait(id), Err(RequestError::NotReady));
+    world.node(A).core.as_mut().unwrap().set_slots(Slots { served: SlotSet::default(), ..Slots::default() });
+    assert_eq!(world.wait(id), Err(RequestError::SlotMoving));
     world.assert_settles_on(&[]);
 }
 

@@ -3,7 +3,7 @@
 use super::script::{A, B, BLIND, C, D, MAJORITIES, ONE, get, group, started};
 use super::world::{World, options};
 use bytes::Bytes;
-use fulcrum_replication::leaderless::{Input, MemoryStore, Message, PortableValue, Store, Table, context_entries};
+use fulcrum_replication::leaderless::{Input, MemoryStore, Message, Store, Table, context_entries};
 use fulcrum_types::{
     Answer, Conflicts, Direction, GroupId, KeyRange, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest,
     RequestError, ScanQuery, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
@@ -58,33 +58,18 @@ fn returned_context_spares_a_sibling_that_the_client_never_saw() {
 }
 
 #[test]
-fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_moved_values() {
+fn contexts_of_other_keys_are_invalid_and_those_of_other_keyspaces_replace_nothing() {
     let mut source = group(Conflicts::Siblings, MAJORITIES);
-    let context = source.put(A, "moved", BLIND);
+    let context = source.put(A, "elsewhere", BLIND);
     let other_key = WriteOp::new("other", Mutation::Delete).with_context(context.clone());
     assert!(matches!(source.try_apply(A, other_key), Err(RequestError::Invalid { .. })));
 
     let mut options = options(Conflicts::Siblings, MAJORITIES);
-    options.group = GroupId(2);
+    options.root = GroupId(2);
     let mut world = started(World::new(1, options));
-    let (record, now) = (source.node(A).store.table(Table::Objects)[&b"k"[..]].clone(), world.now(A));
-    let values: Vec<PortableValue> = source.core(A).unwrap().export(record).unwrap();
-    let node = world.node(A);
-    node.core.as_mut().unwrap().replace(now, &"k".into(), values, GroupId(1), &mut node.store).unwrap();
-    world.assert_settles_on(&["moved"]);
-    world.put(A, "later", BLIND);
-    world.put(B, "successor", context.clone());
-    world.assert_settles_on(&["later", "successor"]);
-
-    // The context also covers the dot of a value from a third group, but it has not seen that value.
-    let record = source.node(A).store.table(Table::Objects)[&b"k"[..]].clone();
-    let values = source.core(A).unwrap().export(record).unwrap();
-    let node = world.node(A);
-    let core = node.core.as_mut().unwrap();
-    core.replace(now, &"k".into(), values, GroupId(3), &mut node.store).unwrap();
-    world.assert_settles_on(&["moved"]);
+    world.put(A, "unseen", BLIND);
     world.put(B, "successor", context);
-    world.assert_settles_on(&["moved", "successor"]);
+    world.assert_settles_on(&["successor", "unseen"]);
 }
 
 #[test]

@@ -156,6 +156,7 @@ impl Disk {
             boot,
             data: self.data,
             reverted: self.reverted,
+            is_new_fork: false,
             unchecked: false,
             dropped_tail: self.dropped_tail,
             hard_state: self.hard.clone(),

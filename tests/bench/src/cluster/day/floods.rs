@@ -1,6 +1,7 @@
 //! Compares the rate of a busy keyspace beside a light one with its rate alone.
 
-use super::ratios::{LightKeyspace, REST};
+use super::control::LightLoad;
+use super::ratios::{LightKeyspace, RATIO_MIN, REST};
 use super::site::{REPLICAS, Site};
 use super::worker::Worker;
 use super::{DayOptions, Report, name_of};
@@ -28,7 +29,6 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// The light keyspace starts in the middle of a flood, so its first requests wait behind the whole backlog. In a short
 /// round they would be a tenth of all requests, and decide the p99.
 const ONSET: Duration = Duration::from_secs(1);
-const RATIO_MIN: f64 = 0.85;
 
 /// What each of 64 callers sends without a pause.
 #[derive(Clone, Copy, ValueEnum)]
@@ -66,8 +66,14 @@ impl Progress {
     }
 }
 
-pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, report: &mut Report) -> Result<()> {
-    let mut light = LightKeyspace::create(site, plan).await?;
+pub(super) async fn run(
+    site: &Site<'_>,
+    control: &LightLoad<'_>,
+    plan: Plan,
+    options: &DayOptions,
+    report: &mut Report,
+) -> Result<()> {
+    let mut light = LightKeyspace::create(site, control, plan).await?;
     let busy = scenario::keyspace(&site.client, KEYSPACE, plan.mode, REPLICAS, GROUPS).await?;
     scenario::fill(&busy, KEYS).await?;
     for &flood in &options.floods {

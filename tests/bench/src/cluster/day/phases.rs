@@ -5,12 +5,12 @@ use super::site::{REPLICAS, Site, bytes_on};
 use super::worker::Worker;
 use crate::Plan;
 use crate::cluster::records::RECORD_BYTES;
-use crate::cluster::scale::moves::is_healthy;
-use crate::scenario::{self, annotate};
+use crate::cluster::split::until_no_foreign_keys;
+use crate::scenario::{self, annotate, is_healthy};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use fastrand::Rng;
-use fulcrum_client::{Client, GroupStatus, Range};
+use fulcrum_client::{Client, GroupStatus, NodeId, Range};
 use fulcrum_lab::ycsb::{key_name, random_text};
 use fulcrum_test_support::process::Signal;
 use futures::TryStreamExt;
@@ -25,11 +25,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Each status involves all nodes, so faster polls would be a load of their own.
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(200);
-/// Groups of a keyspace before its scale.
+/// Groups of a keyspace before its splits.
 pub(super) const GROUPS: u32 = 4;
-const SCALED_GROUPS: u32 = 6;
 const RESTARTED_NODE: u64 = 3;
 const REPLACED_NODE: u64 = 1;
+/// The nodes of zone a. A drain of one relocates its replicas to the other.
+const NEIGHBOURS: [u64; 2] = [1, 4];
 const IMPORT_FILE: &str = "records.tsv";
 const BACKUP: &str = "backup";
 const PARTIAL_BACKUP: &str = "backup.partial";
@@ -45,12 +46,14 @@ pub(super) enum Phase {
     Backup,
     /// `fulcrum backup restore` of the imported keyspace under another name
     Restore,
-    /// From 4 to 6 groups
-    Scale,
+    /// Each group splits, and drops its foreign keys
+    Split,
     /// An orderly restart of a node
     Restart,
     /// A node with an empty disk replaces another
     Rebuild,
+    /// A drain relocates all replicas of a node
+    Relocation,
 }
 
 /// The work that a phase has done.
@@ -69,7 +72,7 @@ impl Throughput {
 
 /// What the phases affect besides the imported keyspace.
 pub(super) struct Scope {
-    /// The clients' keyspaces. The backup includes all of them, and the scale the first.
+    /// The clients' keyspaces. The backup includes all of them, and the first one splits.
     pub(super) live: Vec<&'static str>,
     /// The keyspace that the scan reads instead of the imported one, and its number of rows.
     pub(super) archive: Option<(&'static str, u64)>,
@@ -85,7 +88,7 @@ pub(super) struct Operator<'a> {
     records: u64,
     /// The keyspaces that must contain all records in the end.
     filled: Vec<String>,
-    /// The groups before a node was stopped.
+    /// The groups before a node was stopped or drained.
     before: Vec<GroupStatus>,
     scanned_bytes: Arc<AtomicU64>,
 }
@@ -101,7 +104,7 @@ impl<'a> Operator<'a> {
 
     /// Does what must precede a phase, including earlier phases that were not selected.
     pub(super) async fn prepare(&mut self, phase: Phase, run: u32) -> Result<()> {
-        let source = imported(if matches!(phase, Phase::Import | Phase::Scale) { run } else { 0 });
+        let source = imported(if matches!(phase, Phase::Import | Phase::Split) { run } else { 0 });
         if !self.filled.contains(&source) {
             scenario::keyspace(&self.site.client, &source, self.plan.mode, REPLICAS, GROUPS).await?;
             if phase != Phase::Import {
@@ -111,14 +114,14 @@ impl<'a> Operator<'a> {
         }
 
         match phase {
-            Phase::Import | Phase::Scan | Phase::Backup | Phase::Scale => {}
+            Phase::Import | Phase::Scan | Phase::Backup | Phase::Split => {}
             Phase::Restore => {
                 if !self.site.path(BACKUP).exists() {
                     self.back_up().await?;
                 }
                 self.filled.push(restored(run));
             }
-            Phase::Restart => self.before = self.site.groups().await?,
+            Phase::Restart | Phase::Relocation => self.before = self.site.groups().await?,
             Phase::Rebuild => {
                 self.before = self.site.groups().await?;
                 self.site.stop_node(REPLACED_NODE, self.scope.signal).await?;
@@ -138,7 +141,8 @@ impl<'a> Operator<'a> {
                 Phase::Scan => self.long_scan().await,
                 Phase::Backup => self.back_up().await,
                 Phase::Restore => self.restore(run).await,
-                Phase::Scale => self.scale(run).await,
+                Phase::Split => self.split(run).await,
+                Phase::Relocation => self.relocate().await,
                 Phase::Restart => {
                     self.site.stop_node(RESTARTED_NODE, Signal::TERM).await?;
                     self.recover(RESTARTED_NODE).await.map(|()| 0)
@@ -158,8 +162,11 @@ impl<'a> Operator<'a> {
             Phase::Scan => Ok(self.scanned_bytes.load(Relaxed)),
             Phase::Backup => Ok([PARTIAL_BACKUP, BACKUP].iter().map(|name| size_of_files(&self.site.path(name))).sum()),
             Phase::Restore => self.stored_bytes(&restored(0)).await,
-            Phase::Scale => self.moved_bytes(0).await,
-            Phase::Restart => Ok(0),
+            Phase::Split | Phase::Restart => Ok(0),
+            Phase::Relocation => {
+                let node = self.drained_node();
+                Ok(bytes_on(&self.before, node).saturating_sub(bytes_on(&self.site.groups().await?, node)))
+            }
             // The status counts a replica's data only after its snapshot is complete.
             Phase::Rebuild => Ok(size_of_files(&self.site.data_directory(REPLACED_NODE).join("tables"))),
         }
@@ -224,27 +231,48 @@ impl<'a> Operator<'a> {
         Ok(self.record_bytes())
     }
 
-    async fn scale(&self, run: u32) -> Result<u64> {
+    async fn split(&self, run: u32) -> Result<u64> {
         let admin = self.site.client.admin();
         let source = imported(run);
         let keyspaces = [source.as_str()].into_iter().chain(self.scope.live.first().copied());
         for keyspace in keyspaces.clone() {
-            admin.scale_keyspace(keyspace, SCALED_GROUPS).await?;
+            let groups = admin.show_keyspace(keyspace).await?.groups.len() as u32;
+            admin.scale_keyspace(keyspace, 2 * groups).await?;
         }
         for keyspace in keyspaces {
-            while admin.show_keyspace(keyspace).await?.scaling.is_some() {
+            while admin.show_keyspace(keyspace).await?.target_groups.is_some() {
                 self.site.check_nodes()?;
                 sleep(POLL_EVERY).await;
             }
         }
-        self.moved_bytes(run).await
+        until_no_foreign_keys(&self.site.client, &source).await?;
+        Ok(self.record_bytes())
+    }
+
+    /// The node of zone a with more data.
+    fn drained_node(&self) -> u64 {
+        let [first, second] = NEIGHBOURS;
+        std::cmp::max_by_key(first, second, |node| bytes_on(&self.before, *node))
+    }
+
+    async fn relocate(&self) -> Result<u64> {
+        let admin = self.site.client.admin();
+        let node = self.drained_node();
+        admin.drain_node(NodeId(node)).await?;
+        while self.site.groups().await?.iter().flat_map(|group| &group.replicas).any(|replica| replica.node == node) {
+            self.site.check_nodes()?;
+            sleep(POLL_EVERY).await;
+        }
+        admin.abort_drain(NodeId(node)).await?;
+        Ok(bytes_on(&self.before, node))
     }
 
     /// Starts a node. Waits until all replicas are in sync and have their keys again. No client deletes keys.
     async fn recover(&self, node: u64) -> Result<()> {
         let keys = |group: &GroupStatus| group.replicas.iter().map(|replica| replica.keys).min();
         let is_complete = |group: &GroupStatus| {
-            let before = self.before.iter().find(|before| before.id == group.id);
+            // A split reduces the keys of a group, but happens only when all its replicas have caught up.
+            let before = self.before.iter().find(|before| before.id == group.id && before.slots == group.slots);
             is_healthy(group) && keys(group) >= before.and_then(keys)
         };
         self.site.start_node(node)?;
@@ -258,11 +286,6 @@ impl<'a> Operator<'a> {
     async fn stored_bytes(&self, keyspace: &str) -> Result<u64> {
         let groups = self.site.groups().await?.into_iter().filter(|group| group.keyspace == keyspace);
         Ok(groups.filter_map(|group| group.replicas.iter().map(|replica| replica.data_bytes).max()).sum())
-    }
-
-    async fn moved_bytes(&self, run: u32) -> Result<u64> {
-        let reports = self.site.client.admin().list_moves(Some(&imported(run))).await?;
-        Ok(reports.last().map_or(0, |report| report.bytes))
     }
 }
 

@@ -1,56 +1,39 @@
 //! Compares the rate of each phase beside a light keyspace with its rate in an idle cluster.
 
-use super::clients::{Clients, Workload};
+use super::control::LightLoad;
 use super::observations::{RequestKind, Sample, summary};
-use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
-use super::site::{REPLICAS, Site};
+use super::phases::{Operator, Phase, Scope, Throughput};
+use super::site::Site;
 use super::{DayOptions, Report, name_of};
 use crate::Plan;
 use crate::report::{Bar, Row, median};
-use crate::scenario;
-use anyhow::Result;
-use fulcrum_client::Mode;
+use anyhow::{Context, Result};
 use fulcrum_test_support::process::Signal;
-use futures::FutureExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const RATIO_MIN: f64 = 0.7;
+pub(super) const RATIO_MIN: f64 = 0.7;
 const ADDED_P99_MAX_MS: f64 = 20.0;
-/// The p99 of the light keyspace alone is the lowest of this many rounds.
-const ROUNDS_ALONE: usize = 3;
 /// The pause before a measurement. It is longer than the time for which a keyspace counts as in use at a node,
 /// plus the interval of the routers' probes.
 pub(super) const REST: Duration = Duration::from_millis(2_200);
 
 /// A keyspace that receives 10 requests/s during some measurements.
 pub(super) struct LightKeyspace<'a> {
-    site: &'a Site<'a>,
-    mode: Mode,
-    p99_alone_ms: f64,
+    load: LightLoad<'a>,
+    control: &'a LightLoad<'a>,
     /// The requests since the last row.
     samples: Vec<Sample>,
+    /// The requests of the control in the same periods.
+    control_samples: Vec<Sample>,
     /// The requests since the last row that met a flood before the scheduler had adapted to them.
     onset_samples: Vec<Sample>,
 }
 
 impl<'a> LightKeyspace<'a> {
-    /// Creates the keyspace, and measures it alone.
-    pub(super) async fn create(site: &'a Site<'a>, plan: Plan) -> Result<Self> {
-        let keyspace = scenario::keyspace(&site.client, plan.mode.name(), plan.mode, REPLICAS, GROUPS).await?;
-        // The router connects to the primaries now, so that this does not raise the baseline.
-        scenario::fill(&keyspace, 100).await?;
-        let mut light =
-            Self { site, mode: plan.mode, p99_alone_ms: 0.0, samples: Vec::new(), onset_samples: Vec::new() };
-
-        // Stalls of the machine would otherwise raise the baseline, and thus lower every added p99.
-        let mut p99s_ms = Vec::new();
-        for _ in 0..ROUNDS_ALONE {
-            light.beside(sleep(plan.round).map(Ok)).await?;
-            p99s_ms.push(summary(&std::mem::take(&mut light.samples)).p99_us / 1e3);
-        }
-        light.p99_alone_ms = p99s_ms.into_iter().fold(f64::INFINITY, f64::min);
-        Ok(light)
+    pub(super) async fn create(site: &'a Site<'a>, control: &'a LightLoad<'a>, plan: Plan) -> Result<Self> {
+        let load = LightLoad::create(site, plan.mode).await?;
+        Ok(Self { load, control, samples: Vec::new(), control_samples: Vec::new(), onset_samples: Vec::new() })
     }
 
     /// Sends requests while `work` runs.
@@ -64,8 +47,8 @@ impl<'a> LightKeyspace<'a> {
         onset: Duration,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let workload = Workload { modes: vec![self.mode], connections: 1, watches: 0, locks: 0 };
-        let clients = Clients::start(self.site, workload).await?;
+        let control = self.control.start().await?;
+        let clients = self.load.start().await?;
         let observations = clients.observations.clone();
         let started = Instant::now();
         sleep(onset).await;
@@ -73,7 +56,9 @@ impl<'a> LightKeyspace<'a> {
         let begun = Instant::now();
         let result = work.await?;
         let period = begun..Instant::now();
+        self.control_samples.extend(control.observations.samples(&period).await);
         clients.finish().await?;
+        control.finish().await.context("the control failed")?;
         self.samples.extend(observations.samples(&period).await);
         if !onset.is_zero() {
             self.onset_samples.extend(observations.samples(&(started..begun)).await);
@@ -86,23 +71,29 @@ impl<'a> LightKeyspace<'a> {
         let gets = summary(self.samples.iter().filter(|sample| sample.kind == RequestKind::Get));
         let load = summary(&std::mem::take(&mut self.samples));
         let [p50, p99, of_gets] = [load.p50_us, load.p99_us, gets.p99_us].map(|us| us / 1e3);
-        let alone = self.p99_alone_ms;
+        let control = summary(&std::mem::take(&mut self.control_samples)).p99_us / 1e3;
         let mut detail = format!(
-            "p99 {p99:.1} ms, {of_gets:.1} ms of gets, {alone:.1} ms alone; p50 {p50:.1} ms; {} requests",
+            "p99 {p99:.1} ms, {of_gets:.1} ms of gets, {control:.1} ms in the control; p50 {p50:.1} ms; {} requests",
             load.answered
         );
         if !self.onset_samples.is_empty() {
             let slowest_ms = summary(&std::mem::take(&mut self.onset_samples)).slowest_us / 1e3;
             detail += &format!("; slowest of the onset {slowest_ms:.1} ms");
         }
-        Row::new(&format!("{work}, added p99"), p99 - alone, "ms", detail).bar(Bar::AtMost(ADDED_P99_MAX_MS))
+        Row::new(&format!("{work}, added p99"), p99 - control, "ms", detail).bar(Bar::AtMost(ADDED_P99_MAX_MS))
     }
 }
 
-pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, report: &mut Report) -> Result<()> {
+pub(super) async fn run(
+    site: &Site<'_>,
+    control: &LightLoad<'_>,
+    plan: Plan,
+    options: &DayOptions,
+    report: &mut Report,
+) -> Result<()> {
     let scope = Scope { live: Vec::new(), archive: None, signal: Signal::TERM };
     let mut operator = Operator::new(site, plan, scope, options.import_mb).await?;
-    let mut light = LightKeyspace::create(site, plan).await?;
+    let mut light = LightKeyspace::create(site, control, plan).await?;
     for &phase in options.phases.iter().filter(|phase| !matches!(phase, Phase::Backup | Phase::Restart)) {
         let mut idle = Vec::new();
         let mut beside = Vec::new();

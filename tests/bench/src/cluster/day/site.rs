@@ -65,11 +65,8 @@ impl<'a> Site<'a> {
         self.processes.borrow().cluster.config(Member::Node(node)).data.clone()
     }
 
-    /// Returns the groups that own slots.
     pub(super) async fn groups(&self) -> Result<Vec<GroupStatus>> {
-        let mut groups = self.client.admin().status(None).await?.groups;
-        groups.retain(|group| group.slots > 0);
-        Ok(groups)
+        Ok(self.client.admin().status(None).await?.groups)
     }
 
     /// Ends the process of a node, and waits until its lease has ended too. Only then may it start with an empty disk.

@@ -1,6 +1,7 @@
 //! Runs all phases in turn, beside clients with transactions, watches and locks.
 
 use super::clients::{Clients, Workload};
+use super::control::LightLoad;
 use super::observations::{RequestKind, Sample, summary};
 use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
 use super::plot::{self, PhaseRecord};
@@ -10,11 +11,12 @@ use crate::Plan;
 use crate::cluster::zones::{B, zone_name};
 use crate::report::{Bar, Row};
 use crate::scenario;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use fulcrum_client::{GroupStatus, KeyspaceSpec, Mode};
 use fulcrum_test_support::process::Signal;
 use fulcrum_types::SLOTS;
 use futures::future::try_join_all;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -27,7 +29,13 @@ const ARCHIVE_GROUPS: u32 = 8;
 const ARCHIVE_VALUE_BYTES: u64 = 8_000;
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, report: &mut Report) -> Result<()> {
+pub(super) async fn run(
+    site: &Site<'_>,
+    control: &LightLoad<'_>,
+    plan: Plan,
+    options: &DayOptions,
+    report: &mut Report,
+) -> Result<()> {
     let rows = fill_archive(site, plan, options.node_mb, report).await?;
     try_join_all(MODES.map(|mode| scenario::keyspace_with(&site.client, mode.name(), spec(mode)))).await?;
     let scope = Scope { live: MODES.map(Mode::name).into(), archive: Some((ARCHIVE, rows)), signal: Signal::KILL };
@@ -36,16 +44,20 @@ pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, repor
     let clients =
         Clients::start(site, Workload { modes: MODES.into(), connections: CONNECTIONS, watches, locks }).await?;
     let observations = clients.observations.clone();
+    let control = control.start().await?;
+    let row_of = async |name: &str, period: &Range<Instant>| {
+        latency_row(name, &observations.samples(period).await, &control.observations.samples(period).await)
+    };
 
     let begun = Instant::now();
     sleep(5 * plan.round).await;
-    report.add(latency_row("quiet", &observations.samples(&(begun..Instant::now())).await))?;
+    report.add(row_of("quiet", &(begun..Instant::now())).await)?;
     let mut records = Vec::new();
     let phases = async {
         for &phase in &options.phases {
             let (record, done) = run_phase(&mut operator, phase).await?;
             report.add(work_row(phase, done))?;
-            report.add(latency_row(&record.name, &observations.samples(&record.period).await))?;
+            report.add(row_of(&record.name, &record.period).await)?;
             records.push(record);
             sleep(plan.round).await;
         }
@@ -57,10 +69,11 @@ pub(super) async fn run(site: &Site<'_>, plan: Plan, options: &DayOptions, repor
 
     let samples = observations.samples(&day).await;
     std::fs::write(options.out.join("day.svg"), plot::draw(&day, &records, &samples))?;
-    let mut row = latency_row("whole day", &samples);
+    let mut row = row_of("whole day", &day).await;
     row.detail += &format!(", {} events at {watches} watches, {locks} locks", observations.lock().events());
     report.add(row)?;
     performed.and(audited)?;
+    control.finish().await.context("the control failed")?;
     operator.check().await
 }
 
@@ -116,6 +129,10 @@ async fn run_phase(operator: &mut Operator<'_>, phase: Phase) -> Result<(PhaseRe
         error = sample => return Err(error.context("cannot read the progress")),
     };
 
+    // A phase that reports no progress shows its mean rate.
+    if progress.iter().all(|(_, megabytes)| *megabytes == 0.0) {
+        progress.truncate(1);
+    }
     // A very short last interval would show a meaningless rate.
     progress.pop_if(|(at, megabytes)| *megabytes > 0.0 && at.elapsed() < PROGRESS_EVERY / 2);
     progress.push((Instant::now(), done.megabytes));
@@ -130,13 +147,15 @@ fn work_row(phase: Phase, done: Throughput) -> Row {
     Row::new(&format!("{}, rate", name_of(&phase)), done.rate(), "MB/s", detail)
 }
 
-fn latency_row(phase: &str, samples: &[Sample]) -> Row {
+fn latency_row(phase: &str, samples: &[Sample], control: &[Sample]) -> Row {
+    let control = summary(control).p99_us / 1e3;
     let all = summary(samples);
     let [get, put, transaction] = [RequestKind::Get, RequestKind::Put, RequestKind::Transaction]
         .map(|kind| summary(samples.iter().filter(|sample| sample.kind == kind)).p99_us / 1e3);
     let [p50, max] = [all.p50_us, all.slowest_us].map(|us| us / 1e3);
     let detail = format!(
-        "get {get:.1}, put {put:.1}, transaction {transaction:.1}; p50 {p50:.1}, max {max:.1}; {} requests",
+        "get {get:.1}, put {put:.1}, transaction {transaction:.1}, control {control:.1}; p50 {p50:.1}, max {max:.1}; \
+         {} requests",
         all.answered
     );
     Row::new(&format!("{phase}, p99"), all.p99_us / 1e3, "ms", detail)

@@ -64,7 +64,7 @@ impl Load {
         let written = self.leaderless.records().acknowledged.len();
 
         let groups = client.admin().status(Some(BANK)).await.unwrap().groups;
-        assert!(groups.iter().filter(|group| group.slots > 0).count() > 1, "no slot has moved");
+        assert!(groups.iter().filter(|group| group.slots > 0).count() > 1, "no group has split");
         assert_eq!(until_decided(client, TransactionStage::Resolved, TIMEOUT).await.unwrap().count, 0);
         let mut checks = vec![self.bank.judge(client).await.unwrap()];
         for mode in ORDERED {

@@ -68,7 +68,7 @@ impl Records {
             return;
         }
         if let Some(observed) = self.transactions.get_mut(&id) {
-            // After a slot move, a repeated commit has other groups.
+            // After a split, a repeated commit has other groups.
             observed.has_several_plans |= observed.home != home || observed.groups != groups;
             observed.groups.extend(groups);
             return;

@@ -11,8 +11,8 @@ use crate::world::World;
 use fulcrum_replication::Status;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    CommitRequest, GroupId, InKeyspace, Index, KeyWrite, KeyspaceId, Level, Mutation, NodeId, Operation, Priority,
-    Query, ReadRequest, TransactionId, WriteOp, WriteRequest,
+    CommitRequest, GroupId, InKeyspace, Index, KeyWrite, Level, Mutation, NodeId, Operation, Priority, Query,
+    ReadRequest, TransactionId, WriteOp, WriteRequest,
 };
 use std::collections::BTreeMap;
 
@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 pub const SERVES: &str = "liveness (every group serves)";
 /// Property: repairs end while faults remain.
 pub const REPAIRS_END: &str = "liveness (every repair ends)";
-/// Property: slot moves end while faults remain.
-pub const MOVES_END: &str = "liveness (every move ends)";
+/// Property: splits end while faults remain.
+pub const SPLITS_END: &str = "liveness (every split ends)";
 /// Property: transactions commit while faults remain.
 pub const COMMITS: &str = "liveness (transactions commit)";
 /// Property: the groups resolve all transactions while faults remain.
@@ -43,6 +43,7 @@ impl World {
         let mut last_stall = start;
         while self.failure.is_none() && self.now <= last_stall + stable_for {
             self.run_until(self.now + PROBE_EVERY);
+            self.relay_store_calls();
             let Err((property, reason)) = check(self) else { continue };
 
             // Under load, a replica may never catch up if the allowed lag is very small.
@@ -58,38 +59,21 @@ impl World {
         }
     }
 
-    // ---- slot moves ----
+    // ---- splits ----
 
-    /// Waits for the end of the running scales. Other keyspaces first begin to shrink, which needs no new group.
-    pub(super) fn await_moves(&mut self) {
-        if self.plan.moves.is_none() {
+    /// Plans another split, and waits until the map has decided or aborted all splits.
+    pub(super) fn await_splits(&mut self) {
+        if self.plan.splits.is_none() {
             return;
         }
-        // A driver makes thousands of calls, and each call that guesses the primary can wait for a faulty node.
-        self.group_calls.unknown_primary_percent = 0;
-
-        for id in self.plan.map.keyspaces().keys().copied().collect::<Vec<_>>() {
-            let groups = self.plan.map.active_groups_of(id).count() as u32;
-            if groups > 1 && !self.is_scaling(id) {
-                self.scale(id, groups - 1);
-            }
-        }
-
-        let first_scaling = |world: &World| world.plan.map.keyspaces().keys().copied().find(|id| world.is_scaling(*id));
-        if first_scaling(self).is_none() {
-            return;
-        }
+        self.plan_random_split();
         self.await_property(0, |world| {
-            world.relay_store_calls();
-            first_scaling(world).map_or(Ok(()), |id| Err((MOVES_END, format!("a move of {id} has not ended"))))
+            let planned = world.plan.map.split_plans().next();
+            planned.map_or(Ok(()), |(parent, _)| Err((SPLITS_END, format!("the split of {parent} has not ended"))))
         });
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
-            self.record.count(Situation::MovedWithLastingFaults);
+            self.record.count(Situation::SplitEndedWithLastingFaults);
         }
-    }
-
-    fn is_scaling(&self, keyspace: KeyspaceId) -> bool {
-        self.plan.map.keyspaces()[&keyspace].scaling.current.is_some()
     }
 
     // ---- transactions ----
@@ -144,7 +128,6 @@ impl World {
     pub(super) fn await_groups(&mut self) {
         let mut commits = BTreeMap::new();
         self.await_property(STABLE_FOR, |world| {
-            world.relay_store_calls();
             let groups: Vec<GroupId> = world.plan.groups.iter().map(|plan| plan.group).collect();
             groups.into_iter().try_for_each(|group| world.check_group_is_live(group, &mut commits))
         });

@@ -1,6 +1,6 @@
 //! The relays of a node whose links stay cut. A relay is a third node that both ends reach in both directions.
 //!
-//! The simulation replaces the probes that select a relay by their usual delay. Only runs with slot moves relay calls
+//! The simulation replaces the probes that select a relay by their usual delay. Only runs with splits relay calls
 //! to the metadata store, because the protocol cores must not depend on that.
 
 use super::LastingFault;
@@ -20,7 +20,7 @@ impl World {
 
     /// Restores the route to the metadata store of each node that has found a relay.
     pub(super) fn relay_store_calls(&mut self) {
-        if self.plan.moves.is_none() {
+        if self.plan.splits.is_none() {
             return;
         }
 
@@ -33,9 +33,9 @@ impl World {
         }
     }
 
-    /// The faulty primaries that moves or transactions need, but that have no route to their partners.
+    /// The faulty primaries that splits or transactions need, but that have no route to their partners.
     pub(super) fn unreachable_primaries(&self) -> Vec<NodeId> {
-        if self.plan.moves.is_none() && self.plan.transactions.is_none() {
+        if self.plan.splits.is_none() && self.plan.transactions.is_none() {
             return Vec::new();
         }
 
@@ -45,7 +45,7 @@ impl World {
         let mut primaries = self.primaries();
         primaries.retain(|group, node| serves(*group, *node));
         let mut partners: Vec<Endpoint> = primaries.values().map(|node| Endpoint::Node(*node)).collect();
-        if self.plan.moves.is_some() {
+        if self.plan.splits.is_some() {
             partners.push(Endpoint::Metadata);
         }
 

@@ -34,6 +34,7 @@ pub(crate) fn finish(world: &mut World) {
     for step in steps {
         step(world, world.now + world.plan.recovery_limit);
     }
+    world.finish_splits(world.now + world.plan.recovery_limit);
     world.check_leaderless_replicas();
 }
 

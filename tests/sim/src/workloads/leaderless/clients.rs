@@ -15,13 +15,15 @@ use crate::plan::Profile;
 use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
 use bytes::Bytes;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_server::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
     Answer, Answered, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange,
-    KeyspaceId, Level, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery, Sequence,
-    Siblings, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    KeyspaceId, Level, MapVersion, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery,
+    Sequence, Siblings, SlotSet, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of attempts of a write.
@@ -38,6 +40,8 @@ pub(super) struct Context {
 pub(super) struct Client {
     /// The session token: the merged clocks of all receipts of each group.
     clocks: BTreeMap<GroupId, VersionVector>,
+    /// The newest map version in these receipts.
+    map_version: MapVersion,
     /// What the session knows about each key.
     views: Vec<SessionView>,
     /// For each key, all contexts that the client has received, oldest first.
@@ -50,6 +54,7 @@ impl Client {
     pub(super) fn new(keys: usize) -> Self {
         Self {
             clocks: BTreeMap::new(),
+            map_version: MapVersion::ZERO,
             views: vec![SessionView::default(); keys],
             contexts: vec![Vec::new(); keys],
             awaited: None,
@@ -83,6 +88,8 @@ pub(super) enum ClientRequest {
 pub(super) struct Call {
     client: usize,
     group: GroupId,
+    /// The slots of the group, in the map by which the attempt was routed.
+    slots: SlotSet,
     request: ClientRequest,
     /// The quorum of the request. 0 selects that of the keyspace.
     quorum: u32,
@@ -104,6 +111,7 @@ impl Call {
         Self {
             client,
             group,
+            slots: SlotSet::ALL,
             request,
             quorum,
             attempts: 0,
@@ -146,7 +154,7 @@ impl World {
             return;
         }
 
-        let (group, keys) = self.random_keys();
+        let (group, keys) = self.random_keys(client);
         let (request, quorum_min) = self.random_request(client, keys);
         let factor = self.keyspace().replication_factor;
         let rng = &mut self.leaderless.rng;
@@ -164,14 +172,16 @@ impl World {
     }
 
     /// Draws one key, or two keys of one group.
-    fn random_keys(&mut self) -> (GroupId, Vec<usize>) {
+    fn random_keys(&mut self, client: usize) -> (GroupId, Vec<usize>) {
+        let map = self.client_map(client);
         let keys = &self.leaderless.ledger.keys;
         let rng = &mut self.leaderless.rng;
         let first = rng.skewed(0, keys.len() as u64) as usize % keys.len();
         let second = rng.index(keys.len());
 
-        let group = keys[first].group;
-        let is_batch = second != first && keys[second].group == group && rng.percent(20);
+        let group_of = |key: usize| map.keyspaces()[&KeyspaceId(1)].group_of(&keys[key].name);
+        let group = group_of(first);
+        let is_batch = second != first && group_of(second) == group && rng.percent(20);
         (group, if is_batch { vec![first, second] } else { vec![first] })
     }
 
@@ -200,7 +210,25 @@ impl World {
     }
 
     fn client_routing_view(&self, client: usize) -> RoutingView {
-        RoutingView::new(self.map_at(Endpoint::Client(client as u64)))
+        RoutingView::new(self.client_map(client))
+    }
+
+    /// Returns the map of a client's router. Only a split makes it necessary to catch up with the session.
+    fn client_map(&self, client: usize) -> Arc<ClusterMap> {
+        let seen = self.plan.splits.as_ref().map(|_| self.leaderless.clients[client].map_version);
+        self.map_not_before(Endpoint::Client(client as u64), seen.unwrap_or_default())
+    }
+
+    /// Directs a repeated write to the group that has its first key now. Omits the keys of the other half.
+    fn follow_split(&self, call: &mut Call, map: &ClusterMap) {
+        let ClientRequest::Write(writes) = &mut call.request else { return };
+        let keys = &self.leaderless.ledger.keys;
+        let group_of = |write: &KeyWrite| map.keyspaces()[&KeyspaceId(1)].group_of(&keys[write.key].name);
+        let group = group_of(&writes[0]);
+        writes.retain(|write| group_of(write) == group);
+        if std::mem::replace(&mut call.group, group) != group {
+            call.route = None;
+        }
     }
 
     /// Draws a write with the client's newest context, an older one, or none.
@@ -235,7 +263,8 @@ impl World {
     fn send_leaderless(&mut self, mut call: Call, is_awaited: bool) {
         let client = call.client;
         let from = Endpoint::Client(client as u64);
-        let map = self.map_at(from);
+        let map = self.client_map(client);
+        self.follow_split(&mut call, &map);
         let random_replica = self.leaderless.rng.one_of(map.replicas(call.group));
         let to = call.route.as_ref().map_or(random_replica, |(_, node)| *node);
 
@@ -274,6 +303,7 @@ impl World {
 
     /// Enters an attempt into the ledger, and returns its operation.
     pub(super) fn begin_call(&mut self, call: &mut Call) -> Operation {
+        call.slots = self.client_map(call.client).keyspaces()[&KeyspaceId(1)].slots.set_of(call.group);
         let state = &mut self.leaderless;
         state.last_call += 1;
         if call.attempts == 0 {
@@ -291,7 +321,10 @@ impl World {
                 let names = keys.iter().map(|key| ledger.keys[*key].name.clone());
                 ReadRequest::new(*level, Query::get(names.collect()))
             }
-            ClientRequest::Scan(limit, level) => ReadRequest::new(*level, scan(*limit, call.first_number)),
+            ClientRequest::Scan(limit, level) => ReadRequest {
+                slots: Some(Box::new(call.slots)),
+                ..ReadRequest::new(*level, scan(*limit, call.first_number))
+            },
             ClientRequest::Write(writes) => {
                 let ops = writes.iter_mut().map(|write| begin_write(ledger, write, self.now)).collect();
                 let key = idempotency_key(call.client, call.first_number);
@@ -337,7 +370,8 @@ impl World {
         }
 
         if let Err(error) = result {
-            if !matches!(error, RequestError::CannotServe { .. } | RequestError::TooManySiblings) {
+            let is_split = matches!(error, RequestError::SlotMoving | RequestError::WrongGroup { .. });
+            if !is_split && !matches!(error, RequestError::CannotServe { .. } | RequestError::TooManySiblings) {
                 self.fail_if_only_distance(|| format!("call {number} failed: {error}"));
             }
             return self.retry_or_continue(call, AttemptError::Rejected(error.clone()));
@@ -433,7 +467,7 @@ impl World {
                 if rows.len() <= *limit as usize =>
             {
                 let direction = direction_of(*limit, call.first_number);
-                for (key, object) in self.scanned_objects(call.group, direction, rows, next.as_ref())? {
+                for (key, object) in self.scanned_objects(call, direction, rows, next.as_ref())? {
                     self.check_object(call, key, &object, *level, checked)?;
                 }
             }
@@ -460,8 +494,9 @@ impl World {
             }
         }
 
-        let clocks = &mut self.leaderless.clients[call.client].clocks;
-        clocks.entry(call.group).or_default().merge(&proof.clock);
+        let client = &mut self.leaderless.clients[call.client];
+        client.map_version = client.map_version.max(receipt.map_version);
+        client.clocks.entry(call.group).or_default().merge(&proof.clock);
         Ok(CheckedReceipt { receipt, quorum: self.overlapping_quorum(call, quorum, receipt.replica) })
     }
 
@@ -488,16 +523,17 @@ impl World {
     /// Returns the object of each key in the range that a scan has covered. The objects of absent keys are empty.
     fn scanned_objects(
         &self,
-        group: GroupId,
+        Call { group, slots, .. }: &Call,
         direction: Direction,
         rows: &[(Bytes, Siblings)],
         next: Option<&Bytes>,
     ) -> Result<Vec<(usize, Siblings)>, Violation> {
+        let keyspace = &self.plan.map.keyspaces()[&KeyspaceId(1)];
         let is_covered = |name: &Bytes| next.is_none_or(|next| direction.has_covered(next, name));
         let row_of = |name: &Bytes| rows.iter().find(|(key, _)| key == name).map(|(_, row)| row.clone());
         let keys = self.leaderless.ledger.keys.iter().enumerate();
         let objects: Vec<(usize, Siblings)> = keys
-            .filter(|(_, key)| key.group == group && is_covered(&key.name))
+            .filter(|(_, key)| slots.contains(keyspace.slot_of(&key.name)) && is_covered(&key.name))
             .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
             .collect();
 

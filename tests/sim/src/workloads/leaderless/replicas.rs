@@ -118,6 +118,7 @@ impl World {
 
     /// Records that a node may have lost acknowledged writes.
     pub(crate) fn note_lost_data(&mut self, node: NodeId) {
+        self.note_lost_forks(node);
         for group in self.groups_on(node) {
             if self.plan.mode_of(group).is_ordered() {
                 continue;
@@ -127,6 +128,25 @@ impl World {
             let lost = members.filter(|member| member.node == node);
             self.leaderless.lost.extend(lost.map(|member| (group, *member)));
         }
+    }
+
+    /// Gives a new child its keys, and the losses of its parent. The member `lost` has already lost its fork.
+    pub(crate) fn split_ledger(&mut self, parent: GroupId, child: GroupId, lost: Option<Member>) {
+        let state = &mut self.leaderless;
+        for key in &mut state.ledger.keys {
+            key.group = self.plan.map.keyspaces()[&KeyspaceId(1)].group_of(&key.name);
+        }
+
+        let losses = state.ledger.losses.clone().into_iter().filter(|loss| loss.group == parent);
+        state.ledger.losses.extend(losses.map(|loss| Loss { group: child, ..loss }));
+        let hidden = state.on_hidden_disks.clone().into_iter().filter(|(group, _)| *group == parent);
+        state.on_hidden_disks.extend(hidden.map(|(_, node)| (child, node)));
+        state.lost.extend(lost.map(|member| (child, member)));
+    }
+
+    /// Returns whether placement is replacing a replica of a group.
+    pub(crate) fn is_replacing(&self, group: GroupId) -> bool {
+        self.leaderless.replacement.is_some_and(|replacement| replacement.group == group)
     }
 
     /// Records that a node has lost the writes that it had not synced.

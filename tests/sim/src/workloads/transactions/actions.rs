@@ -54,9 +54,9 @@ impl World {
         &mut self.transactions.clients[number]
     }
 
-    /// Gives a client the time for its ids. In runs with moves, also gives it the current map of its router.
+    /// Gives a client the time for its ids. In runs with splits, also gives it the current map of its router.
     fn update_client(&mut self, number: usize) {
-        let map = self.plan.moves.as_ref().map(|_| self.map_at(Endpoint::Client(number as u64)));
+        let map = self.plan.splits.as_ref().map(|_| self.map_at(Endpoint::Client(number as u64)));
         self.client(number).ids_ahead_ms = self.ids_ahead_ms();
         self.client(number).route(map);
     }
@@ -193,8 +193,8 @@ impl World {
 
         if is_doubled {
             let to = self.transactions.draw_coordinator();
-            if self.plan.moves.is_some() {
-                // Slots can move between the two copies.
+            if self.plan.splits.is_some() {
+                // A group can split between the two copies.
                 let at = self.now + self.transactions.rng.skewed(0, 300 * MS);
                 self.schedule_transaction_event(at, TransactionEvent::Call(to, Box::new(call.clone())));
             } else {

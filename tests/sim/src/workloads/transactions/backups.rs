@@ -21,10 +21,10 @@ use crate::plan::Plan;
 use crate::world::World;
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_two_phase::cut::{CutAttempt, CutRequests, SettleError, Verdicts, is_partition};
+use fulcrum_two_phase::cut::{CutAttempt, CutRequests, SettleError, Verdicts};
 use fulcrum_types::{
-    Answer, Answered, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, GroupId, Operation, Participant,
-    RequestError, SlotSet, VersionedValue,
+    Answer, Answered, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, Operation, Participant, RequestError,
+    VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub struct Backups {
     /// The id of the last competing cut, if its `End` step has not been sent yet.
     competing: Option<CutId>,
     in_flight: Option<InProgressBackup>,
-    /// The map from before the current cut.
+    /// The newest map whose groups the current cut has considered.
     map: Arc<ClusterMap>,
     /// The cuts that were read completely.
     pub read: Vec<ReadCut>,
@@ -78,20 +78,6 @@ struct CutReadState {
     look_ups: CutRequests,
     verdicts: Verdicts,
     found: BTreeMap<TransactionKey, VersionedValue>,
-    /// The slots that each group's snapshot holds.
-    slots: BTreeMap<Participant, SlotSet>,
-    /// Whether a group outside the cut may have adopted slots during the cut. The router discards such a cut.
-    misses_an_owner: bool,
-}
-
-impl CutReadState {
-    /// Returns whether exactly one snapshot holds each slot.
-    fn holds_each_slot_once(&self, map: &ClusterMap) -> bool {
-        map.keyspaces().keys().all(|keyspace| {
-            let snapshots = self.slots.iter().filter(|(at, _)| at.keyspace == *keyspace);
-            is_partition(snapshots.map(|(_, slots)| *slots))
-        })
-    }
 }
 
 /// A cut that was read completely.
@@ -100,7 +86,7 @@ pub struct ReadCut {
     pub began: Time,
     /// When the cut was complete.
     pub made: Time,
-    /// The groups in the cut. In runs with moves, a cut has all keys, and these are the groups at the start of the run.
+    /// The groups in the cut. In runs with splits, a cut has all keys, and these are the first groups.
     pub groups: BTreeSet<Participant>,
     /// All values in the cut.
     pub found: BTreeMap<TransactionKey, VersionedValue>,
@@ -127,23 +113,6 @@ impl Backups {
 }
 
 impl World {
-    /// Whether a group outside a cut owns slots, or has taken part in a move since the cut began. The simulation
-    /// removes retired groups at once, so a group that was both created and removed since then counts too.
-    fn misses_an_owner(&self, cut: &Cut) -> bool {
-        let before = &self.transactions.backups.map;
-        let after = &self.plan.map;
-        let may_have_adopted = |at: Participant| {
-            let old = &before.keyspaces()[&at.keyspace];
-            let new = &after.keyspaces()[&at.keyspace];
-            let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
-            !cut.points.contains_key(&at) && (has_moved || !new.slots.set_of(at.group).is_empty())
-        };
-        let is_known = |map: &ClusterMap, group: &GroupId| map.groups().contains_key(group) || map.is_removed(*group);
-        let mut groups = (1..).map(GroupId).take_while(|group| is_known(after, group));
-        after.transactional_groups().any(may_have_adopted)
-            || groups.any(|group| !is_known(before, &group) && after.is_removed(group))
-    }
-
     pub(super) fn schedule_backup(&mut self) {
         let pause = self.transactions.backups.rng.range(50 * MS, 500 * MS) + 4 * self.plan.travel();
         self.schedule_transaction_event(self.now + pause, TransactionEvent::Backup);
@@ -233,7 +202,13 @@ impl World {
         at: Participant,
         answer: Result<CutAnswer, RequestError>,
     ) {
-        let progress = attempt.answered(at, answer);
+        let mut progress = attempt.answered(at, answer);
+        if attempt.is_paused()
+            && !progress.requests.is_empty()
+            && let Some(pauses) = self.add_children(&mut attempt)
+        {
+            progress.requests = pauses;
+        }
         match progress.ended {
             None => {
                 let phase = Phase::Cutting(attempt);
@@ -243,7 +218,7 @@ impl World {
             Some(Err(why)) => {
                 self.record.event(self.now, &[], || format!("the cut failed: {why}"));
                 self.record.count(Situation::CutFailed);
-                if self.plan.moves.is_none() && began > WARM_UP {
+                if self.plan.splits.is_none() && began > WARM_UP {
                     self.fail_if_only_distance(|| format!("the cut failed: {why}"));
                 }
                 self.send_cut_requests(progress.requests);
@@ -262,13 +237,24 @@ impl World {
                     look_ups: CutRequests::new(),
                     verdicts: Verdicts::default(),
                     found: BTreeMap::new(),
-                    slots: BTreeMap::new(),
-                    misses_an_owner: self.plan.moves.is_some() && self.misses_an_owner(&cut),
                     cut,
                 });
                 self.continue_reading(began, reading);
             }
         }
+    }
+
+    /// Reads the stored map while all groups are paused, like a router. Returns the pauses of its further children.
+    fn add_children(&mut self, attempt: &mut CutAttempt) -> Option<CutRequests> {
+        self.plan.splits.as_ref()?;
+        let known = std::mem::replace(&mut self.transactions.backups.map, self.plan.map.clone());
+        let is_new = |at: &Participant| !known.groups().contains_key(&at.group);
+        let children: Vec<_> = self.plan.map.transactional_groups().filter(is_new).collect();
+        if children.is_empty() {
+            return None;
+        }
+        self.record.count(Situation::CutAddedChild);
+        Some(attempt.add(children))
     }
 
     fn continue_cut_read(
@@ -279,19 +265,20 @@ impl World {
     ) {
         let at = reading.request.0;
         match (answer, &reading.request.1) {
-            (Ok(CutAnswer::Page(page)), _) => {
+            (Ok(CutAnswer::Page(mut page)), _) => {
                 let map = &self.transactions.backups.map;
-                let of_map = || map.keyspaces()[&at.keyspace].slots.set_of(at.group);
-                (reading.slots.entry(at)).or_insert_with(|| page.slots.as_deref().copied().unwrap_or_else(of_map));
-                let may_lack = |home: Participant| {
+                if self.plan.splits.is_some() {
+                    page.rows.retain(|(key, _)| map.keyspaces()[&at.keyspace].group_of(key) == at.group);
+                }
+                let may_lack = || {
                     let is_outdated = map.version() < self.plan.map.version();
-                    is_outdated || map.is_removed(home.group) || reading.cut.points.len() < self.plan.groups.len()
+                    is_outdated || reading.cut.points.len() < self.plan.groups.len()
                 };
                 match reading.verdicts.missing(&reading.cut, &page, 2) {
                     Ok(requests) => reading.look_ups = requests,
-                    // The cut omits the transaction's home group, which had no primary, is new or was removed. No
+                    // The cut omits the transaction's home group, which had no primary or is new. No
                     // other group can tell whether the cut contains the transaction, so the backup fails.
-                    Err(SettleError::Outside { home, .. }) if may_lack(home) => {
+                    Err(SettleError::Outside { .. }) if may_lack() => {
                         self.record.count(Situation::CutWithoutHomeGroup);
                         return self.release_cut(reading.cut);
                     }
@@ -358,11 +345,11 @@ impl World {
         self.complete_cut_read(began, *reading);
     }
 
-    /// Keeps a cut whose pages are all read, unless a router would discard it.
+    /// Keeps a cut whose pages are all read, unless it is a partial cut of a run with splits.
     fn complete_cut_read(&mut self, began: Time, reading: CutReadState) {
-        let is_whole = || reading.holds_each_slot_once(&self.transactions.backups.map) && !reading.misses_an_owner;
-        if self.plan.moves.is_some() && !is_whole() {
-            self.record.count(Situation::CutBetweenOwners);
+        let is_whole =
+            self.transactions.backups.map.transactional_groups().all(|at| reading.cut.points.contains_key(&at));
+        if self.plan.splits.is_some() && !is_whole {
             return self.release_cut(reading.cut);
         }
         self.record.event(self.now, &[reading.found.len() as u64], || {
@@ -372,7 +359,7 @@ impl World {
         let CutReadState { cut, made, found, .. } = reading;
         let first = self.plan.first_groups().iter();
         let mut groups: BTreeSet<_> = first.map(|plan| Participant::new(plan.keyspace, plan.group)).collect();
-        if self.plan.moves.is_none() && cut.points.len() < groups.len() {
+        if self.plan.splits.is_none() && cut.points.len() < groups.len() {
             self.record.count(Situation::PartialCutRead);
             groups.retain(|at| cut.points.contains_key(at));
         }

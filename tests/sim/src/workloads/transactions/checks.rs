@@ -48,6 +48,7 @@ pub(crate) fn finish(world: &mut World) {
 
     // Wait again after the reads, because a delayed request may have started new work.
     read_final_values(world, due);
+    world.finish_splits(due);
     await_end(world, &mut in_doubt, due);
     world.await_syncs();
     if world.failure.is_none()
@@ -159,7 +160,7 @@ fn run_checkers(world: &mut World) -> Result<(), RunFailure> {
     world.check_applications()?;
 
     let disks = world.inspect_all()?;
-    world.check_moves(&disks)?;
+    world.check_splits(&disks)?;
     let states: Vec<_> = disks.iter().map(|((group, node), disk)| disk.state(*group, *node)).collect();
     match convergence::check_settled(&states).first() {
         Some(violation) => Err(RunFailure::new("convergence", violation.describe(&History::default()))),

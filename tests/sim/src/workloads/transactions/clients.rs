@@ -80,7 +80,7 @@ pub struct Client {
     number: usize,
     /// How far the issue time of new transaction ids is ahead of true time, in milliseconds.
     pub(super) ids_ahead_ms: u64,
-    /// The map that assigns keys to groups. `None` in runs without moves, where the assignment never changes.
+    /// The map that assigns keys to groups. `None` in runs without splits, where the assignment never changes.
     map: Option<Arc<ClusterMap>>,
     is_banker: bool,
     settings: TransactionPlan,
@@ -384,10 +384,12 @@ impl Client {
                 let seen = in_item_order(&open.places, parts);
                 self.choose_writes(now, &seen)
             }
-            Ok(Reply::Committed { receipts, parts, as_planned, .. }) => {
+            Ok(Reply::Committed { receipts, parts, .. }) => {
                 self.observe(&receipts);
-                // The parts of a decision from before a move can name groups that no longer own the keys.
-                if as_planned || self.map.is_none() {
+                // A part of an unknown child has keys that this map still assigns to its parent.
+                let knows_parts =
+                    |map: &ClusterMap| parts.iter().all(|part| map.keyspace_of(part.participant.group).is_some());
+                if self.map.as_deref().is_none_or(knows_parts) {
                     self.note_written(&parts);
                 }
                 self.end(now, TransactionOutcome::Committed)

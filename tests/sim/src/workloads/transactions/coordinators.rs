@@ -32,7 +32,7 @@ pub struct CoordinatorResponse {
     /// The attempt that is answered.
     pub(super) attempt: u64,
     pub(super) result: Result<Reply, RequestError>,
-    /// The map by which the coordinator planned a commit, in runs with moves.
+    /// The map by which the coordinator planned a commit, in runs with splits.
     pub(super) planned_by: Option<Arc<ClusterMap>>,
 }
 
@@ -205,10 +205,10 @@ impl World {
         };
         self.limit_some_commits(&mut plan);
 
-        if self.plan.moves.is_some() {
+        if self.plan.splits.is_some() {
             let requests = &mut self.transactions.coordinators[number].requests;
             requests.entry(request).and_modify(|open| open.planned_by = Some(map));
-            if self.moves.homes.insert(plan.id, plan.home).is_some_and(|earlier| earlier != plan.home) {
+            if self.splits.homes.insert(plan.id, plan.home).is_some_and(|earlier| earlier != plan.home) {
                 self.record.count(Situation::CommitAtNewHome);
             }
         }
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Sends a response to its client. Plans a commit again instead if a slot has moved.
+    /// Sends a response to its client. Plans a commit again instead if a group has split.
     fn answer_client(&mut self, number: usize, request: RequestId, result: Result<Reply, RequestError>) {
         let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else { return };
         let OpenCall { call, until, planned_by, .. } = open;

@@ -116,8 +116,8 @@ impl World {
 
         let home = plan.home.group;
         let groups = || plan.parts.iter().map(|planned| planned.participant.group);
-        // After a slot move, a repeated one-group commit can span several groups.
-        if plan.shape() == Shape::Spanning || (plan.shape() == Shape::OneGroup && self.plan.moves.is_some()) {
+        // After a split, a repeated one-group commit can span several groups.
+        if plan.shape() == Shape::Spanning || (plan.shape() == Shape::OneGroup && self.plan.splits.is_some()) {
             self.invariants.records.begin(plan.id, plan.fingerprint, home, groups().collect(), self.now);
         }
         if plan.shape() != Shape::Spanning {

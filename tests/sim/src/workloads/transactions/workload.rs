@@ -46,7 +46,7 @@ pub enum CoordinatorRequest {
         id: TransactionId,
         /// Candidates for the transaction's home group.
         places: Vec<Participant>,
-        /// The slot of the first written key, if the only candidate was derived from it and slots can move.
+        /// The slot of the first written key, if the only candidate was derived from it and groups can split.
         home_slot: Option<Slot>,
         /// If set, an undecided transaction is aborted with this cause.
         settle: Option<AbortCause>,

@@ -87,7 +87,7 @@ impl Story {
             Owner::Node(..) => "a group",
             Owner::Coordinator(..) => "the coordinator",
             Owner::Client(..) | Owner::Script(_) | Owner::Detached | Owner::Batch(..) => "a client",
-            Owner::Driver(..) => "a slot move",
+            Owner::Watch(_) => "a watch",
             Owner::Backup(_) => "a backup",
         };
         let names = GROUPS.into_iter().zip(&self.world.plan.groups);

@@ -7,14 +7,13 @@
 
 use super::{Client, RetryTable, TRIM_EVERY, TRIM_MAX, may_use_client_record};
 use crate::kv::state_machine::key_numbers;
-use crate::kv::state_machine::moves::Moves;
 use fulcrum_storage::{Reader, Space, Store};
 use fulcrum_types::{ClientId, ReplicatedTime, WriteRequest};
 use std::collections::BTreeMap;
 
 impl RetryTable {
     /// Reads the records that the requests of an entry with replicated time `now` need.
-    pub(crate) fn prefetch(&mut self, store: &Store, moves: &Moves, requests: &[WriteRequest], now: ReplicatedTime) {
+    pub(crate) fn prefetch(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
         // Usually all outcomes are in the records of their clients, and the new ones fit there too.
         let mut are_all_recent = true;
         for request in requests {
@@ -22,7 +21,7 @@ impl RetryTable {
             let client = self.load_client(store, key.client);
             let has_room =
                 client.is_some_and(|client| client.stored.is_empty() && client.recent.room() >= requests.len());
-            are_all_recent &= has_room && may_use_client_record(moves, key, request.ops.len());
+            are_all_recent &= has_room && may_use_client_record(key, request.ops.len());
         }
 
         if !are_all_recent {

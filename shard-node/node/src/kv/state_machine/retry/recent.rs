@@ -72,13 +72,6 @@ impl RecentOutcomes {
         self.0[position * ITEM_BYTES..].rotate_right(ITEM_BYTES);
     }
 
-    pub(super) fn remove(&mut self, sequence: u64) {
-        if let Ok(position) = self.search(sequence) {
-            self.0.copy_within(..position * ITEM_BYTES, ITEM_BYTES);
-            self.0.advance(ITEM_BYTES);
-        }
-    }
-
     pub(super) fn remove_below(&mut self, low_water: u64) {
         let (Ok(position) | Err(position)) = self.search(low_water);
         self.0.advance(position * ITEM_BYTES);
@@ -99,11 +92,10 @@ mod tests {
             recent.insert(sequence, slot, &outcome(sequence));
         }
 
-        recent.remove(7);
         recent.remove_below(3);
 
         for sequence in 0..11 {
-            let expected = [3, 5, 9].contains(&sequence).then(|| vec![(slot, outcome(sequence))]);
+            let expected = [3, 5, 7, 9].contains(&sequence).then(|| vec![(slot, outcome(sequence))]);
             assert_eq!(recent.get(sequence), Ok(expected));
         }
     }

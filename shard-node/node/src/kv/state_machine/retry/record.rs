@@ -4,7 +4,7 @@
 //! client, deletes its old outcomes, and finally its record.
 
 use super::recent::RecentOutcomes;
-use fulcrum_types::{Index, Slot, WriteOutcome};
+use fulcrum_types::{Slot, WriteOutcome};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -33,10 +33,6 @@ pub(crate) struct Client {
     pub(super) due_ms: u64,
     /// When the sweep may delete this record.
     pub(super) forget_ms: u64,
-    /// The [`slot_bit`]s of all keys that the client has written. A slot move leaves other clients behind.
-    pub(super) slots: u64,
-    /// Index of the entry that last raised the mark.
-    pub(super) raised_at: Index,
     /// The outcomes without records of their own.
     pub(super) recent: RecentOutcomes,
 }
@@ -51,6 +47,14 @@ impl Client {
         let last_recent = self.recent.sequences().next_back();
         let last_stored = self.stored.clone().next_back();
         last_recent.max(last_stored).map(|last| last.saturating_add(1))
+    }
+
+    /// Raises the mark to `low_water`, unless it is higher already.
+    pub(super) fn raise_mark(&mut self, low_water: u64) {
+        if low_water > self.low_water {
+            self.low_water = low_water;
+            self.recent.remove_below(low_water);
+        }
     }
 
     /// Keeps this record at least until `at_ms`.
@@ -68,9 +72,4 @@ impl Client {
             self.stored.end = self.stored.end.max(end);
         }
     }
-}
-
-/// Returns one bit that stands for 16 neighbouring slots.
-pub(super) fn slot_bit(slot: Slot) -> u64 {
-    1 << (slot.0 / 16 % 64)
 }

@@ -8,14 +8,13 @@
 //! them. For example, a visit finds outcomes up to number 9, and sets `next_low_water` to 10. The next visit raises the
 //! mark to 10, and deletes these outcomes.
 
+use super::RetryTable;
 use super::record::{Client, NO_VISIT};
-use super::{RetryTable, raise_mark};
 use crate::kv::state_machine::due::NEVER;
-use crate::kv::state_machine::moves::ListedChange;
 use crate::kv::state_machine::writer::EntryWriter;
 use crate::kv::state_machine::{damaged, key_numbers};
 use fulcrum_storage::{Reader, STATE_PREFIX, Space, StorageError, Store};
-use fulcrum_types::{ClientId, Index, codec};
+use fulcrum_types::ClientId;
 
 /// How the visit of a client has ended.
 #[derive(PartialEq, Eq)]
@@ -86,7 +85,7 @@ impl RetryTable {
 
         // The outcomes that the previous visit saw are now older than the retention.
         let low_water = client.next_low_water.unwrap_or(0);
-        raise_mark(writer, id, &mut client, low_water);
+        client.raise_mark(low_water);
         *budget -= self.trim(writer, id, &mut client, *budget)?;
         let has_old_outcomes = !client.stored.is_empty() && client.stored.start < low_water;
         if has_old_outcomes {
@@ -96,7 +95,6 @@ impl RetryTable {
 
         // Forget an idle client. Any other needs its next visit.
         if client.outcomes_end().is_none() && client.forget_ms <= self.clock(writer.moment.time) {
-            writer.moves.unlist(writer.store, client.raised_at, ListedChange::Mark(id));
             self.unstaged_clients.remove(&id);
             writer.store.delete(Space::State, self.place.client(id));
         } else {
@@ -120,15 +118,13 @@ impl RetryTable {
             return Ok(0);
         }
 
-        // Delete the records in order. A slot move must no longer list them.
+        // Delete the records in order.
         let first = self.place.outcome(id, client.stored.start);
         let last = self.place.outcome(id, end);
         let records: Vec<_> = writer.store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;
         let deleted = records.len();
-        for (key, mut value) in records {
+        for (key, _) in records {
             let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| damaged("outcome", e))?;
-            let index: Index = codec::take(&mut value).map_err(|e| damaged("outcome", e))?;
-            writer.moves.unlist(writer.store, index, ListedChange::Outcome(id, sequence));
             writer.store.delete(Space::State, key);
             client.stored.start = sequence + 1;
         }

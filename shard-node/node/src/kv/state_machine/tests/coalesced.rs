@@ -61,7 +61,7 @@ fn a_retry_is_recognized_alone_and_in_another_coalesced_request() {
     );
     assert_eq!(again, [written(4, false), written(1, false), written(2, false)]);
     assert_eq!(bench.get("b"), Some(("1".into(), 1)), "a retry must not write the key again");
-    let known = bench.machine.outcome(&bench.store, &second.unwrap(), Slot(0)).unwrap();
+    let known = bench.machine.outcome(&bench.store, &second.unwrap()).unwrap();
     assert!(matches!(known, RecordedOutcome::Known(outcomes) if outcomes.len() == 1));
 }
 
@@ -88,7 +88,7 @@ fn rejected_and_blocked_writes_do_not_affect_others() {
     for key in ["locked", "a", "b"] {
         assert_eq!(bench.get(key), None, "{key}");
     }
-    let known = bench.machine.outcome(&bench.store, &locked.unwrap(), Slot(0)).unwrap();
+    let known = bench.machine.outcome(&bench.store, &locked.unwrap()).unwrap();
     assert_eq!(known, RecordedOutcome::NotSeen, "a blocked write must leave no outcome");
 }
 

@@ -3,7 +3,7 @@
 use crate::kv::state_machine::annotation::EntryAnnotation;
 use crate::kv::state_machine::cut::Pause;
 use crate::kv::state_machine::expiry_clock::Leases;
-use crate::kv::state_machine::moves::{ListedChange, MovedRecord, Ownership};
+use crate::kv::state_machine::ownership::OwnershipRecord;
 use crate::kv::state_machine::retry::{Client, RequestOutcomes};
 use crate::kv::state_machine::transactions::TransactionRecord;
 use crate::kv::state_machine::value::{Content, ValueRecord};
@@ -29,12 +29,10 @@ fn encodings_match_the_golden_file() {
         .with::<EpochNeverLed>("EpochNeverLed")
         .with::<EntryAnnotation>("EntryAnnotation")
         .with::<Pause>("Pause")
-        .with::<Ownership>("Ownership")
-        .with::<ListedChange>("ListedChange")
+        .with::<OwnershipRecord>("Ownership")
         .with::<Client>("Client")
         .with::<RequestOutcomes>("RequestOutcomes")
         .with::<TransactionRecord>("TransactionRecord")
-        .with::<MovedRecord>("MovedRecord")
         .with::<Leases>("Leases")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }

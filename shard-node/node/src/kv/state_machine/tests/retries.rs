@@ -127,7 +127,7 @@ fn a_mark_outlives_the_outcome_and_an_old_tracked_id_is_rejected_forever() {
     assert_eq!((bench.clients(), bench.count(StateKind::ClientDue)), (0, 0));
     assert_eq!(bench.add(30_001, keys[1]), EXPIRED);
     for key in keys.iter().flatten() {
-        let outcome = bench.machine.outcome(&bench.store, key, Slot(0));
+        let outcome = bench.machine.outcome(&bench.store, key);
         assert_eq!(outcome, Ok(RecordedOutcome::Expired));
     }
 }

@@ -18,7 +18,7 @@ use fulcrum_types::{
 };
 
 /// The replicated time at which the tests apply most commands.
-const T: u64 = 1_000_000;
+pub(super) const T: u64 = 1_000_000;
 const MAX_AGE: u64 = 30_000;
 
 pub(super) fn here() -> Participant {
@@ -103,7 +103,7 @@ fn yes(participant: Participant, version: u64) -> CommittedPart {
 }
 
 impl Bench {
-    fn command(&mut self, time: u64, command: Command) -> ApplyOutcome {
+    pub(super) fn command(&mut self, time: u64, command: Command) -> ApplyOutcome {
         assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
         self.apply(time, Payload::Command(command.encode())).unwrap()
     }

@@ -7,8 +7,8 @@
 //! locks are stored as a prepared transaction that never commits (`only_locks`). The reads are still validated, so an
 //! older transaction may safely break the locks.
 
-use super::Transactions;
 use super::locks::LockMode;
+use super::{PreparedTransaction, Transactions};
 use crate::kv::state_machine::writer::EntryWriter;
 use bytes::Bytes;
 use fulcrum_cluster::slot_of;
@@ -145,13 +145,13 @@ impl Transactions {
         })
     }
 
-    /// Whether a transaction holds a lock in one of these slots. Read locks do not count. They may be lost, and a seal
+    /// The transactions that hold a lock in one of these slots. Read locks do not count. They may be lost, and a seal
     /// that waited for them would stop all other transactions in these slots for up to 30 s.
-    pub(crate) fn has_locks_in(&self, slots: &SlotSet) -> bool {
-        let prepared = self.open.prepared().values().filter(|prepared| !prepared.only_locks());
-        let mut keys = prepared.flat_map(|prepared| {
-            prepared.exclusive.iter().chain(&prepared.shared).chain(prepared.ranges.iter().map(|range| &range.start))
-        });
-        keys.any(|key| slots.contains(slot_of(key, self.limits.partitioning)))
+    pub(crate) fn holders_in(&self, slots: &SlotSet) -> impl Iterator<Item = &PreparedTransaction> {
+        self.open.prepared().values().map(|prepared| &**prepared).filter(move |prepared| {
+            let starts = prepared.ranges.iter().map(|range| &range.start);
+            let mut keys = prepared.exclusive.iter().chain(&prepared.shared).chain(starts);
+            !prepared.only_locks() && keys.any(|key| slots.contains(slot_of(key, self.limits.partitioning)))
+        })
     }
 }

@@ -20,7 +20,7 @@
 
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions};
-use crate::kv::state_machine::moves::Moves;
+use crate::kv::state_machine::ownership::Ownership;
 use crate::kv::state_machine::writer::EntryWriter;
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
 use fulcrum_storage::StorageError;
@@ -38,7 +38,7 @@ impl Transactions {
         let id = request.id;
 
         // The first record is final.
-        if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
+        if let Some(record) = self.record(writer.store, id)? {
             return Ok(match record {
                 TransactionRecord::Committed(commit) => decision_outcome(commit.decision()),
                 TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause) => {
@@ -46,19 +46,19 @@ impl Transactions {
                 }
                 TransactionRecord::Prepared(PreparedTransaction { home, fingerprint, .. })
                 | TransactionRecord::Resolved { home, fingerprint, .. } => {
-                    self.answer_as_participant(writer.moves, request, home, fingerprint)
+                    self.answer_as_participant(writer.ownership, request, home, fingerprint)
                 }
             });
         }
 
         // The new owner of the home slot could still commit the transaction.
-        if request.home_slot.is_some_and(|slot| !writer.moves.serves(slot)) {
+        if request.home_slot.is_some_and(|slot| !writer.ownership.serves(slot)) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
 
         // An old transaction may have committed, and its record may have been removed since. `Expired` is therefore
         // the only correct cause.
-        let is_too_old = self.is_too_old(writer.moves, id, writer.moment.time);
+        let is_too_old = self.is_too_old(id, writer.moment.time);
         let cause = if is_too_old { AbortCause::Expired } else { request.cause };
         self.record_abort(writer, id, cause);
         Ok(decision_outcome(Decision::Aborted(cause)))
@@ -67,7 +67,7 @@ impl Transactions {
     /// Answers a request for a decision if this group's record names another group as `home`.
     fn answer_as_participant(
         &self,
-        moves: &Moves,
+        ownership: &Ownership,
         request: &Decide,
         home: Participant,
         fingerprint: Fingerprint,
@@ -79,9 +79,9 @@ impl Transactions {
             return not_prepared;
         }
 
-        // Only a slot move can give one transaction two home groups.
-        if moves.has_moved() && self.find_prepared(request.id).is_some() {
-            // The home slot may have moved here from `home`. The transaction then ends as an abort there.
+        // Only a split can give one transaction two home groups.
+        if ownership.has_split() && self.find_prepared(request.id).is_some() {
+            // The sender's map is older than the split that gave the home slot to `home`.
             if request.home_slot.is_some() {
                 return ApplyOutcome::Rejected(ApplyRejection::SlotMoving);
             }
@@ -127,7 +127,7 @@ impl Transactions {
         request: &PrepareRequest,
     ) -> Result<bool, StorageError> {
         let Some(id) = request.client_attempt() else { return Ok(false) };
-        Ok(self.record_as_home(writer.store, writer.moves, id)?.is_some())
+        Ok(self.record(writer.store, id)?.is_some())
     }
 
     /// Records the commit of an internal attempt under the client's id too. No participant has prepared that id, so the
@@ -148,7 +148,7 @@ impl Transactions {
     /// because no commit can follow.
     pub(super) fn record_abort(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
         self.events.push(TransactionEvent::Aborted(id, cause));
-        if self.is_too_old(writer.moves, id, writer.moment.time) {
+        if self.is_too_old(id, writer.moment.time) {
             self.delete_record(writer.store, id);
         } else {
             self.put_until_too_old(writer, id, &TransactionRecord::Aborted(cause));

@@ -9,7 +9,6 @@ use super::keys::{ID_BYTES, id_from_key, id_key};
 use super::record::PreparedTransaction;
 use super::resolve::Ending;
 use crate::kv::state_machine::damaged;
-use crate::kv::state_machine::moves::Moves;
 use crate::kv::state_machine::value::{Summary, ValueRecord};
 use crate::kv::state_machine::values::Values;
 use crate::kv::state_machine::writer::{EntryWriter, effect_of};
@@ -77,6 +76,12 @@ impl Transactions {
         let now = writer.moment.expiry_time;
         for key in &prepared.exclusive {
             let intent_key = self.intent_key(key);
+            // A state that has missed a seal gives up slots with locks. Their new owner has its own copy of the intent.
+            if !writer.ownership.serves_keys(std::iter::once(key)) {
+                writer.store.delete(Space::State, intent_key);
+                continue;
+            }
+
             let intent = writer.store.get(Space::State, &intent_key)?.map(decode_intent).transpose()?;
             let Some((_, record)) = intent.filter(|(owner, _)| *owner == id) else {
                 return Err(damaged("intent", "the record is missing"));
@@ -95,17 +100,10 @@ impl Transactions {
     }
 
     /// Reads the records that a step of a transaction needs, including those that settle its intents.
-    pub(crate) fn prefetch(
-        &self,
-        store: &Store,
-        values: &mut Values,
-        moves: &Moves,
-        id: TransactionId,
-        now: ReplicatedTime,
-    ) {
+    pub(crate) fn prefetch(&self, store: &Store, values: &mut Values, id: TransactionId, now: ReplicatedTime) {
         // The step repeats these reads, and reports any error.
-        drop(self.record_as_home(store, moves, id));
-        self.prefetch_overdue(store, moves, id, now);
+        drop(self.record(store, id));
+        self.prefetch_overdue(store, id, now);
 
         let Some(prepared) = self.find_prepared(id) else { return };
         for key in &prepared.exclusive {

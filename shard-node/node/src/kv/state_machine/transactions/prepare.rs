@@ -17,7 +17,7 @@ use super::conflicts::{LockConflict, LockKeys};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions, decided, vote};
 use crate::kv::state_machine::cut::LastCut;
-use crate::kv::state_machine::moves::Moves;
+use crate::kv::state_machine::ownership::Ownership;
 use crate::kv::state_machine::writer::{EntryWriter, Moment, effect_of};
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
 use bytes::Bytes;
@@ -40,8 +40,8 @@ impl Transactions {
         let id = request.id;
         // Watches must ignore the writes in this command, unless `commit` applies them.
         writer.annotation.has_no_effect = true;
-        if let Some(record) = self.record_as_home(writer.store, writer.moves, id)? {
-            return Ok(repeated_transact(record, request, writer.moves));
+        if let Some(record) = self.record(writer.store, id)? {
+            return Ok(repeated_transact(record, request, writer.ownership));
         }
 
         // These checks leave no record, so a later attempt can pass them.
@@ -49,7 +49,7 @@ impl Transactions {
             return Ok(ApplyOutcome::Rejected(rejection));
         }
         let keys = LockKeys::of(&request.part);
-        if !writer.moves.serves_keys(keys.iter()) {
+        if !writer.ownership.serves_keys(keys.iter()) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         if let Some(holder) = self.blockers(&keys, Some(request.priority)).next() {
@@ -85,12 +85,12 @@ impl Transactions {
         let record = if request.decides() {
             // Watches must ignore the writes in this command, unless `commit` applies them.
             writer.annotation.has_no_effect = true;
-            self.record_as_home(writer.store, writer.moves, id)?
+            self.record(writer.store, id)?
         } else {
-            self.record_as_participant(writer.store, writer.moves, id)?
+            self.record(writer.store, id)?
         };
         if let Some(record) = record {
-            return Ok(repeated_prepare(record, request, writer.moves));
+            return Ok(repeated_prepare(record, request, writer.ownership));
         }
 
         // These checks leave no record, so a later attempt can pass them.
@@ -140,8 +140,8 @@ impl Transactions {
         }
 
         let keys = LockKeys::of(&request.part);
-        let is_served = writer.moves.serves_keys(keys.iter());
-        let would_delay_seal = takes_locks && writer.moves.awaits_seal(writer.moment.time, keys.iter());
+        let is_served = writer.ownership.serves_keys(keys.iter());
+        let would_delay_seal = takes_locks && writer.ownership.awaits_seal(writer.moment.time, keys.iter());
         if !is_served || would_delay_seal {
             return Err(ApplyRejection::SlotMoving);
         }
@@ -158,7 +158,7 @@ impl Transactions {
         if last_cut.is_paused(writer.moment.time) {
             return Err(ApplyRejection::PausedForBackup);
         }
-        self.check_age(writer.moves, id.begun_at_ms, writer.moment.time)
+        self.check_age(id.begun_at_ms, writer.moment.time)
     }
 
     /// Checks the reads, conditions and increments of a part. Returns the abort cause for the first one that fails.
@@ -272,10 +272,12 @@ fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
 }
 
 /// Answers a one-group transaction that already has a record in this group.
-fn repeated_transact(record: TransactionRecord, request: &Transact, moves: &Moves) -> ApplyOutcome {
+fn repeated_transact(record: TransactionRecord, request: &Transact, ownership: &Ownership) -> ApplyOutcome {
     match record {
         // A coordinator with an older cluster map has split this transaction over two groups.
-        TransactionRecord::Prepared(prepared) if prepared.fingerprint == request.fingerprint && moves.has_moved() => {
+        TransactionRecord::Prepared(prepared)
+            if prepared.fingerprint == request.fingerprint && ownership.has_split() =>
+        {
             ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
         }
         TransactionRecord::Committed(commit) if commit.fingerprint == request.fingerprint => decided(commit.decision()),
@@ -285,7 +287,7 @@ fn repeated_transact(record: TransactionRecord, request: &Transact, moves: &Move
 }
 
 /// Answers a prepare whose transaction already has a record in this group. The record determines the answer.
-fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, moves: &Moves) -> ApplyOutcome {
+fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, ownership: &Ownership) -> ApplyOutcome {
     let id = request.id;
 
     // Another fingerprint means that another transaction uses the same id.
@@ -303,7 +305,7 @@ fn repeated_prepare(record: TransactionRecord, request: &PrepareRequest, moves: 
         // Coordinators with different cluster maps have split the transaction differently. A yes vote would not cover
         // this part. The sender retries until the prepared attempt is resolved.
         TransactionRecord::Prepared(prepared)
-            if (moves.has_moved() || !request.decides()) && !is_same_part(&prepared, request) =>
+            if (ownership.has_split() || !request.decides()) && !is_same_part(&prepared, request) =>
         {
             ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
         }

@@ -255,7 +255,7 @@ impl StateMachine {
         if ranges.entry != entry.position {
             ranges = EntryRanges::new(entry.position, checks);
         }
-        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, entry.time).time;
+        let expiry_time = self.expiry_clock.read_at(entry.position.epoch, entry.time);
         let is_complete = self.continue_walks(store, &mut ranges, expiry_time);
         self.transactions.entry_ranges = ranges;
         is_complete

@@ -30,14 +30,14 @@ impl StateMachine {
     /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
     /// resolved the transaction as a participant, because only the home group reports the decision.
     pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
-        Ok(Some(match self.transactions.record_as_home(store, &self.moves, id)? {
+        Ok(Some(match self.transactions.record(store, id)? {
             Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
             Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
                 TransactionState::Decided(Decision::Aborted(cause))
             }
             Some(TransactionRecord::Prepared(prepared)) => TransactionState::Promised { home: prepared.home },
             Some(TransactionRecord::Resolved { .. }) => return Ok(None),
-            None if self.transactions.is_too_old(&self.moves, id, self.time) => TransactionState::Expired,
+            None if self.transactions.is_too_old(id, self.time) => TransactionState::Expired,
             None => TransactionState::NotSeen,
         }))
     }
@@ -48,7 +48,7 @@ impl StateMachine {
     /// times in the future, the caller must pass the current time, because the applied time does not advance in a group
     /// without writes.
     pub fn check_transaction_age(&self, begun_at_ms: u64, now: ReplicatedTime) -> Result<(), ApplyRejection> {
-        self.transactions.check_age(&self.moves, begun_at_ms, now)
+        self.transactions.check_age(begun_at_ms, now)
     }
 
     /// Returns the intent on a key, if there is one.

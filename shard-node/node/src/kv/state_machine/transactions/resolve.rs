@@ -47,7 +47,7 @@ impl Transactions {
         id: TransactionId,
         fingerprint: Fingerprint,
     ) -> Result<Resolved, StorageError> {
-        let prepared = match self.record_as_participant(writer.store, writer.moves, id)? {
+        let prepared = match self.record(writer.store, id)? {
             Some(TransactionRecord::Prepared(prepared)) => prepared,
             Some(_) => return Ok(Resolved::Before),
             None => return Ok(Resolved::Nothing),
@@ -72,7 +72,7 @@ impl Transactions {
         target: Option<Fingerprint>,
         cause: AbortCause,
     ) -> Result<Resolved, StorageError> {
-        let Some(record) = self.record_as_participant(writer.store, writer.moves, id)? else {
+        let Some(record) = self.record(writer.store, id)? else {
             // The prepare may still arrive.
             self.record_refusal(writer, id, cause);
             return Ok(Resolved::Nothing);
@@ -114,7 +114,7 @@ impl Transactions {
     /// Stores a marker for an attempt that can never commit. An attempt older than the maximum transaction age needs no
     /// marker, because its prepare is rejected as too old.
     pub(super) fn record_refusal(&mut self, writer: &mut EntryWriter<'_>, id: TransactionId, cause: AbortCause) {
-        if !self.is_too_old(writer.moves, id, writer.moment.time) {
+        if !self.is_too_old(id, writer.moment.time) {
             self.put_until_too_old(writer, id, &TransactionRecord::Refused(cause));
         }
     }

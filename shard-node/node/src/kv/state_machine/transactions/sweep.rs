@@ -2,31 +2,21 @@
 //! bounded number of records.
 //!
 //! A record must stay while a late command for its transaction could still be accepted: until the maximum transaction
-//! age. A commit also stays for the retention of outcomes. The same index schedules *imported markers*, the records
-//! that a slot move has copied from another group.
+//! age. A commit also stays for the retention of outcomes.
 
 use super::Transactions;
-use super::keys::{ID_BYTES, id_from_key, id_key};
+use super::keys::{id_from_key, id_key};
 use super::record::{CommitRecord, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::DueEntry;
-use crate::kv::state_machine::moves::Moves;
 use crate::kv::state_machine::writer::EntryWriter;
 use fulcrum_storage::{Space, StorageError, Store};
 use fulcrum_types::{ReplicatedTime, TransactionId};
-
-/// Follows the id in the index entry of an imported marker, to distinguish it from that of the group's own record.
-const IMPORTED_SUFFIX: &[u8] = &[1];
 
 impl Transactions {
     /// Schedules the transaction's record to be checked for removal at `at_ms`.
     pub(super) fn schedule_record(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
         self.expiries.schedule(store, at_ms, &id_key(id));
-    }
-
-    /// Schedules an imported marker to be checked for removal at `at_ms`.
-    pub(super) fn schedule_marker(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
-        self.expiries.schedule(store, at_ms, &[&id_key(id)[..], IMPORTED_SUFFIX].concat());
     }
 
     /// Writes a record that answers late commands until the age of its transaction rejects them.
@@ -52,19 +42,14 @@ impl Transactions {
             let id = transaction_of(&entry)?;
             writer.store.delete(Space::State, entry.index_key);
 
-            let is_imported = entry.subject.len() > ID_BYTES;
-            if is_imported {
-                self.expire_marker(writer, id, entry.at_ms)?;
-            } else {
-                self.expire_record(writer.store, id)?;
-            }
+            self.expire_record(writer.store, id)?;
         }
         Ok(())
     }
 
     /// Removes the record of a transaction, unless the transaction is still open.
     fn expire_record(&self, store: &mut Store, id: TransactionId) -> Result<(), StorageError> {
-        let Some(record) = self.own_record(store, id)? else { return Ok(()) };
+        let Some(record) = self.record(store, id)? else { return Ok(()) };
         let is_open = match record {
             TransactionRecord::Prepared(_) => true,
             TransactionRecord::Committed(commit) => commit.unresolved,
@@ -77,25 +62,24 @@ impl Transactions {
     }
 
     /// Reads the records that [`Transactions::sweep`] needs.
-    pub(crate) fn prefetch_sweep(&self, store: &Store, moves: &Moves, now: ReplicatedTime, limit: usize) {
-        self.prefetch_records(store, moves, &self.expiries.prefetch(store, now.0, limit));
+    pub(crate) fn prefetch_sweep(&self, store: &Store, now: ReplicatedTime, limit: usize) {
+        self.prefetch_records(store, &self.expiries.prefetch(store, now.0, limit));
     }
 
     /// Reads the records that the sweep needs if an entry schedules an old transaction, which is due at once.
-    pub(crate) fn prefetch_overdue(&self, store: &Store, moves: &Moves, id: TransactionId, now: ReplicatedTime) {
-        self.prefetch_records(store, moves, &self.expiries.prefetch_from(store, self.too_old_at(id), now.0, 1));
+    pub(crate) fn prefetch_overdue(&self, store: &Store, id: TransactionId, now: ReplicatedTime) {
+        self.prefetch_records(store, &self.expiries.prefetch_from(store, self.too_old_at(id), now.0, 1));
     }
 
-    fn prefetch_records(&self, store: &Store, moves: &Moves, entries: &[DueEntry]) {
+    fn prefetch_records(&self, store: &Store, entries: &[DueEntry]) {
         for entry in entries {
             let Ok(id) = transaction_of(entry) else { continue };
-            // The sweep repeats these reads, and reports any error.
-            drop(self.own_record(store, id));
-            drop(self.imported_record(store, moves, id));
+            // The sweep repeats this read, and reports any error.
+            drop(self.record(store, id));
         }
     }
 }
 
 fn transaction_of(entry: &DueEntry) -> Result<TransactionId, StorageError> {
-    id_from_key(entry.subject.get(..ID_BYTES).unwrap_or_default()).map_err(|e| damaged("transaction expiry index", e))
+    id_from_key(&entry.subject).map_err(|e| damaged("transaction expiry index", e))
 }

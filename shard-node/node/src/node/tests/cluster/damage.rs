@@ -398,3 +398,25 @@ fn a_voter_without_room_for_its_repair_keeps_voting_while_the_group_needs_it() {
     }
     world.ask(primary, write(vec![put("a", "3")])).unwrap();
 }
+
+#[test]
+fn a_repair_does_not_wait_for_entries_that_the_halted_replica_has_dropped() {
+    let (mut world, primary) = stored(Mode::Raft);
+    let large = |key, bytes| write(vec![WriteOp::new(key, Mutation::put(Bytes::from(vec![7; bytes])))]);
+    world.ask(primary, large("several parts", 600_000)).unwrap();
+    world.pass(500);
+
+    let [damaged, _] = others(primary);
+    world.damage_table(damaged, "a", false);
+    world.nodes.get_mut(&damaged).unwrap().context.settings.staged_bytes_max = 8_000;
+    world.nodes.get_mut(&primary).unwrap().context.settings.log_bytes_max = 0;
+    world.loses_snapshots = true;
+    for _ in 0..20 {
+        world.ask(primary, large("a", 1_000)).unwrap();
+    }
+    world.pass(1_000);
+    assert!(world.is_halted(damaged));
+
+    world.pass_with_snapshots(15_000);
+    world.assert_healed();
+}

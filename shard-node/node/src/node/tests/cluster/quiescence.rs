@@ -232,3 +232,13 @@ fn a_group_becomes_quiescent_after_a_snapshot() {
     world.pass(5_000);
     assert_eq!(world.group_messages, 0);
 }
+
+#[test]
+fn a_new_map_resumes_only_the_groups_that_it_changes() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    let altered = KeyspaceOptions { min_in_sync: 3, ..world.options.clone() };
+    for (version, options, quiescent) in [(2, world.options.clone(), 1), (3, altered, 0)] {
+        world.iterate(primary, Event::Map(Arc::new(map(options).with_version(MapVersion(version)))));
+        assert_eq!(world.nodes[&primary].status().quiescent, quiescent);
+    }
+}

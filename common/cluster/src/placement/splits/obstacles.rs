@@ -1,0 +1,84 @@
+//! Tells why a group cannot split now. Placement and the status of a scale use the same test.
+
+use super::rules::KeyspaceGroups;
+use crate::limits::MAX_CLUSTER_GROUPS;
+use crate::placement::cluster_state::ClusterState;
+use fulcrum_types::{GroupId, NodeId};
+use thiserror::Error;
+
+/// Why a group cannot split now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum SplitObstacle {
+    /// The options of the keyspace are changing.
+    #[error("the options of the keyspace are changing")]
+    Altering,
+    /// The cluster map has no room for another group.
+    #[error("the cluster has reached its limit of {MAX_CLUSTER_GROUPS} groups")]
+    MapFull,
+    /// A node of the group has no lease, or is isolated.
+    #[error("{0} has a replica on {1}, which is down")]
+    NodeDown(GroupId, NodeId),
+    /// A node of the group has no space for a fork.
+    #[error("{0} has a replica on {1}, whose disk is full")]
+    DiskFull(GroupId, NodeId),
+    /// A replica is outside the in-sync set.
+    #[error("the replica of {0} on {1} is not in sync")]
+    NotInSync(GroupId, NodeId),
+    /// A rebuild, a drain or a relocation is in progress or due.
+    #[error("{0} must first complete a change of its replicas")]
+    ChangingReplicas(GroupId),
+}
+
+impl SplitObstacle {
+    pub(super) fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
+        let group = &cluster_state.groups[&id];
+        if cluster_state.keyspaces.get(&group.keyspace).is_some_and(|keyspace| keyspace.is_altering) {
+            return Some(Self::Altering);
+        }
+        if cluster_state.groups.len() >= MAX_CLUSTER_GROUPS {
+            return Some(Self::MapFull);
+        }
+
+        let configuration = &group.configuration;
+        for &node in &configuration.replicas {
+            if !cluster_state.is_alive(node) {
+                return Some(Self::NodeDown(id, node));
+            }
+            if cluster_state.measured.disks.get(&node).is_some_and(|disk| disk.spare_bytes == 0) {
+                return Some(Self::DiskFull(id, node));
+            }
+            if !configuration.is_in_sync(node) {
+                return Some(Self::NotInSync(id, node));
+            }
+        }
+
+        let counts = [group.placed.len(), configuration.replicas.len(), configuration.in_sync.len()];
+        let is_draining = group.placed.iter().any(|node| cluster_state.is_draining(*node));
+        (counts != [group.wanted; 3] || is_draining).then_some(Self::ChangingReplicas(id))
+    }
+}
+
+/// A scale in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScaleStatus {
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// The present number of groups.
+    pub groups: usize,
+    /// The requested number of groups.
+    pub target_groups: usize,
+    /// Why a necessary split cannot start.
+    pub waiting: Option<SplitObstacle>,
+}
+
+pub(crate) fn running_scales(cluster_state: &ClusterState) -> Vec<ScaleStatus> {
+    let status = |groups: KeyspaceGroups| {
+        Some(ScaleStatus {
+            target_groups: groups.keyspace.target_groups?,
+            keyspace: groups.keyspace.name.clone(),
+            groups: groups.keyspace.groups,
+            waiting: groups.to_scale().into_iter().find_map(|id| SplitObstacle::of(cluster_state, id)),
+        })
+    };
+    KeyspaceGroups::all(cluster_state).filter_map(status).collect()
+}

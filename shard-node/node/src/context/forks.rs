@@ -1,0 +1,105 @@
+//! The forks of this incarnation. A *fork* is the first state of a split's child, and shares the tables of its parent.
+//!
+//! The node expects a fork when it finds the plan in its cluster map. The parent's replica makes it at its seal. A
+//! replica that replays or receives the seal at any other time makes none, so a fork never overwrites a replica.
+
+use fulcrum_replication::HardState;
+use fulcrum_storage::{BatchId, Durability, ForkProgress, GroupStore, KeptRecords, LogBase, Store};
+use fulcrum_types::{DataId, GroupId, Index, LogPosition};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Identifies a durable fork.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ForkId {
+    /// The last entry of the parent that the fork contains.
+    pub(crate) position: LogPosition,
+    /// The data id of the child's replica.
+    pub(crate) data: DataId,
+}
+
+enum Fork {
+    /// Holds the parts of the child's hard state that do not depend on the parent's log.
+    Expected(Box<HardState>),
+    /// The batch stores the hard state.
+    Begun(ForkId, BatchId),
+}
+
+/// The forks for the planned splits, by child.
+#[derive(Default)]
+pub(crate) struct Forks {
+    by_child: BTreeMap<GroupId, Fork>,
+    last_done: BatchId,
+    /// The groups that must keep all their keys until the late forks are durable (`node/late_forks.rs`).
+    late_sources: BTreeSet<GroupId>,
+}
+
+impl Forks {
+    pub(crate) fn expect(&mut self, child: GroupId, hard_state: HardState) {
+        self.by_child.insert(child, Fork::Expected(Box::new(hard_state)));
+    }
+
+    /// Replaces the data id of an expected fork.
+    pub(crate) fn set_data_id(&mut self, child: GroupId, data: DataId) {
+        if let Some(Fork::Expected(hard_state)) = self.by_child.get_mut(&child) {
+            hard_state.data = data;
+        }
+    }
+
+    /// Forks the current state of `parent`, which ends at `base`. Does nothing unless the node expects that fork.
+    pub(crate) fn begin(&mut self, store: &mut Store, parent: &GroupStore, child: GroupId, base: LogBase) {
+        let Some(Fork::Expected(hard_state)) = self.by_child.get_mut(&child) else { return };
+        let position = base.position;
+        hard_state.epoch = position.epoch;
+        hard_state.configuration.epoch = position.epoch;
+        hard_state.epoch_starts = vec![(position.epoch, Index(1))];
+        hard_state.commit = position.index;
+
+        GroupStore::create(store, child, base, hard_state);
+        let batch = store.require(Durability::Synced);
+        store.fork(parent.group(), parent.generation(), child);
+        let id = ForkId { position, data: hard_state.data };
+        self.by_child.insert(child, Fork::Begun(id, batch));
+    }
+
+    pub(crate) fn has_begun(&self, child: GroupId) -> bool {
+        matches!(self.by_child.get(&child), Some(Fork::Begun(..)))
+    }
+
+    pub(crate) fn has_failed(&self, store: &Store, child: GroupId) -> bool {
+        self.has_begun(child) && store.fork_progress(child) == ForkProgress::Failed
+    }
+
+    /// Returns the fork if it would survive a crash.
+    pub(crate) fn durable(&self, store: &Store, child: GroupId) -> Option<ForkId> {
+        let Fork::Begun(id, batch) = self.by_child.get(&child)? else { return None };
+        let is_durable = *batch <= self.last_done && store.fork_progress(child) == ForkProgress::Durable;
+        is_durable.then_some(*id)
+    }
+
+    pub(crate) fn add_late_source(&mut self, group: GroupId) {
+        self.late_sources.insert(group);
+    }
+
+    pub(crate) fn is_late_source(&self, group: GroupId) -> bool {
+        self.late_sources.contains(&group)
+    }
+
+    pub(crate) fn clear_late_sources(&mut self) {
+        self.late_sources.clear();
+    }
+
+    pub(crate) fn batch_done(&mut self, done: BatchId) {
+        self.last_done = done;
+    }
+
+    /// Forgets a fork, and removes an incomplete one from the store. Returns a complete one.
+    pub(crate) fn finish(&mut self, store: &mut Store, child: GroupId) -> Option<ForkId> {
+        let fork = self.durable(store, child);
+        if fork.is_none() && self.has_begun(child) {
+            GroupStore::remove(store, child, KeptRecords::Nothing);
+        }
+        self.by_child.remove(&child);
+        fork
+    }
+}

@@ -1,0 +1,96 @@
+//! Splits at one replica of a group with a log. `node/splits.rs` decides when to seal.
+//!
+//! The primary copies what its cluster map says about the group into the log, and `state_machine/ownership.rs` applies
+//! that. The same step settles a split, and corrects the slots after a forced start.
+
+use super::KeyValueService;
+use super::state_machine::Command;
+use crate::context::NodeContext;
+use crate::log::StateHealth;
+use fulcrum_storage::LogBase;
+use fulcrum_types::{GroupId, Index, Mono, Now, Role, SlotSet, SplitPlan, SplitStep};
+use std::time::Duration;
+
+/// Time between two attempts to seal.
+const SEAL_EVERY: Duration = Duration::from_millis(20);
+/// Time between two attempts to settle.
+const SETTLE_EVERY: Duration = Duration::from_millis(200);
+/// A replica that is staler than this is not ready for a split, unless its heartbeats are even slower.
+const STALENESS_MAX: Duration = Duration::from_millis(500);
+/// A lock of this age probably waits for a failed group. A seal would stop other transactions in vain.
+const OLD_LOCK_MS: u64 = 2_000;
+
+impl KeyValueService {
+    /// Whether this replica is an intact member that has caught up, and no old lock would delay the seal.
+    pub(crate) fn may_split(&self, now: Now, plan: &SplitPlan) -> bool {
+        let log = &self.replica.log;
+        let status = log.status(now);
+        let staleness_max = STALENESS_MAX + 2 * self.replica.keyspace().options.timing.heartbeat;
+        let has_caught_up = status.role != Role::Learner && status.staleness.is_some_and(|age| age <= staleness_max);
+
+        let time = log.replicated_time(now.mono).unwrap_or_default();
+        let mut holders = self.replica.transactions().holders_in(&plan.slots);
+        let has_old_lock = holders.any(|holder| holder.at_ms.saturating_add(OLD_LOCK_MS) < time.0);
+        let is_settled = self.replica.machine.ownership().seal().is_none() && !self.replica.lacks_split();
+        has_caught_up && is_settled && !has_old_lock && *log.state_health() == StateHealth::Intact
+    }
+
+    /// Proposes the seal. A repetition retries after locks, and tells the backups that the seal is committed.
+    pub(crate) fn seal(&mut self, node: &mut NodeContext, now: Mono) {
+        if now >= self.next_seal
+            && let Some(step) = self.step_from_map(node)
+        {
+            self.next_seal = now + SEAL_EVERY;
+            self.writes.queue_own(node, &Command::Split(Box::new(SplitStep { seals: true, ..step })));
+        }
+    }
+
+    /// Forks the state, which has just applied the seal for `child`.
+    pub(super) fn fork(&mut self, node: &mut NodeContext, now: Mono, child: GroupId) {
+        self.replica.machine.stage_applied(&mut node.io.store);
+        let base = LogBase { position: self.replica.applied(), time: self.replica.machine.time() };
+        node.forks.begin(&mut node.io.store, self.replica.log.storage(), child, base);
+        self.next_seal = now;
+    }
+
+    /// Returns whether the state has the keys of `slots` from before the seal for `child`, and stages it if so.
+    pub(crate) fn prepare_late_fork(&mut self, node: &mut NodeContext, child: GroupId, slots: &SlotSet) -> bool {
+        let ownership = self.replica.machine.ownership();
+        let predates_seal = ownership.owned_slots().is_none_or(|owned| slots.is_subset(&owned))
+            && ownership.seal().is_none_or(|seal| seal.child < child);
+        let has_keys = predates_seal && self.replica.applied().index > Index::ZERO && !self.replica.log.is_halted();
+        if has_keys {
+            self.replica.machine.stage_applied(&mut node.io.store);
+        }
+        has_keys
+    }
+
+    /// Proposes a step if the cluster map has ended a split that the state has not settled.
+    pub(super) fn settle(&mut self, node: &mut NodeContext, now: Mono) {
+        let log = &self.replica.log;
+        if !self.is_unsettled() || !log.is_primary() || !log.last_status().ready || now < self.next_settle {
+            return;
+        }
+        if node.forks.is_late_source(self.replica.id) {
+            return;
+        }
+        if let Some(step) = self.step_from_map(node).filter(|step| self.replica.machine.ownership().is_behind(step)) {
+            self.next_settle = now + SETTLE_EVERY;
+            self.writes.queue_own(node, &Command::Split(Box::new(step)));
+        }
+    }
+
+    /// Whether the state has a seal, or owns slots that the cluster map has taken away.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.replica.machine.ownership().seal().is_some() || self.replica.lacks_split()
+    }
+
+    /// Reads the node's map, because a retained replica keeps an older keyspace.
+    fn step_from_map(&self, node: &NodeContext) -> Option<SplitStep> {
+        let group = self.replica.id;
+        let map = node.map.as_ref()?;
+        let keyspace = map.keyspace_of(group)?;
+        let plan = keyspace.scaling.plans.get(&group).copied();
+        Some(SplitStep { owned: keyspace.slots.set_of(group), map_version: map.version(), plan, seals: false })
+    }
+}

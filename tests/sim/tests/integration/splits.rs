@@ -1,0 +1,32 @@
+//! Runs with splits must reach the situations that their checks are about.
+
+use crate::searches::search;
+use fulcrum_sim::plan::{PlanOptions, Workload};
+use fulcrum_sim::run::situations::Situation;
+use fulcrum_types::Mode;
+
+#[test]
+#[ignore = "long search"]
+fn children_inherit_keys_outcomes_and_home_groups() {
+    let summary = search(1..=40, PlanOptions::of(Workload::Splits));
+    let least = [
+        (Situation::SplitDecided, 20),
+        (Situation::SplitAbortedAfterFork, 2),
+        (Situation::KeyInherited, 40),
+        (Situation::RetryAnsweredByChild, 2),
+        (Situation::CommitAtNewHome, 5),
+        (Situation::ChildSplit, 5),
+        (Situation::WatchPassedSplit, 10),
+    ];
+    for (situation, least) in least {
+        let times = summary.coverage.times(situation);
+        assert!(times >= least, "{situation} occurred only {times} times");
+    }
+}
+
+#[test]
+#[ignore = "long search"]
+fn leaderless_groups_split_during_faults() {
+    let summary = search(1..=10, PlanOptions::of(Workload::Splits).in_mode(Mode::Leaderless));
+    assert!(summary.coverage.times(Situation::SplitDecided) >= 10);
+}
