@@ -57,6 +57,8 @@ const GROWTH_BYTES: u64 = 128 * 1024;
 const BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// A file keeps at least this many bytes when it is reused.
 const KEPT_BYTES: u64 = 1024 * 1024;
+/// A file shrinks by this many bytes in one step.
+const SHRINK_BYTES: u64 = 256 * 1024;
 /// The tag of a cleared range is this number plus its space.
 const CLEAR_TAG: u8 = 0x80;
 
@@ -86,6 +88,8 @@ pub(super) struct Journal {
 struct JournalFile {
     file: File,
     length: u64,
+    /// The length down to which the file may shrink. It covers the current frames and their end marker.
+    kept_length: u64,
     /// Whether the start could not read a part of the file.
     has_bad_sectors: bool,
 }
@@ -263,14 +267,16 @@ impl Journal {
         encode_frame(&mut self.frame, batches, self.last + 1, self.synced.through(), self.tag);
 
         // The same write adds the end marker, and the zeros by which the file grows.
-        let JournalFile { file, length, .. } = &mut self.files[self.active];
+        let JournalFile { file, length, kept_length, .. } = &mut self.files[self.active];
         let end = self.end + self.frame.len() as u64;
         let mut marker = [0; HEADER_BYTES];
         Header::default().write(&mut marker, self.tag);
         self.frame.extend_from_slice(&marker);
         let written = end + HEADER_BYTES as u64;
+        let padded = written.next_multiple_of(scaled(GROWTH_BYTES));
+        *kept_length = padded.max(*kept_length);
         if written > *length {
-            self.frame.put_bytes(0, (written.next_multiple_of(scaled(GROWTH_BYTES)) - written) as usize);
+            self.frame.put_bytes(0, (padded - written) as usize);
         }
 
         // Advance only after the write, so that the caller can repeat it.
@@ -312,11 +318,23 @@ impl Journal {
         self.synced_end = 0;
 
         // Return disk space if the writes have slowed down.
-        let JournalFile { file, length, .. } = &mut self.files[self.active];
-        if *length > 2 * needed_bytes {
-            file.set_len(needed_bytes)?;
-            *length = needed_bytes;
-        }
+        let JournalFile { length, kept_length, .. } = &mut self.files[self.active];
+        *kept_length = if *length > 2 * needed_bytes { needed_bytes } else { *length };
+        Ok(())
+    }
+
+    /// Whether [`Journal::shrink`] has space to free.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.files.iter().any(JournalFile::is_oversized)
+    }
+
+    /// Frees a small part of the unused space. A file system can need hundreds of milliseconds to discard a whole file,
+    /// and all writes would wait for that.
+    pub(super) fn shrink(&mut self) -> io::Result<()> {
+        let Some(oversized) = self.files.iter_mut().find(|file| file.is_oversized()) else { return Ok(()) };
+        let length = oversized.length.saturating_sub(scaled(SHRINK_BYTES)).max(oversized.kept_length);
+        oversized.file.set_len(length)?;
+        oversized.length = length;
         Ok(())
     }
 
@@ -333,7 +351,11 @@ impl JournalFile {
         let file = os().open(&directory.file(name), OpenMode::Create)?;
         let FileContent { bytes, has_bad_sectors } = directory.read_despite_bad_sectors(&file)?;
         let length = bytes.len() as u64;
-        Ok((JournalFile { file, length, has_bad_sectors }, bytes.into()))
+        Ok((JournalFile { file, length, kept_length: length, has_bad_sectors }, bytes.into()))
+    }
+
+    fn is_oversized(&self) -> bool {
+        self.length > self.kept_length
     }
 
     /// Copies `end`, the last bytes of this file, to a new file in `folder`. Then removes them here.
@@ -482,4 +504,42 @@ fn decode(mut payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::{on_new_machine, scale::engine};
+
+    fn append_mib(journal: &mut Journal, mib: u64) {
+        let mut batch = Batch::default();
+        batch.set(Space::Log, vec![1; 16].into(), Some(vec![7; scaled(mib << 20) as usize].into()));
+        journal.append(&batch).unwrap();
+    }
+
+    #[test]
+    fn a_file_shrinks_in_small_steps_and_keeps_the_frames_that_it_receives_meanwhile() {
+        on_new_machine(|| {
+            let engine = engine(0);
+            let mut journal = Journal::recover(engine.directory(), 0).unwrap().journal;
+            journal.clear().unwrap();
+            append_mib(&mut journal, 20);
+            let length = |journal: &Journal| journal.files[0].file.length().unwrap();
+            let before = length(&journal);
+
+            journal.switch().unwrap();
+            journal.switch().unwrap();
+            journal.shrink().unwrap();
+            assert_eq!(before - length(&journal), scaled(SHRINK_BYTES));
+
+            append_mib(&mut journal, 5);
+            journal.switch().unwrap();
+            while journal.is_oversized() {
+                journal.shrink().unwrap();
+            }
+            assert!(length(&journal) < scaled(6 << 20));
+            let recovery = Journal::recover(engine.directory(), 1).unwrap();
+            assert_eq!((recovery.journal.last(), recovery.has_dropped_tail), (2, false));
+        });
+    }
 }

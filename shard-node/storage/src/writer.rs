@@ -23,15 +23,18 @@ use super::maintenance::{self, Checkpoint, ForkJob, Maintenance};
 use super::os::{JoinHandle, Receiver, channel, os, scaled};
 use super::reserve::Claim;
 use super::tables::ManifestWriter;
+use fulcrum_types::Mono;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{RecvTimeoutError, Sender};
 
 /// The thread measures the free space after this many bytes.
 const MEASURE_EVERY_BYTES: u64 = 256 * 1024;
 /// The thread syncs after this many bytes, even if no batch requires it. A small write would otherwise wait until the
 /// disk has taken megabytes of a snapshot.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
+/// An oversized journal shrinks by this many steps within `idle_after`: 2.5 MiB per second by default.
+const SHRINKS_PER_IDLE_PERIOD: u32 = 100;
 
 /// Work for the journal's thread. The queue stays short, because a store has at most one batch in flight.
 pub(super) enum Job {
@@ -94,6 +97,7 @@ impl StorageThreads {
             backpressure: Backpressure::new(os().now(), resumed.recent.footprint()),
             maintenance_jobs: maintenance_jobs.clone(),
             checkpoints_begun: u64::from(resumed.checkpointing.is_some()),
+            next_shrink: Mono(0),
         };
         let threads = ThreadHandles {
             maintenance: spawn(&engine, "storage-tables", move || maintenance.run(&maintenance_inbox))?,
@@ -228,12 +232,13 @@ struct JournalWriter {
     maintenance_jobs: Sender<maintenance::Job>,
     /// Number of checkpoints that this thread has begun.
     checkpoints_begun: u64,
+    next_shrink: Mono,
 }
 
 impl JournalWriter {
     /// Runs jobs until the channel closes. Returns the journal, so that the caller can close it cleanly.
     fn run(mut self, inbox: &Receiver<Job>, notifier: &Notifier) -> Journal {
-        while let Ok(job) = inbox.recv() {
+        while let Some(job) = self.next_job(inbox) {
             match job {
                 Job::Write { id, batch, sync } => {
                     let done = self.write(id, &batch, sync);
@@ -247,6 +252,28 @@ impl JournalWriter {
             }
         }
         self.journal
+    }
+
+    /// Waits for a job, and shrinks the journal meanwhile. The steps have no pauses while disk space is short.
+    fn next_job(&mut self, inbox: &Receiver<Job>) -> Option<Job> {
+        let Self { engine, journal, next_shrink, .. } = self;
+        while journal.is_oversized() {
+            let pause = next_shrink.since(os().now());
+            if !pause.is_zero() && engine.reserve.is_ample() {
+                match inbox.recv_timeout(pause) {
+                    Err(RecvTimeoutError::Timeout) => {}
+                    received => return received.ok(),
+                }
+            }
+
+            // The next batch reports an error.
+            if engine.guard(|| journal.shrink().map_err(|error| engine.directory().io_error(error))).is_err() {
+                break;
+            }
+            engine.reserve.set_largest_journal(journal.largest_file_bytes());
+            *next_shrink = os().now() + engine.idle_after / SHRINKS_PER_IDLE_PERIOD;
+        }
+        inbox.recv().ok()
     }
 
     /// Appends a batch, and syncs the journal if `sync` is set or too many bytes are unsynced.
