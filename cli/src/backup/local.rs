@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 /// End of the name of a directory that holds an unfinished backup.
 pub const PARTIAL: &str = ".partial";
+/// A file is synced after this many bytes. The fsyncs of a node on the same disk would otherwise wait for a whole file.
+const SYNC_BYTES: usize = 1024 * 1024;
 
 // A backup has all data without encryption, so only its owner can read it.
 const FILE_MODE: u32 = 0o600;
@@ -112,7 +114,9 @@ impl Storage for LocalDirectory {
         let path = self.path.join(name);
         let mut file =
             File::options().write(true).create_new(true).mode(FILE_MODE).open(&path).map_err(with_path(&path))?;
-        file.write_all(&content).map_err(with_path(&path))?;
+        for part in content.chunks(SYNC_BYTES) {
+            file.write_all(part).and_then(|()| file.sync_data()).map_err(with_path(&path))?;
+        }
         file.sync_all().map_err(with_path(&path))
     }
 

@@ -1,7 +1,7 @@
 //! The order in which a restore writes the records of a keyspace.
 //!
-//! Several groups take turns, so that the batches in flight reach several nodes, and most batches become one log
-//! entry. The order depends only on the manifest. One number therefore says how far a restore has come.
+//! Several groups take turns, so that each batch spreads over several nodes. A large log entry would delay other
+//! writes. The order depends only on the manifest. One number therefore says how far a restore has come.
 //!
 //! For example, group A has 4 records and group B has 2. With two rounds, they are restored in this order:
 //!
@@ -17,11 +17,11 @@ use super::reader::GroupRecords;
 use super::storage::Directory;
 
 /// Identifies the order. Raise it with any change, because the positions of unfinished restores then mean nothing.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// Number of groups that take turns. Each needs a read buffer.
 const GROUPS_AT_ONCE: usize = 8;
 /// Average size of the keys and values of one turn.
-const TURN_BYTES: u64 = 512 * 1024;
+const TURN_BYTES: u64 = 32 * 1024;
 
 /// Passes the records after the position `resume_after` to `visit`, until it returns false. Positions start at 1.
 pub fn read(
