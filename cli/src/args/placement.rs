@@ -61,7 +61,7 @@ pub struct PlacementSetArgs {
     /// Maximum number of replicas that one machine sends at a time, and that it receives
     #[arg(long, value_name = "N")]
     pub rebuilds: Option<u32>,
-    /// Minimum interval between two primary transfers for balancing. 0s disables balancing of primaries and replicas
+    /// Time in which balancing may transfer one primary per 16 groups. 0s disables balancing of primaries and replicas
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     pub rebalance_interval: Option<Duration>,
     /// How long the nodes must be unbalanced before replicas are relocated. 0s keeps replicas where they are

@@ -1435,7 +1435,7 @@ type PlacementSettings struct {
 	RebuildAfterMs uint64 `protobuf:"varint,1,opt,name=rebuild_after_ms,json=rebuildAfterMs,proto3" json:"rebuild_after_ms,omitempty"`
 	// Maximum number of replicas that a machine sends at a time, and that it receives. A node receives at most one.
 	Rebuilds uint32 `protobuf:"varint,2,opt,name=rebuilds,proto3" json:"rebuilds,omitempty"`
-	// Minimum time between two transfers that balance the primaries. 0 disables all balancing.
+	// The time in which balancing may transfer one primary per 16 groups. 0 disables all balancing.
 	RebalanceIntervalMs uint64 `protobuf:"varint,3,opt,name=rebalance_interval_ms,json=rebalanceIntervalMs,proto3" json:"rebalance_interval_ms,omitempty"`
 	// How long balancing pauses after a failover.
 	FailoverCooldownMs uint64 `protobuf:"varint,4,opt,name=failover_cooldown_ms,json=failoverCooldownMs,proto3" json:"failover_cooldown_ms,omitempty"`

@@ -27,12 +27,13 @@
 //! 3. *Limit the load.* Each node receives one replica at a time. A machine sends and receives at most `rebuilds` each.
 //!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.
-//! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
-//!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, in a group that is
+//! 4. *Balance the primaries.* Each `rebalance_interval` allows one transfer per 16 groups, between in-sync members.
+//!    Up to 8 run at a time. No transfer starts within `failover_cooldown` of a failover, in a group that is
 //!    under-replicated, or while a dead node is not yet leaving.
 //! 5. *Balance the replicas.* If the cluster has been unbalanced for `rebalance_after`, placement **relocates**
 //!    replicas of healthy groups by steps 1 to 3. A relocation widens the spread of a group over zones, relieves a
-//!    disk, or evens out the nodes. A group stays while it splits, and until it has dropped its foreign keys.
+//!    disk, or evens out the nodes. A group stays while it splits. On a disk that is at most half full, it also stays
+//!    until it has dropped its foreign keys. The relief of a disk does not wait for `rebalance_after`.
 //! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
 //!    primary moves there when that replica has been in sync, and the group without a failover, for
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
@@ -61,7 +62,7 @@
 //! `cluster_state` is the input, `assessment` summarises it, `core` keeps the timers, `turn` decides repairs, and
 //! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`. `disks`
 //! accounts for space, `stalls` finds learners that lack it, and `shortage` tells when the whole cluster does.
-//! `copies` limits the work of each machine, and `splits` plans splits.
+//! `overheads` measures what else takes space, `copies` limits the work of each machine, and `splits` plans splits.
 //!
 //! # Limitations
 //! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
@@ -76,6 +77,7 @@ mod copies;
 mod core;
 mod disks;
 mod effect;
+mod overheads;
 mod shortage;
 mod splits;
 mod stalls;

@@ -9,20 +9,16 @@ use std::collections::BTreeMap;
 /// Combines the reports. A group has the size of its largest member, and the request rate of all its replicas.
 pub fn measurements<'a>(reports: impl IntoIterator<Item = (&'a NodeId, &'a NodeStatusResponse)>) -> Measurements {
     let mut measured = Measurements::default();
-    let mut used_bytes = BTreeMap::new();
     for (node, report) in reports {
         add_report(&mut measured, *node, report);
-        if let Some(space) = report.node.as_ref().and_then(|node| node.disk) {
-            used_bytes.insert(*node, space.size_bytes.saturating_sub(space.free_bytes));
-        }
     }
-    separate_quotas(&mut measured, &used_bytes);
+    separate_quotas(&mut measured);
     measured
 }
 
 /// Gives a node a disk of its own if its file system is far too empty for the replicas of all nodes with the same id.
 /// Folders with equal quotas on one device have equal ids, but share no space.
-fn separate_quotas(measured: &mut Measurements, used_bytes: &BTreeMap<NodeId, u64>) {
+fn separate_quotas(measured: &mut Measurements) {
     let mut stored_bytes: BTreeMap<String, u64> = BTreeMap::new();
     for disk in measured.disks.values() {
         let sum = stored_bytes.entry(disk.id.clone()).or_default();
@@ -31,7 +27,7 @@ fn separate_quotas(measured: &mut Measurements, used_bytes: &BTreeMap<NodeId, u6
 
     // The margin covers the changes that are only in memory, and the age of the measurement.
     for (node, disk) in &mut measured.disks {
-        if used_bytes.get(node).is_some_and(|used| *used < stored_bytes[&disk.id] / 4 * 3) {
+        if disk.used_bytes > 0 && disk.used_bytes < stored_bytes[&disk.id] / 4 * 3 {
             disk.id = node.to_string();
         }
     }
@@ -55,7 +51,10 @@ fn add_report(measured: &mut Measurements, node: NodeId, report: &NodeStatusResp
     }
 
     if let Some(disk) = &report.disk {
-        measured.disks.insert(node, DiskReport { id: disk.id.clone(), spare_bytes: disk.spare_bytes, replicas });
+        let space = report.node.as_ref().and_then(|node| node.disk).unwrap_or_default();
+        let used_bytes = space.size_bytes.saturating_sub(space.free_bytes);
+        let disk = DiskReport { id: disk.id.clone(), spare_bytes: disk.spare_bytes, used_bytes, replicas };
+        measured.disks.insert(node, disk);
     }
 }
 
@@ -69,10 +68,7 @@ fn add_contents(contents: &mut Contents, group: &Group, report: &NodeStatusRespo
         contents.largest_slot_bytes = report.largest_slot_bytes.get(&group.id).copied().unwrap_or(0);
     }
     contents.traffic = Traffic::sum([&contents.traffic, &group.traffic()]);
-
-    // A full disk may be unable to drop its foreign keys, and needs the relocation.
-    let is_full = report.disk.as_ref().is_some_and(|disk| disk.spare_bytes == 0);
-    contents.has_foreign_keys |= !is_full && group.replicas.iter().any(|replica| replica.has_foreign_keys);
+    contents.has_foreign_keys |= group.replicas.iter().any(|replica| replica.has_foreign_keys);
 }
 
 #[cfg(test)]

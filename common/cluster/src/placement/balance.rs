@@ -74,7 +74,8 @@ impl Balancer {
         });
     }
 
-    /// Starts at most `max_starts` relocations, if the cluster has been unbalanced for `rebalance_after`.
+    /// Starts at most `max_starts` relocations, if the cluster has been unbalanced for `rebalance_after`. The relief of
+    /// an overfull disk starts at once.
     pub(crate) fn relocate(&mut self, now: Mono, turn: &mut Turn, mut max_starts: usize, effects: &mut Vec<Effect>) {
         let pause = turn.cluster_state.settings.rebalance_after * OVERFULL_PERIODS;
         self.last_overfull.retain(|_, seen_at| now.since(*seen_at) < pause);
@@ -84,18 +85,20 @@ impl Balancer {
         let mut next = self.best_relocation(turn);
         self.unbalanced = next.is_some() || !self.relocations.is_empty();
         if !self.unbalanced {
-            self.unbalanced_since = None;
+            // Splits can hide an imbalance.
+            if turn.splitting.is_empty() {
+                self.unbalanced_since = None;
+            }
             return;
         }
 
         let unbalanced_since = *self.unbalanced_since.get_or_insert(now);
-        if now.since(unbalanced_since) < turn.cluster_state.settings.rebalance_after {
-            return;
-        }
+        let has_lasted = now.since(unbalanced_since) >= turn.cluster_state.settings.rebalance_after;
 
         // If the best relocation must wait, all others wait too. A worse one might have to be corrected later.
         while let Some(shift) = next
             && max_starts > 0
+            && (has_lasted || turn.disks.of(shift.from).is_overfull())
             && !turn.changed_groups.contains(&shift.group)
             && turn.copies.may_send(shift.group)
             && turn.may_receive(shift.to)
@@ -147,9 +150,7 @@ impl Balancer {
 
         let mut search = Search::new(turn, &totals, targets);
         for (id, group) in &cluster_state.groups {
-            // A copy consists of whole tables, so it would include the foreign keys.
-            let has_foreign_keys = cluster_state.measured.contents.get(id).is_some_and(|found| found.has_foreign_keys);
-            if !has_foreign_keys && self.may_rebalance(*id, turn) && self.is_healthy(cluster_state, group) {
+            if self.may_rebalance(*id, turn) && self.is_healthy(cluster_state, group) {
                 search.consider(*id, group, self.weights.of_replica(*id));
             }
         }
@@ -175,9 +176,9 @@ impl Balancer {
             .filter(move |to| self.fit_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
     }
 
-    /// Finds the primary transfer that most improves the balance of primaries. No transfer enters or leaves a
+    /// Finds up to `count` transfers that most improve the balance of primaries. No transfer enters or leaves a
     /// primary zone.
-    pub(crate) fn best_transfer(&self, turn: &Turn) -> Option<Shift> {
+    pub(crate) fn best_transfers(&self, turn: &Turn, count: usize) -> Vec<Shift> {
         let cluster_state = turn.cluster_state;
 
         // Sum the weights of the primaries on each node, and list the possible transfers.
@@ -197,10 +198,17 @@ impl Balancer {
         }
 
         // The gains depend on the complete sums, so the ranking needs a second pass.
-        let ranked = shifts.into_iter().filter_map(|shift| {
-            let gain = self.weights.of_primary(shift.group).gain(&totals.of(shift.from), &totals.of(shift.to))?;
-            Some((gain, Reverse(shift.group), shift))
-        });
-        ranked.max().map(|(_, _, shift)| shift)
+        let mut chosen = Vec::new();
+        while chosen.len() < count {
+            let ranked = shifts.iter().filter_map(|shift| {
+                let gain = self.weights.of_primary(shift.group).gain(&totals.of(shift.from), &totals.of(shift.to))?;
+                Some((gain, Reverse(shift.group), *shift))
+            });
+            let Some((_, _, best)) = ranked.max() else { break };
+            totals.shift(best.from, best.to, self.weights.of_primary(best.group));
+            shifts.retain(|shift| shift.group != best.group);
+            chosen.push(best);
+        }
+        chosen
     }
 }

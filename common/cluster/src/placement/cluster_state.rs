@@ -58,6 +58,8 @@ pub struct DiskReport {
     pub id: String,
     /// The free space above the node's reserve. 0 while the disk is full.
     pub spare_bytes: u64,
+    /// The used space of the file system, including the files of other programs. 0 if it is unknown.
+    pub used_bytes: u64,
     /// The replicas of this node.
     pub replicas: BTreeMap<GroupId, StoredReplica>,
 }
@@ -182,7 +184,7 @@ pub struct PlacementTimeouts {
     pub rebuild_after: Duration,
     /// Maximum number of replicas that a machine sends at a time, and that it receives. A node receives at most one.
     pub rebuilds: usize,
-    /// Minimum time between two transfers that balance primaries. Zero disables all balancing.
+    /// The time in which balancing may transfer one primary per 16 groups. Zero disables all balancing.
     #[serde(with = "millis")]
     pub rebalance_interval: Duration,
     /// How long placement suspends balancing after a failover of any group.

@@ -23,8 +23,10 @@ use std::time::Duration;
 
 /// A transfer of the primary role that has not completed after this time counts as failed.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent transfers into primary zones.
-const ZONE_TRANSFERS_MAX: usize = 8;
+/// Maximum number of concurrent transfers.
+const TRANSFERS_MAX: usize = 8;
+/// Each `rebalance_interval` allows one transfer per this many groups.
+const GROUPS_PER_TRANSFER: usize = 16;
 /// Maximum number of relocations that one step starts. Each needs a search through all replicas.
 const RELOCATIONS_PER_STEP: usize = 8;
 /// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
@@ -141,7 +143,7 @@ impl Placement {
         self.rebuild(&mut turn, effects);
         self.splitter.plan(now, &mut turn, |group| self.transfers.contains_key(&group), effects);
         self.relocate(now, &mut turn, effects);
-        self.start_next_transfer(now, &turn, effects);
+        self.start_transfers(now, &turn, effects);
         self.return_to_primary_zones(now, &turn, effects);
 
         self.last_step = Some(now);
@@ -264,18 +266,19 @@ impl Placement {
         self.last_failover.is_none_or(|time| now.since(time) >= cooldown)
     }
 
-    /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
+    /// Starts primary transfers, unless some are in progress. Moving primaries off draining nodes takes priority
     /// over balancing.
-    fn start_next_transfer(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
+    fn start_transfers(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
         if !self.transfers.is_empty() {
             return;
         }
 
-        let mut shift = turn.primary_that_must_go();
-        if shift.is_none() && self.may_balance(now, turn) {
-            shift = self.balancer.best_transfer(turn);
+        let count = transfers_per_interval(turn).min(TRANSFERS_MAX);
+        let mut shifts = Vec::from_iter(turn.primaries_that_must_go().take(count));
+        if shifts.is_empty() && self.may_balance(now, turn) {
+            shifts = self.balancer.best_transfers(turn, count);
         }
-        if let Some(shift) = shift {
+        for shift in shifts {
             self.request_transfer(now, turn, shift, effects);
         }
     }
@@ -295,7 +298,7 @@ impl Placement {
             let cooldown = cluster_state.settings.failover_cooldown;
             let has_cooled_down = self.last_disturbance.get(id).is_none_or(|time| now.since(*time) >= cooldown);
             let is_free = !self.transfers.contains_key(id) && !turn.changed_groups.contains(id);
-            if has_cooled_down && is_free && cluster_state.is_alive(from) && self.transfers.len() < ZONE_TRANSFERS_MAX {
+            if has_cooled_down && is_free && cluster_state.is_alive(from) && self.transfers.len() < TRANSFERS_MAX {
                 self.request_transfer(now, turn, Shift { group: *id, from, to }, effects);
             }
         }
@@ -310,14 +313,19 @@ impl Placement {
         effects: &mut Vec<Effect>,
     ) {
         self.transfers.insert(group, Transfer { to, since: now });
-        self.next_transfer = now + turn.cluster_state.settings.rebalance_interval;
+        let share = (self.transfers.len() as f64 / transfers_per_interval(turn) as f64).min(1.0);
+        self.next_transfer = now + turn.cluster_state.settings.rebalance_interval.mul_f64(share);
         effects.push(Effect::HandOver { group, from, to });
     }
 
     /// Whether placement may transfer a primary to balance the load. There must be no recent failover, and the step
-    /// must be [quiet](Turn::is_quiet). Also, `rebalance_interval` must have passed since the last transfer.
+    /// must be [quiet](Turn::is_quiet). Also, the last transfers' share of `rebalance_interval` must have passed.
     fn may_balance(&self, now: Mono, turn: &Turn) -> bool {
         let enabled = !turn.cluster_state.settings.rebalance_interval.is_zero();
         enabled && self.is_cooled_down(now, turn) && turn.is_quiet() && now >= self.next_transfer
     }
+}
+
+fn transfers_per_interval(turn: &Turn) -> usize {
+    turn.cluster_state.groups.len().div_ceil(GROUPS_PER_TRANSFER)
 }

@@ -15,14 +15,20 @@ const OVERFULL_SHARE: f64 = 0.8;
 /// A relocation keeps its destination this far below an overfull disk, so that no replica moves back and forth.
 const SHARE_MARGIN: f64 = 0.05;
 /// A disk is **large** if it can hold this many times the mean data of a node, and at least [`LARGE_BYTES_MIN`].
-const LARGE_FACTOR: u64 = 10;
+pub(crate) const LARGE_FACTOR: u64 = 20;
 const LARGE_BYTES_MIN: u64 = 1 << 30;
+/// Limit for the overhead of a node. More is mostly garbage or the files of other programs, which lower the capacity.
+const OVERHEAD_BYTES_MAX: u64 = 512 << 20;
 
 /// One file system. All sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Disk {
     nodes: u64,
     stored: u64,
+    /// The part of `stored` that new copies of the replicas would take.
+    live: u64,
+    /// All files together.
+    used: u64,
     spare: u64,
     /// What its replicas have not received yet.
     arriving: u64,
@@ -31,7 +37,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    const UNLIMITED: Self = Self { nodes: 0, stored: 0, spare: u64::MAX, arriving: 0, leaving: 0 };
+    const UNLIMITED: Self = Self { nodes: 0, stored: 0, live: 0, used: 0, spare: u64::MAX, arriving: 0, leaving: 0 };
 
     fn capacity(&self) -> u64 {
         self.stored.saturating_add(self.spare)
@@ -48,6 +54,22 @@ impl Disk {
 
     pub(crate) fn is_overfull(&self) -> bool {
         self.share_with(0) > OVERFULL_SHARE
+    }
+
+    pub(crate) fn is_over_half_full(&self) -> bool {
+        self.share_with(0) > 0.5
+    }
+
+    /// Each node's part of the used space beyond the size of the groups.
+    pub(crate) fn overhead_per_node(&self) -> u64 {
+        (self.used.saturating_sub(self.live) / self.nodes.max(1)).min(OVERHEAD_BYTES_MAX)
+    }
+
+    /// Each node's part of the capacity, if the overhead counts as stored.
+    pub(crate) fn gross_capacity_per_node(&self) -> u64 {
+        let nodes = self.nodes.max(1);
+        let other_files = (self.used.saturating_sub(self.stored) / nodes).min(OVERHEAD_BYTES_MAX);
+        (self.capacity() / nodes).saturating_add(other_files)
     }
 
     /// How well another replica of this size fits.
@@ -82,6 +104,9 @@ impl<'a> Disks<'a> {
             disk.nodes += 1;
             disk.stored = disk.stored.saturating_add(report.stored_bytes());
             disk.spare = disk.spare.min(report.spare_bytes);
+            disk.used = disk.used.max(report.used_bytes);
+            let live = report.replicas.iter().map(|(id, replica)| replica.bytes.min(measured.bytes_of(*id)));
+            disk.live = live.fold(disk.live, u64::saturating_add);
         }
         Self { measured, by_id }
     }
@@ -140,7 +165,7 @@ impl<'a> Disks<'a> {
     }
 
     /// Returns each node's part of the capacity of its disk, in bytes.
-    pub(crate) fn capacities(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    fn capacities(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.measured.disks.keys().map(|node| {
             let disk = self.of(*node);
             (*node, disk.capacity() / disk.nodes)

@@ -138,14 +138,17 @@ impl Splitter {
                 continue;
             }
 
-            // A relocation would delay the split, and copy twice as much as after it.
-            turn.splitting.insert(parent);
+            // A relocation would delay the split, and copy twice as much as after it. But an overfull disk cannot wait.
+            if !cluster_state.groups[&parent].placed.iter().any(|node| turn.disks.of(*node).is_overfull()) {
+                turn.splitting.insert(parent);
+            }
             let plans_max = if reason == SplitReason::Scale { SCALE_PLANS_MAX } else { PLANS_MAX };
             if self.planned + proposals.len() < plans_max && !is_busy(parent) && !turn.changed_groups.contains(&parent)
             {
                 history.pause = (2 * history.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
                 history.next_attempt = now + history.pause;
                 let slots = split_slots(&cluster_state.groups[&parent].slots);
+                turn.splitting.insert(parent);
                 proposals.push(SplitProposal { parent, slots, reason });
             }
         }

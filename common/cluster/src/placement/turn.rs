@@ -328,10 +328,11 @@ impl<'a> Turn<'a> {
         living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
     }
 
-    /// Finds a group whose primary must move, because the primary's node is draining, is no longer a replica, or has
+    /// Finds the groups whose primary must move, because its node is draining, is no longer a replica, or has
     /// been replaced by a relocation. Another member must be able to take over.
-    pub(crate) fn primary_that_must_go(&self) -> Option<Shift> {
-        self.cluster_state.groups.iter().find_map(|(id, group)| {
+    pub(crate) fn primaries_that_must_go(&self) -> impl Iterator<Item = Shift> {
+        let mut successors = Vec::new();
+        self.cluster_state.groups.iter().filter_map(move |(id, group)| {
             // Only a live primary can hand over its role.
             let from = group.configuration.primary.filter(|primary| self.cluster_state.is_alive(*primary))?;
             let is_removed = self.cluster_state.is_draining(from) || !group.configuration.replicas.contains(&from);
@@ -343,9 +344,11 @@ impl<'a> Turn<'a> {
 
             // Prefer a successor in the primary zone, and then the node with the fewest primaries.
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
+            let primaries = |node| self.primaries_on(node) + successors.iter().filter(|to| **to == node).count();
             let to = self
                 .other_staying_members(group, from)
-                .min_by_key(|node| (is_outside(*node), self.primaries_on(*node), *node))?;
+                .min_by_key(|node| (is_outside(*node), primaries(*node), *node))?;
+            successors.push(to);
             Some(Shift { group: *id, from, to })
         })
     }

@@ -6,13 +6,15 @@
 //! | a primary | | `1 + 4 * load / mean load` |
 //!
 //! The code counts in thousandths. The two parts have separate totals, so that a node's low load does not excuse its
-//! full disk. Replicas are spread in proportion to the capacities of the nodes, and primaries equally.
+//! full disk. Replicas are spread in proportion to the capacities of the nodes, and primaries equally. The
+//! [overhead](super::overheads) of a node weighs as much as replicas of the same size.
 //!
 //! Every shift that [`Weight::gain`] accepts lowers the sum of `total² / capacity` over all nodes and both parts. With
 //! constant weights, balancing therefore ends and never returns to an earlier state.
 
 use crate::placement::cluster_state::{ClusterState, Usage};
-use crate::placement::disks::{Disks, counted_capacities};
+use crate::placement::disks::{Disks, LARGE_FACTOR, counted_capacities};
+use crate::placement::overheads::Overheads;
 use fulcrum_types::{GroupId, Mono, NodeId, Rate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,6 +35,8 @@ const MEAN_LOAD_MIN: u64 = 400;
 const BYTES_PER_REQUEST: u64 = 4096;
 /// Share of a size that counts as noise, in percent.
 const BYTES_NOISE: i64 = 5;
+/// Share of an overhead that counts as noise, in percent. Logs and garbage come and go with the writes.
+const OVERHEAD_NOISE: i64 = 25;
 /// Share of a load that counts as noise, in percent.
 const LOAD_NOISE: i64 = 20;
 /// Each replica measures its own share of a group's load. After one is removed, the sum is too low for up to this long.
@@ -97,6 +101,7 @@ pub(crate) struct Weights {
     highest_capacities: BTreeMap<NodeId, u64>,
     /// The capacities without their noise.
     capacities: BTreeMap<NodeId, u64>,
+    overheads: Overheads,
 }
 
 /// The size and load of a group, on a scale on which the mean of all groups is [`MEAN_WEIGHT`].
@@ -142,17 +147,23 @@ impl Weights {
             lowest.rate.bytes = lowest.rate.bytes.min(usage.rate.bytes);
         }
 
-        self.capacities.retain(|node, _| cluster_state.measured.disks.contains_key(node));
-        for (node, bytes) in Disks::reported(&cluster_state.measured).capacities() {
-            self.capacities.entry(node).or_insert(bytes);
-            let highest = self.highest_capacities.entry(node).or_default();
-            *highest = bytes.max(*highest);
-        }
-
+        self.observe_disks(now, cluster_state);
         let period_start = *self.period_start.get_or_insert(now);
         if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
             self.end_period();
+        }
+    }
+
+    fn observe_disks(&mut self, now: Mono, cluster_state: &ClusterState) {
+        let disks = Disks::reported(&cluster_state.measured);
+        self.overheads.observe(now, cluster_state, &disks);
+        self.capacities.retain(|node, _| cluster_state.measured.disks.contains_key(node));
+        for &node in cluster_state.measured.disks.keys() {
+            let bytes = disks.of(node).gross_capacity_per_node();
+            self.capacities.entry(node).or_insert(bytes);
+            let highest = self.highest_capacities.entry(node).or_default();
+            *highest = bytes.max(*highest);
         }
     }
 
@@ -201,18 +212,36 @@ impl Weights {
         Weight { space: Part::default(), load: Part::new(UNIT, load, LOAD_NOISE) }
     }
 
-    /// Returns empty totals that compare `nodes` in proportion to their capacities.
+    /// Returns totals that compare `nodes` in proportion to their capacities. They hold only the overheads.
     pub(crate) fn totals_by_capacity(&self, cluster_state: &ClusterState, nodes: &BTreeSet<NodeId>) -> Totals {
         let mut stored_bytes: u64 = 0;
+        let mut stored_weight = 0.0;
         for (id, usage) in &self.sustained {
             let replicas = cluster_state.groups.get(id).map_or(0, |group| group.wanted as u64);
             stored_bytes = stored_bytes.saturating_add(usage.bytes.saturating_mul(replicas));
+            stored_weight += self.of_replica(*id).space.value * replicas as f64;
         }
 
         let counted = counted_capacities(nodes.iter().copied(), &self.capacities, stored_bytes);
         let mean_bytes = mean(counted.values().copied()) as f64;
-        let empty = |bytes: u64| Total { scale: mean_bytes / bytes as f64, ..Total::default() };
-        Totals(counted.into_iter().map(|(node, bytes)| (node, empty(bytes))).collect())
+        let weight_per_byte = stored_weight / stored_bytes.max(1) as f64;
+        let overhead_max = self.counted_overhead_max(stored_bytes);
+        let mut totals = BTreeMap::new();
+        for (node, bytes) in counted {
+            let mut total = Total { scale: mean_bytes / bytes as f64, ..Total::default() };
+            let overhead = weight_per_byte * overhead_max.min(self.overheads.of(node) as f64);
+            total.sum.space = Part::new(0, overhead as i64, OVERHEAD_NOISE);
+            totals.insert(node, total);
+        }
+        Totals(totals)
+    }
+
+    /// An overhead counts up to the mean data of a node. That limit falls to 0 on nearly empty disks, where the journal
+    /// of a busy node is no reason to relocate replicas.
+    fn counted_overhead_max(&self, stored_bytes: u64) -> f64 {
+        let mean_data = stored_bytes as f64 / self.capacities.len().max(1) as f64;
+        let mean_share = mean_data / mean(self.capacities.values().copied()).max(1) as f64;
+        mean_data * (mean_share * LARGE_FACTOR as f64).min(1.0)
     }
 }
 
@@ -277,6 +306,13 @@ impl Totals {
         let sum = &mut self.0.entry(node).or_default().sum;
         sum.space.add(weight.space);
         sum.load.add(weight.load);
+    }
+
+    /// Moves a weight between two nodes.
+    pub(crate) fn shift(&mut self, from: NodeId, to: NodeId, weight: Weight) {
+        let negated = |part: Part| Part { value: -part.value, noise: -part.noise };
+        self.add(from, Weight { space: negated(weight.space), load: negated(weight.load) });
+        self.add(to, weight);
     }
 
     pub(crate) fn of(&self, node: NodeId) -> Total {

@@ -111,6 +111,19 @@ fn primaries_follow_a_lasting_load_but_not_a_burst() {
 }
 
 #[test]
+fn hundreds_of_primaries_return_to_a_restarted_node_within_a_few_intervals() {
+    let mut world = World::new(3, 0, 300, 3);
+    world.cluster_state.settings.rebalance_interval = Duration::from_secs(10);
+    world.set_alive(1, false);
+    world.run_for(5);
+    world.set_alive(1, true);
+    world.run_for(30);
+    assert!(world.hand_overs <= 3 * 19, "{} transfers", world.hand_overs);
+    world.run_for(50);
+    assert_eq!((world.led_by(1), world.hand_overs), (100, 100));
+}
+
+#[test]
 fn replicas_stay_while_balancing_is_off_or_unsafe() {
     let obstacles: [fn(&mut World); 4] = [
         |world| world.cluster_state.settings.rebalance_after = Duration::ZERO,

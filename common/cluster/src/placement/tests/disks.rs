@@ -68,7 +68,7 @@ impl Cluster {
         let mut reports = BTreeMap::new();
         for (node, disk) in self.disks.iter().filter(|(node, _)| state.is_alive(**node)) {
             let spare_bytes = (self.capacities[*disk] * GIB).saturating_sub(used[*disk]);
-            reports.insert(*node, DiskReport { id: disk.to_string(), spare_bytes, replicas: BTreeMap::new() });
+            reports.insert(*node, DiskReport { id: disk.to_string(), spare_bytes, ..DiskReport::default() });
         }
 
         self.world.paused.clear();
@@ -136,7 +136,7 @@ fn unequal_disks_fill_evenly_also_under_load() {
 
 #[test]
 fn the_sizes_of_nearly_empty_disks_do_not_concentrate_the_replicas() {
-    let mut cluster = Cluster::new(World::new(4, 0, 12, 3), &[100, 100, 100, 10_000], 1);
+    let mut cluster = Cluster::new(World::new(4, 0, 12, 3), &[200, 200, 200, 10_000], 1);
     assert_eq!(cluster.run_for(200), []);
 }
 

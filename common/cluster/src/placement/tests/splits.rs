@@ -1,5 +1,7 @@
 //! Tests of splits, in a model with a size and a load for each slot.
 
+mod used_space;
+
 use super::KINDS;
 use super::world::World;
 use crate::placement::{
@@ -94,15 +96,16 @@ impl Model {
         let empty = |node: NodeId| DiskReport {
             id: node.to_string(),
             spare_bytes: (self.disk_bytes)(node),
-            replicas: BTreeMap::new(),
+            ..DiskReport::default()
         };
         let disks = state.nodes.keys().map(|node| (*node, empty(*node))).collect();
         let mut measured = Measurements { disks, ..Measurements::default() };
         for (id, group) in &state.groups {
             let contents = self.contents(*id, group.slots);
+            let real_bytes = group.slots.iter().map(|slot| self.slot_bytes[usize::from(slot.0)]).sum();
             for member in &group.configuration.in_sync {
                 let disk = measured.disks.get_mut(&member.node).unwrap();
-                disk.spare_bytes = disk.spare_bytes.checked_sub(contents.bytes).expect("a disk is full");
+                disk.spare_bytes = disk.spare_bytes.checked_sub(real_bytes).expect("a disk is full");
                 disk.replicas.insert(*id, StoredReplica { bytes: contents.bytes, is_member: true });
             }
             measured.groups.insert(*id, Usage { bytes: contents.bytes, rate: contents.traffic.total });
@@ -147,7 +150,10 @@ impl Model {
             }
             Effect::Place { group, reason: Reason::Rebalance, .. } => {
                 self.relocated_bytes += state.measured.bytes_of(*group);
-                assert!(!self.has_foreign_keys(*group) && !self.plans.contains_key(group), "{effect:?}");
+                let is_short =
+                    |disk: &DiskReport| disk.replicas.contains_key(group) && disk.stored_bytes() > disk.spare_bytes;
+                let is_urgent = state.measured.disks.values().any(is_short);
+                assert!((is_urgent || !self.has_foreign_keys(*group)) && !self.plans.contains_key(group), "{effect:?}");
             }
             Effect::Place { .. } | Effect::HandOver { .. } => {}
         }
@@ -163,11 +169,15 @@ impl Model {
             if self.world.second % 10 == 1 {
                 self.world.cluster_state.measured = self.survey();
             }
-            let effects = self.world.tick(|| false);
-            effects.iter().for_each(|effect| self.apply(effect));
-            count += effects.len();
+            count += self.step();
         }
         count
+    }
+
+    fn step(&mut self) -> usize {
+        let effects = self.world.tick(|| false);
+        effects.iter().for_each(|effect| self.apply(effect));
+        effects.len()
     }
 
     /// Runs until nothing has changed for 200 s. Returns the number of groups.
@@ -275,6 +285,22 @@ fn foreign_keys_delay_relocations_but_no_repair() {
     model.world.set_alive(1, false);
     model.run_for(400);
     assert_eq!(model.world.replicas_of(new), 4);
+}
+
+#[test]
+fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
+    for (mib_per_slot, starts_within) in [(9, 2), (7, 120)] {
+        let mut model = Model { foreign_for: 100_000, ..Model::new(World::new(3, 0, 8, 3)) };
+        model.disk_bytes = |_| 10 * GIB;
+        model.slot_bytes.fill(mib_per_slot * MIB);
+        assert_eq!(model.settle(), 8);
+
+        (0..9).for_each(|_| _ = model.world.add_node(None));
+        model.run_for(starts_within);
+        assert!(model.world.relocations > 0, "{mib_per_slot} GiB");
+        assert_eq!(model.settle(), 32);
+        assert!(model.survey().disks.values().all(|disk| disk.stored_bytes() <= 5 * GIB));
+    }
 }
 
 #[test]

@@ -136,7 +136,8 @@ impl World {
         self.placement.step(self.now(), &self.cluster_state, &mut effects);
         let has_zones = self.cluster_state.groups.values().any(|group| group.primary_zone.is_some());
         let hand_overs = effects.iter().filter(|e| matches!(e, Effect::HandOver { .. })).count();
-        assert!(hand_overs <= if has_zones { 8 } else { 1 }, "{effects:?}");
+        let limit = if has_zones { 8 } else { self.cluster_state.groups.len().div_ceil(16).min(8) };
+        assert!(hand_overs <= limit, "{effects:?}");
         self.rebuilt += self.placement.rebuilt().len();
         self.check_rebuilds(&effects);
         for effect in &effects {
