@@ -123,14 +123,14 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Rejects writes that add data while a replica of the group has a full disk, and deletes while that disk is
-    /// exhausted. Rejects all writes while the journal lags.
+    /// Rejects writes that add data while this node or one of `members` has a full disk, and deletes while that
+    /// disk is exhausted. Rejects all writes while the journal lags.
     pub(crate) fn check_room<'a>(
         &self,
-        group: GroupId,
+        members: &[NodeId],
         mutations: impl Iterator<Item = &'a Mutation>,
     ) -> Result<(), RequestError> {
-        if let Some(node) = self.full_node(group) {
+        if let Some(node) = self.full_node(members) {
             // A full disk still accepts renewals and deletes.
             let mut has_deletes = false;
             for mutation in mutations {
@@ -141,7 +141,7 @@ impl NodeContext {
                 }
             }
             // Merges usually make room within seconds, so the client should retry.
-            if has_deletes && self.has_exhausted_node(group) {
+            if has_deletes && self.has_exhausted_node(members) {
                 return Err(RequestError::Overloaded);
             }
         }
@@ -159,20 +159,18 @@ impl NodeContext {
         is_large && pending as u64 > self.io.store.spare_bytes() / STAGED_SPACE_DIVISOR
     }
 
-    /// Whether a node of the group lacks the disk space even for deletes.
-    fn has_exhausted_node(&self, group: GroupId) -> bool {
-        let has_replica = |node| self.map.as_ref().is_some_and(|map| map.replicas(group).contains(node));
+    /// Whether this node or a member lacks the disk space even for deletes.
+    fn has_exhausted_node(&self, members: &[NodeId]) -> bool {
         self.io.store.fullness() == Fullness::Exhausted
-            || self.full_peers.iter().any(|(node, peer)| peer.is_exhausted && has_replica(node))
+            || self.full_peers.iter().any(|(node, peer)| peer.is_exhausted && members.contains(node))
     }
 
-    /// Returns a node of the group whose disk is full.
-    fn full_node(&self, group: GroupId) -> Option<NodeId> {
+    /// Returns this node or a member, if its disk is full.
+    fn full_node(&self, members: &[NodeId]) -> Option<NodeId> {
         if self.io.store.fullness() != Fullness::Normal {
             return Some(self.io.node);
         }
-        let map = self.map.as_ref()?;
-        self.full_peers.keys().copied().find(|peer| map.replicas(group).contains(peer))
+        self.full_peers.keys().copied().find(|peer| members.contains(peer))
     }
 
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.

@@ -27,6 +27,7 @@ mod expiry_tick;
 mod hot_slots;
 mod in_doubt;
 mod intent_reads;
+mod late_forks;
 mod lock_queue;
 mod lock_turns;
 mod lock_waits;
@@ -51,6 +52,7 @@ pub(crate) use apply::{open_empty_machine, open_machine};
 #[cfg(test)]
 pub(crate) use cuts::SNAPSHOTS_MAX;
 pub(crate) use hot_slots::HotSlots;
+pub(crate) use late_forks::create_late_fork;
 pub(crate) use replica::scan_bounds;
 
 use crate::context::NodeContext;
@@ -147,9 +149,6 @@ impl KeyValueService {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
         self.scrub.postpone(node, now.mono);
         self.watches.resume(&mut self.replica.log, node, now.mono);
-        if self.replica.predates_group() {
-            self.replica.log.mark_late_fork();
-        }
         if self.replica.machine.ownership().is_fork() {
             // Watches of the parent will continue in this log.
             self.watches.count_as_watched(&mut self.replica.log, node, now.mono);
@@ -160,6 +159,9 @@ impl KeyValueService {
         while self.has_entries_to_apply() {
             self.apply_work = 0;
             self.run_core(node, now)?;
+        }
+        if self.replica.predates_group() || self.replica.machine.ownership().is_fork() {
+            self.replica.log.mark_late_fork();
         }
         self.apply_fetch = Some(Fetch::default());
         Ok(())

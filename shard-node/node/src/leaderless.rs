@@ -249,7 +249,7 @@ impl LeaderlessService {
     }
 
     /// Completes the staged changes. The store must not write a batch while the core needs a flush.
-    fn flush(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+    pub(crate) fn flush(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         while self.core.needs_flush() {
             self.step(node, now, Input::Flush)?;
         }

@@ -36,7 +36,7 @@ use fulcrum_replication::{
 };
 use fulcrum_storage::{AnnotatedEntry, Generation, GroupStore, LogBase, OpenedGroup, StorageError};
 use fulcrum_types::{
-    BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
+    BootId, DataId, Entry, Epoch, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
 use history::History;
 use pending_writes::PendingWrites;
@@ -109,6 +109,7 @@ pub(crate) struct ReplicatedLog {
     core: Box<dyn Replica + Send>,
     store: GroupStore,
     history: History,
+    epoch_at_start: Epoch,
 
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
@@ -180,6 +181,7 @@ impl ReplicatedLog {
             last_status: CoreStatus::of(&core.status(now), start.initial_mode),
             core,
             store: storage,
+            epoch_at_start: history.epoch_of(history.last()),
             history,
             unapplied_bytes: unapplied.iter().map(Entry::size).sum(),
             unapplied,
@@ -204,7 +206,17 @@ impl ReplicatedLog {
 
     /// Notes that the applied state is that of an ancestor.
     pub(crate) fn mark_late_fork(&mut self) {
-        self.is_late_fork = self.unapplied.is_empty();
+        self.is_late_fork = self.unapplied.is_empty() && !self.was_forced();
+    }
+
+    /// Whether this replica knows of a forced start of its group.
+    pub(crate) fn was_forced(&self) -> bool {
+        self.store.last_hard_state().is_some_and(|state| state.forced > Epoch::ZERO)
+    }
+
+    /// The epoch of the last entry that was on the disk when the log was opened.
+    pub(crate) fn epoch_at_start(&self) -> Epoch {
+        self.epoch_at_start
     }
 
     /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.

@@ -186,6 +186,7 @@ impl Node {
             Event::DiskVersion { recorded } => self.compare_disk_version(now, recorded),
             Event::DiskVersionUnknown => self.disk_version.mark_unchecked(),
             Event::Map(map) => self.adopt_map(now, map),
+            Event::Configuration { group, .. } if self.late_forks.pauses(group) => {}
             Event::Configuration { group, configuration } => {
                 self.note_store_response(now.mono, group);
                 self.control(now, group, Input::Configuration { configuration });
@@ -321,8 +322,9 @@ impl Node {
             }
             Body::Split(report) => return self.note_split_report(now.mono, from, group, &report),
             Body::Leaderless(_) if !self.replicas.contains_key(&group) => {
-                return self.keep_for_fork(from, group, message);
+                return self.hold_early_message(from, group, message);
             }
+            _ if self.late_forks.pauses(group) => return,
             Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull { is_exhausted } => return self.note_full_peer(now.mono, from, is_exhausted),
             _ if self.context.forks.has_begun(group) => return self.hold_early_message(from, group, message),

@@ -217,6 +217,14 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_replica_does_not_start_by_force_while_another_node_has_a_spare() {
+        let holder = Some(&NodeId(4));
+        assert!(check_no_spare(GroupId(2), 0, holder).unwrap_err().contains("n4 has the group's keys"));
+        assert_eq!(check_no_spare(GroupId(2), 1, holder), Ok(()));
+        assert_eq!(check_no_spare(GroupId(2), 0, None), Ok(()));
+    }
+
+    #[test]
     fn a_primary_starts_by_force_only_without_members_that_are_dead() {
         let mut primary = Status { role: Role::Primary, ..learner(vec![member(1, 1), member(3, 3)], 10) };
         assert!(error_of(&primary, &[1]).unwrap().contains("leads g1 already"));

@@ -395,6 +395,7 @@ mod tests {
                 ready: true,
                 needs_forced_start: false,
                 accepts_writes: true,
+                is_fenced: false,
                 handed_over: false,
                 staleness: None,
                 actors: 1,

@@ -68,6 +68,7 @@ struct Disk {
     blocking_reads: u64,
     /// The forks since the disk was opened, by child.
     forks: BTreeMap<GroupId, MemoryFork>,
+    keeps_foreign_keys: bool,
     unreadable: Vec<UnreadableKey>,
 }
 

@@ -62,6 +62,11 @@ impl Forks {
         self.by_child.insert(child, Fork::Begun(id, batch));
     }
 
+    /// Whether this incarnation expects the fork, or has begun it.
+    pub(crate) fn contains(&self, child: GroupId) -> bool {
+        self.by_child.contains_key(&child)
+    }
+
     pub(crate) fn has_begun(&self, child: GroupId) -> bool {
         matches!(self.by_child.get(&child), Some(Fork::Begun(..)))
     }
@@ -85,8 +90,8 @@ impl Forks {
         self.late_sources.contains(&group)
     }
 
-    pub(crate) fn clear_late_sources(&mut self) {
-        self.late_sources.clear();
+    pub(crate) fn set_late_sources(&mut self, groups: BTreeSet<GroupId>) {
+        self.late_sources = groups;
     }
 
     pub(crate) fn batch_done(&mut self, done: BatchId) {

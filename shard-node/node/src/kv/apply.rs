@@ -38,7 +38,7 @@ pub(crate) fn open_machine(
     generation: Generation,
     keyspace: &Keyspace,
 ) -> Result<StateMachine, StorageError> {
-    StateMachine::open(&node.io.store, group, generation, limits(keyspace), node.cache_share)
+    StateMachine::open(&node.io.store, group, generation, limits(keyspace, group), node.cache_share)
 }
 
 /// Opens a state machine without records. It stands in for one that cannot be opened, and must apply nothing.
@@ -54,12 +54,13 @@ pub(crate) fn open_empty_machine(
 
 /// Returns the limits for a keyspace's state machines. All replicas use the same limits, because they derive them from
 /// the same keyspace options.
-fn limits(keyspace: &Keyspace) -> Limits {
+fn limits(keyspace: &Keyspace, group: GroupId) -> Limits {
     Limits {
         retention: keyspace.options.idempotency_retention,
         tombstones: keyspace.options.tombstone_retention,
         partitioning: keyspace.options.partitioning(),
         version_base: keyspace.version_base,
+        ancestors: keyspace.scaling.lineage(group).skip(1).collect(),
         ..Limits::default()
     }
 }

@@ -8,7 +8,7 @@ use super::state_machine::Command;
 use crate::context::NodeContext;
 use crate::log::StateHealth;
 use fulcrum_storage::LogBase;
-use fulcrum_types::{GroupId, Index, Mono, Now, Role, SlotSet, SplitPlan, SplitStep};
+use fulcrum_types::{GroupId, Mono, Now, Role, SplitPlan, SplitStep};
 use std::time::Duration;
 
 /// Time between two attempts to seal.
@@ -51,18 +51,6 @@ impl KeyValueService {
         let base = LogBase { position: self.replica.applied(), time: self.replica.machine.time() };
         node.forks.begin(&mut node.io.store, self.replica.log.storage(), child, base);
         self.next_seal = now;
-    }
-
-    /// Returns whether the state has the keys of `slots` from before the seal for `child`, and stages it if so.
-    pub(crate) fn prepare_late_fork(&mut self, node: &mut NodeContext, child: GroupId, slots: &SlotSet) -> bool {
-        let ownership = self.replica.machine.ownership();
-        let predates_seal = ownership.owned_slots().is_none_or(|owned| slots.is_subset(&owned))
-            && ownership.seal().is_none_or(|seal| seal.child < child);
-        let has_keys = predates_seal && self.replica.applied().index > Index::ZERO && !self.replica.log.is_halted();
-        if has_keys {
-            self.replica.machine.stage_applied(&mut node.io.store);
-        }
-        has_keys
     }
 
     /// Proposes a step if the cluster map has ended a split that the state has not settled.

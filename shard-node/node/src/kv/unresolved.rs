@@ -9,9 +9,10 @@ use super::calls::{CallPurpose, GroupCalls};
 use super::replica::LocalReplica;
 use crate::context::NodeContext;
 use crate::timers::CALL_TIMEOUT;
+use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::in_doubt::RESEND_COMMIT_AFTER;
 use fulcrum_types::{
-    Answer, Answered, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
+    Answer, Answered, GroupId, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,26 @@ struct UnresolvedCommit {
     resend_at: Mono,
     /// The participants that have not answered.
     remaining: BTreeSet<Participant>,
+    /// Whether `remaining` has received the descendants of the participants.
+    has_descendants: bool,
+}
+
+impl UnresolvedCommit {
+    /// Adds the groups that have split from the participants. After a restore of old disks, their late forks have the
+    /// prepare too, and would abort it once the record of the commit has expired.
+    fn add_descendants(&mut self, map: &ClusterMap, own: GroupId) {
+        if std::mem::replace(&mut self.has_descendants, true) {
+            return;
+        }
+        for participant in self.remaining.clone() {
+            let Some(keyspace) = map.keyspace_of(participant.group) else { continue };
+            for &child in keyspace.scaling.parents.keys() {
+                if child != own && keyspace.scaling.lineage(child).any(|group| group == participant.group) {
+                    self.remaining.insert(Participant::new(keyspace.id, child));
+                }
+            }
+        }
+    }
 }
 
 /// The unresolved commits of a home group, at its primary.
@@ -77,7 +98,7 @@ impl UnresolvedCommits {
         let remaining = participants.filter(|participant| participant.group != replica.id).collect();
         let resend_at = now + RESEND_COMMIT_AFTER;
         self.due.insert((resend_at, id));
-        self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining });
+        self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining, has_descendants: false });
     }
 
     /// Resends commit decisions to the participants that have not confirmed them, once the resend time has come.
@@ -99,6 +120,12 @@ impl UnresolvedCommits {
             let Some(commit) = self.commits.get_mut(&id) else {
                 continue;
             };
+
+            if replica.log.was_forced()
+                && let Some(map) = &node.map
+            {
+                commit.add_descendants(map, replica.id);
+            }
 
             // A removed group has nothing left to resolve.
             commit.remaining.retain(|other| !node.is_removed(other.group));

@@ -247,7 +247,7 @@ impl LeaderlessService {
         if !self.disk_healthy {
             return Err(RequestError::NotReady);
         }
-        node.check_room(self.id, ops.clone().map(|op| &op.mutation))?;
+        node.check_room(self.placed_replicas(node), ops.clone().map(|op| &op.mutation))?;
 
         for op in ops {
             let slot = self.keyspace.slot_of(&op.key);

@@ -40,6 +40,8 @@ struct SplitRecord {
     seal: Seal,
     /// The slots whose objects the store keeps.
     kept: SlotSet,
+    /// The sealed split needs this replica's fork, so no peer that it has heard before that fork has dropped any key.
+    awaits_fork: bool,
 }
 
 /// What a replica knows about the splits of its group.
@@ -56,7 +58,7 @@ impl Splits {
         let damaged = |error| ReplicaFault::Damaged(format!("{}: record of its splits: {error}", storage.group()));
         let record = match store.get(Space::State, &record_key(storage))? {
             Some(bytes) => codec::decode(&bytes).map_err(damaged)?,
-            None => SplitRecord { seal: Seal::default(), kept: SlotSet::ALL },
+            None => SplitRecord { seal: Seal::default(), kept: SlotSet::ALL, awaits_fork: false },
         };
         Ok(Self { record, has_outdated_map: false, has_new_map: true })
     }
@@ -117,7 +119,7 @@ impl LeaderlessService {
         Ok(())
     }
 
-    /// Flushes the state. Returns whether it has the keys of `slots` from before the seal for `child`. After that seal,
+    /// Flushes the state. Returns whether it has the keys of `slots` from before the decision for `child`. Later,
     /// the clock can list writes whose objects a peer had dropped.
     pub(crate) fn prepare_late_fork(
         &mut self,
@@ -127,8 +129,9 @@ impl LeaderlessService {
         slots: &SlotSet,
     ) -> Result<bool, ReplicaFault> {
         self.flush(node, now)?;
-        let SplitRecord { seal, kept } = &self.splits.record;
-        Ok(seal.child < child && slots.is_subset(kept) && self.has_writes())
+        let SplitRecord { seal, kept, awaits_fork } = &self.splits.record;
+        let predates_decision = seal.child < child || (seal.child == child && *awaits_fork);
+        Ok(predates_decision && slots.is_subset(kept) && self.has_writes())
     }
 
     fn has_writes(&self) -> bool {
@@ -148,7 +151,7 @@ impl LeaderlessService {
         self.core.is_stable_in(self.membership.configuration().version)
     }
 
-    fn placed_replicas<'a>(&self, node: &'a NodeContext) -> &'a [NodeId] {
+    pub(super) fn placed_replicas<'a>(&self, node: &'a NodeContext) -> &'a [NodeId] {
         node.map.as_ref().map_or(&[], |map| map.replicas(self.id))
     }
 }
@@ -157,6 +160,11 @@ impl LeaderlessService {
 impl LeaderlessService {
     /// Takes the seal from the header of a peer's message.
     pub(super) fn learn_seal(&mut self, node: &mut NodeContext, header: &Header) {
+        // After a restart, the disk can be a copy from before a fork that the split has used.
+        if self.splits.record.awaits_fork && !node.forks.contains(self.splits.record.seal.child) {
+            self.splits.record.awaits_fork = false;
+            self.store_splits(node);
+        }
         self.raise_seal(node, Seal { map_version: MapVersion(header.version.0), child: GroupId(header.epoch.0) });
     }
 
@@ -165,6 +173,7 @@ impl LeaderlessService {
             return;
         }
         self.splits.record.seal = seal;
+        self.splits.record.awaits_fork = node.forks.contains(seal.child) && self.is_stable();
         self.store_splits(node);
         self.compare_seal_with_map(node);
 

@@ -103,6 +103,11 @@ impl ReplicatedLog {
         }
     }
 
+    /// Whether a late fork discards only its ancestor's history. The group has that, unless it was forced to start.
+    fn is_inherited(&self, divergence: &Divergence) -> bool {
+        self.is_late_fork && (divergence.entries.is_empty() || !self.was_forced())
+    }
+
     /// Stages a change of the log in the open storage batch.
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
         // Mark the cached status as outdated if this log change can affect the status. A change of the hard state can,
@@ -113,7 +118,7 @@ impl ReplicatedLog {
         let event = self.mirror_change(io, change);
         self.is_late_fork &= !matches!(change, LogChange::Append(_) | LogChange::InstallSnapshot { .. });
         match change {
-            LogChange::Diverged(divergence) if self.is_late_fork && divergence.entries.is_empty() => {}
+            LogChange::Diverged(divergence) if self.is_inherited(divergence) => {}
             _ => self.store.change(&mut io.store, change)?,
         }
 
@@ -157,6 +162,7 @@ impl ReplicatedLog {
             LogChange::OpenCertificate { old_epoch, new_epoch, .. } => {
                 io.observe(Observation::CertificateOpened { group, old_epoch: *old_epoch, new_epoch: *new_epoch });
             }
+            LogChange::Diverged(divergence) if self.is_inherited(divergence) => {}
             LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
 
             // The whole state is replaced.

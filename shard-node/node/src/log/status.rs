@@ -25,7 +25,7 @@ pub(crate) struct CoreStatus {
     pub(crate) needs_forced_start: bool,
     /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
-    in_sync: Vec<NodeId>,
+    pub(crate) in_sync: Vec<NodeId>,
     waits_after_restart: bool,
     /// The core has changed its hard state since this status was read.
     pub(super) is_outdated: bool,

@@ -1,4 +1,4 @@
-//! A full disk stops the writes that add data, in all groups of the node.
+//! A full disk stops the writes that add data, in all groups of which the node is a member.
 //!
 //! A node with a full disk tells all other nodes, and they reject such writes too ([`NodeContext::check_room`]). The
 //! replicas thus stay in sync, and deletes can still reach a quorum. A delete needs space until a merge has removed the

@@ -37,8 +37,8 @@ impl Node {
 
         self.begin_late_forks(now, &map, previous.as_deref());
         self.follow_placement(now, &map);
+        self.serve_leaderless_forks();
         self.deliver_early_messages(now);
-        self.serve_leaderless_forks(now);
         self.follow_split_plans(now.mono, &map, is_first_map);
     }
 
@@ -133,6 +133,11 @@ impl Node {
     pub(super) fn reopen_leaderless(&mut self, now: Now) {
         let leaderless: Vec<_> = self.replicas.keys().copied().filter(|id| self.leaderless(*id).is_some()).collect();
         for id in leaderless {
+            // The store already has the records of this iteration, but not the clock and the totals that describe them.
+            self.with_active(now, id, |replica, node| match replica {
+                HostedReplica::Leaderless(service) => service.flush(node, now),
+                HostedReplica::Ordered(_) => Ok(()),
+            });
             if let Some(keyspace) = self.stop_replica(id, "the node has started on an older copy of its disk") {
                 self.place(now, id, keyspace);
             }

@@ -8,21 +8,23 @@
 //! it to the child's replicas, which then refuse a forced start without keys.
 //!
 //! **Faults.** The hard state follows the durable fork, so a state without one is a complete fork from before a crash.
-//! If the disk has no room for a fork, the ancestor keeps its keys until the child serves elsewhere.
+//! Until then the ancestor is paused, because its peers could replace its log or drop its keys. If the disk has no room
+//! for a fork, that lasts until the child serves elsewhere.
 
 use super::Node;
 use super::damage::quorum_read;
 use super::hosted::HostedReplica;
 use crate::event::{Observation, Output};
+use crate::kv::create_late_fork;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::HardState;
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{
-    Applied, Durability, ForkProgress, Generation, GroupStore, KeptRecords, LogBase, Reader, Space, group_range,
+    Applied, Durability, ForkProgress, Generation, GroupStore, KeptRecords, Reader, Space, group_range,
 };
-use fulcrum_types::{DataId, GroupId, Index, Mono, NodeId, Now, Participant};
+use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, Participant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,12 +37,12 @@ const ANNOUNCEMENT_FOR: Duration = Duration::from_secs(5);
 /// The late forks that are no replicas, by child.
 #[derive(Default)]
 pub(super) struct LateForks {
-    /// The forks without a hard state.
-    pending: BTreeSet<GroupId>,
+    /// The forks without a hard state, with their ancestors.
+    pending: BTreeMap<GroupId, GroupId>,
     /// The pending forks that wait to be made from that of a sibling. Each fork of the ancestor itself would copy its
     /// changes in memory, and it can have hundreds of descendants.
     copies: BTreeMap<GroupId, GroupId>,
-    /// The children whose replicas have waited for a pending fork.
+    /// The children and ancestors whose replicas have waited for a pending fork.
     postponed: BTreeSet<GroupId>,
     /// The spares on this node, with the time of the last probe.
     spares: BTreeMap<GroupId, Option<Mono>>,
@@ -50,13 +52,26 @@ pub(super) struct LateForks {
 
 impl LateForks {
     pub(super) fn contains(&self, child: GroupId) -> bool {
-        self.pending.contains(&child) || self.spares.contains_key(&child)
+        self.pending.contains_key(&child) || self.spares.contains_key(&child)
     }
 
     /// Lets a replica open the data of a group. Returns false while a fork is pending.
     pub(super) fn release(&mut self, group: GroupId) -> bool {
         self.spares.remove(&group);
-        !self.pending.contains(&group)
+        !self.pending.contains_key(&group)
+    }
+
+    /// Whether a group is the ancestor of a pending fork. It then receives no messages and no configurations.
+    pub(super) fn pauses(&self, group: GroupId) -> bool {
+        self.pending.values().any(|ancestor| *ancestor == group)
+    }
+
+    /// Takes the postponed groups that no longer wait for a fork.
+    fn take_resumed(&mut self) -> BTreeSet<GroupId> {
+        let postponed = std::mem::take(&mut self.postponed).into_iter();
+        let (waiting, resumed) = postponed.partition(|group| self.pending.contains_key(group) || self.pauses(*group));
+        self.postponed = waiting;
+        resumed
     }
 
     pub(super) fn note_announcement(&mut self, now: Mono, from: NodeId, child: GroupId) {
@@ -83,47 +98,49 @@ impl Node {
             let is_new = |child: &&GroupId| previous.is_none_or(|previous| !previous.groups().contains_key(child));
             for &child in keyspace.scaling.parents.keys().filter(is_new) {
                 let Some((ancestor, generation)) = self.source_of_late_fork(now, keyspace, child) else { continue };
+                if self.has_records(Space::Meta, child) {
+                    GroupStore::remove(&mut self.context.io.store, child, KeptRecords::Certificates);
+                }
                 let first = *first_forks.entry(ancestor).or_insert(child);
                 if first == child {
                     self.context.io.store.fork(ancestor, generation, child);
                 } else {
                     self.late_forks.copies.insert(child, first);
                 }
-                self.late_forks.pending.insert(child);
-                self.late_forks.postponed.insert(child);
+                self.late_forks.pending.insert(child, ancestor);
+                self.late_forks.postponed.extend([child, ancestor]);
             }
         }
         self.finish_late_forks();
     }
 
-    /// Returns the nearest ancestor on this disk, if the child is missing and that state predates their split.
+    /// Returns the nearest ancestor on this disk, if the child is missing and that ancestor still has its keys.
     fn source_of_late_fork(
         &mut self,
         now: Now,
         keyspace: &Arc<Keyspace>,
         child: GroupId,
     ) -> Option<(GroupId, Generation)> {
-        let is_here = |group: GroupId| {
-            let is_hosted = self.replicas.contains_key(&group) || self.stopped.contains_key(&group);
-            is_hosted || (self.orphans.contains(&group) && self.has_records(Space::Meta, group))
-        };
-        let lineage = || keyspace.scaling.lineage(child);
-        let is_source = |group| is_here(group) && !self.late_forks.contains(group);
-        let nearest = lineage().zip(lineage().skip(1)).find(|(_, ancestor)| is_source(*ancestor));
-        let (branch, ancestor) = nearest.filter(|_| !is_here(child))?;
-        if self.has_records(Space::State, child) {
-            self.complete_late_fork(child);
+        if self.has_replica_data(keyspace, child) {
             return None;
         }
+        let lineage = || keyspace.scaling.lineage(child);
+        let is_source = |group| !self.late_forks.contains(group) && self.has_replica_data(keyspace, group);
+        let (branch, ancestor) = lineage().zip(lineage().skip(1)).find(|(_, ancestor)| is_source(*ancestor))?;
 
         // The ancestor must first replay its log.
         self.context.forks.add_late_source(ancestor);
         self.place(now, ancestor, keyspace.clone());
+        if self.has_records(Space::State, child) {
+            self.complete_late_fork(child, ancestor);
+            return None;
+        }
+
         let slots = keyspace.slots.set_of(child);
         let mut generation = None;
         self.with_replica(now, ancestor, |replica, node| {
             let has_keys = match replica {
-                HostedReplica::Ordered(service) => service.prepare_late_fork(node, branch, &slots),
+                HostedReplica::Ordered(service) => service.prepare_late_fork(node, &slots),
                 HostedReplica::Leaderless(service) => service.prepare_late_fork(node, now, branch, &slots)?,
             };
             generation = has_keys.then(|| replica.storage().generation());
@@ -132,26 +149,36 @@ impl Node {
         Some((ancestor, generation?))
     }
 
+    /// A split stores the hard state of a fork before its state, so the hard state of a child proves nothing alone.
+    fn has_replica_data(&self, keyspace: &Keyspace, group: GroupId) -> bool {
+        if self.replicas.contains_key(&group)
+            || self.stopped.contains_key(&group)
+            || self.context.forks.has_begun(group)
+        {
+            return true;
+        }
+        let is_child = keyspace.scaling.parents.contains_key(&group);
+        self.orphans.contains(&group)
+            && self.has_records(Space::Meta, group)
+            && (!is_child || self.has_records(Space::State, group))
+    }
+
     fn has_records(&self, space: Space, group: GroupId) -> bool {
         let range = group_range(group);
         self.context.io.store.range(space, &range.start, &range.end).next().is_some()
     }
 
-    /// Completes the pending forks and releases their ancestors, once all are durable. Returns whether they were.
-    fn finish_late_forks(&mut self) -> bool {
-        let mut are_durable = true;
-        for child in self.late_forks.pending.clone() {
-            are_durable &= self.continue_late_fork(child);
-        }
-        if !are_durable {
-            return false;
-        }
+    /// Completes the forks of each ancestor and releases it, once all its forks are durable.
+    fn finish_late_forks(&mut self) {
+        let pending = self.late_forks.pending.clone();
+        let unfinished = pending.iter().filter(|(child, _)| !self.continue_late_fork(**child));
+        let paused: BTreeSet<GroupId> = unfinished.map(|(_, ancestor)| *ancestor).collect();
 
-        for child in std::mem::take(&mut self.late_forks.pending) {
-            self.complete_late_fork(child);
+        for (child, ancestor) in pending.into_iter().filter(|(_, ancestor)| !paused.contains(ancestor)) {
+            self.late_forks.pending.remove(&child);
+            self.complete_late_fork(child, ancestor);
         }
-        self.context.forks.clear_late_sources();
-        true
+        self.context.forks.set_late_sources(paused);
     }
 
     /// Returns whether a pending fork is durable. The node probes the group of a failed one, as for a spare.
@@ -174,18 +201,20 @@ impl Node {
     }
 
     /// Stores the hard state of a durable fork, which is then a spare. Removes a fork without a readable position.
-    fn complete_late_fork(&mut self, child: GroupId) {
+    fn complete_late_fork(&mut self, child: GroupId, ancestor: GroupId) {
         let store = &mut self.context.io.store;
-        let Ok(Applied { position, time, .. }) = Applied::read(store, child, Generation(0)) else {
+        let Ok(applied) = Applied::read(store, child, Generation(0)) else {
             return GroupStore::remove(store, child, KeptRecords::Certificates);
         };
-        let mut hard_state = HardState::default();
-        hard_state.configuration.epoch = position.epoch;
-        hard_state.epoch = position.epoch;
-        hard_state.epoch_starts = vec![(position.epoch, Index(1))];
+        create_late_fork(store, child, applied);
 
-        GroupStore::create(store, child, LogBase { position, time }, &hard_state);
-        store.require(Durability::Synced);
+        if let Some(HostedReplica::Ordered(service)) = self.replicas.get(&ancestor)
+            && let Err(fault) = service.complete_late_fork(&mut self.context, child)
+        {
+            let reason = format!("its late fork can lack the last writes of {ancestor}: {fault:?}");
+            self.context.observe(Observation::SplitAbandoned { group: child, reason });
+        }
+        self.context.io.store.require(Durability::Synced);
         self.orphans.insert(child);
         self.late_forks.spares.insert(child, None);
     }
@@ -193,10 +222,11 @@ impl Node {
     /// Hosts the late forks that have become durable, and probes the groups of the spares.
     pub(super) fn tick_late_forks(&mut self, now: Now) {
         let Some(map) = self.context.map.clone() else { return };
-        if !self.late_forks.postponed.is_empty() && self.finish_late_forks() {
+        self.finish_late_forks();
+        let resumed = self.late_forks.take_resumed();
+        if !resumed.is_empty() {
             self.follow_placement(now, &map);
-            let postponed = std::mem::take(&mut self.late_forks.postponed);
-            for group in postponed.into_iter().filter(|child| self.replicas.contains_key(child)) {
+            for group in resumed.into_iter().filter(|child| self.replicas.contains_key(child)) {
                 self.context.emit(Output::ReadConfiguration { group });
             }
         }

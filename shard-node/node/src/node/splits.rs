@@ -14,6 +14,7 @@
 //! **Faults.** This state is only in memory. A replica asks the store to abort the split if it has restarted, or if a
 //! stage takes too long. Placement then plans another one.
 
+mod early_messages;
 mod leaderless;
 
 use super::Node;
@@ -22,13 +23,13 @@ use crate::context::{ForkId, NodeContext};
 use crate::event::{Observation, Output};
 use crate::log::ReplicaFault;
 use crate::timers::{PREPARE_SPLIT_WITHIN, REPORT_SPLIT_EVERY, SEAL_FOR, SPLIT_REPORT_FOR, SPLIT_RETRY_AFTER};
+use early_messages::EarlyMessages;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
+use fulcrum_replication::HardState;
 use fulcrum_replication::leaderless::Clock;
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{HardState, Message};
 use fulcrum_types::{ConfigVersion, DataId, GroupConfiguration, GroupId, Member, Mono, NodeId, Now, SplitPlan, codec};
-use leaderless::EarlyMessages;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -64,8 +65,6 @@ pub(super) struct RunningSplit {
     sealed_at: Option<Mono>,
     /// When the metadata store last returned the parent's configuration.
     heard_store_at: Option<Mono>,
-    /// The last message for the child. Its primary can learn of the decision before this node does.
-    early_message: Option<(NodeId, Message)>,
     has_led: bool,
     is_abandoned: bool,
     next_report: Mono,
@@ -125,22 +124,6 @@ impl Node {
         }
     }
 
-    /// Keeps a message for a child that this node does not host yet. Its sender would repeat it only after a heartbeat.
-    pub(super) fn hold_early_message(&mut self, from: NodeId, group: GroupId, message: Message) {
-        if let Some(split) = self.splits.values_mut().find(|split| split.plan.child == group) {
-            split.early_message = Some((from, message));
-        }
-    }
-
-    /// Passes the held messages to the children that this node now hosts.
-    pub(super) fn deliver_early_messages(&mut self, now: Now) {
-        let decided = self.splits.values_mut().filter(|split| self.replicas.contains_key(&split.plan.child));
-        let held: Vec<_> = decided.filter_map(|split| Some((split.plan.child, split.early_message.take()?))).collect();
-        for (child, (from, message)) in held {
-            self.receive(now, from, child, message, Default::default());
-        }
-    }
-
     pub(super) fn note_store_response(&mut self, now: Mono, parent: GroupId) {
         if let Some(split) = self.splits.get_mut(&parent) {
             split.heard_store_at = Some(now);
@@ -175,7 +158,6 @@ impl RunningSplit {
             planned_at: now,
             sealed_at: None,
             heard_store_at: None,
-            early_message: None,
             has_led: false,
             is_abandoned: false,
             next_report: now,

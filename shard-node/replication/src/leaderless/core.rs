@@ -217,6 +217,7 @@ impl Core {
             ready: state.ready,
             needs_forced_start,
             accepts_writes: may_write && quorums.reachable() >= quorums.write(),
+            is_fenced: quorums.is_fenced(),
             handed_over: has_handed_over(&self.replica),
             staleness: quorums.staleness(now),
             actors: state.clock.actors().len(),

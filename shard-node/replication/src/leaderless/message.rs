@@ -18,7 +18,7 @@ use super::marks::Mark;
 use super::membership::Membership;
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, VersionVector, codec};
+use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, NodeId, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an encoded mark.
@@ -138,6 +138,8 @@ pub(super) struct Report {
     pub data_bytes: u64,
     /// The space that they need on a disk, in bytes. It is at most `data_bytes`.
     pub disk_bytes: u64,
+    /// The configurations that members and removed replicas are known to have on their disks. Empty before any removal.
+    pub known_versions: Vec<(NodeId, ConfigVersion)>,
 }
 
 impl Report {

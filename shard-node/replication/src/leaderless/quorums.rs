@@ -17,9 +17,10 @@
 //! This module has rules 1 and 4. The module `takeover` has rules 2, 3 and 6, and `handover` has rule 5.
 
 use super::contract::Options;
+use super::peer::Peer;
 use super::peers::Peers;
 use super::state::DurableState;
-use fulcrum_types::{Mono, NodeId, RequestError};
+use fulcrum_types::{ConfigVersion, Mono, NodeId, RequestError};
 use std::time::Duration;
 
 /// A read-only view of a replica that computes its quorums.
@@ -107,6 +108,19 @@ impl<'a> Quorums<'a> {
         members > 0 && members + departed > self.max_lacking()
     }
 
+    /// What a report tells the peers for rule 4. They can have missed responses, or have forgotten them in a restart.
+    pub fn known_versions(self) -> Vec<(NodeId, ConfigVersion)> {
+        let confirmed = self.state.confirmed_removal;
+        if confirmed == ConfigVersion::ZERO && !self.state.has_unconfirmed_removal() {
+            return Vec::new();
+        }
+
+        let members = self.state.membership.members_except(self.options.node);
+        let of_members = members.map(|member| (member.node, self.durable_version(member.node).max(confirmed)));
+        let of_departed = self.state.departed.iter().map(|node| (*node, self.durable_version(*node)));
+        of_members.chain(of_departed).collect()
+    }
+
     pub fn members_unaware_of_removal(self) -> usize {
         self.state.membership.in_sync.iter().filter(|member| !self.knows_removal(member.node)).count()
     }
@@ -153,10 +167,18 @@ impl<'a> Quorums<'a> {
     /// Whether a replica is known to have the configuration of the last removal on its disk.
     fn knows_removal(self, node: NodeId) -> bool {
         if node == self.options.node {
-            self.state.is_membership_durable()
-        } else {
-            self.peers.get(node).is_some_and(|peer| peer.durable_version() >= self.state.removal)
+            return self.state.is_membership_durable();
         }
+
+        let reports = self.peers.configured().iter().filter_map(|peer| self.peers.latest_report(*peer));
+        let mut reported = reports.flat_map(|report| &report.known_versions);
+        self.durable_version(node) >= self.state.removal
+            || reported.any(|(other, version)| *other == node && *version >= self.state.removal)
+    }
+
+    /// The newest configuration that a peer has told this replica to have on its disk.
+    fn durable_version(self, node: NodeId) -> ConfigVersion {
+        self.peers.get(node).map_or(ConfigVersion::ZERO, Peer::durable_version)
     }
 
     /// N - W: the number of ready members that may lack an acknowledged write.

@@ -73,6 +73,8 @@ pub(super) struct State {
     pub departed: Vec<NodeId>,
     /// The configuration that removed the last of them, until all members are known to have it. Otherwise 0.
     pub removal: ConfigVersion,
+    /// The last such configuration that all members are known to have.
+    pub confirmed_removal: ConfigVersion,
     pub scrubbed_at_ms: u64,
     pub totals: Totals,
 }
@@ -256,7 +258,9 @@ impl DurableState {
 
     /// Records that all members know about the last removal.
     pub fn confirm_removal(&mut self) {
-        self.modify().removal = ConfigVersion::ZERO;
+        let state = self.modify();
+        // A late fork forgets its configuration, and must not keep a version of its ancestor.
+        state.confirmed_removal = std::mem::take(&mut state.removal).min(state.membership.version);
     }
 
     pub fn forget_departed(&mut self) {

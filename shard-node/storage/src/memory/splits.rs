@@ -1,7 +1,7 @@
 //! Splits on the simulated disk. A fork copies the records when the next batch completes, and fails on an exhausted
-//! disk. Foreign keys vanish when the disk writes the kept slots.
+//! disk. By default, foreign keys vanish when the disk writes the kept slots.
 
-use super::{Disk, MemoryBackend, MemorySnapshot, Undo, UnreadableKey, bounds};
+use super::{Disk, MemoryBackend, MemoryDisk, MemorySnapshot, Undo, UnreadableKey, bounds};
 use crate::backend::BatchId;
 use crate::batch::Batch;
 use crate::health::Fullness;
@@ -23,6 +23,13 @@ pub(super) struct MemoryFork {
     /// The first batch that was submitted after the fork.
     batch: Option<BatchId>,
     progress: ForkProgress,
+}
+
+impl MemoryDisk {
+    /// Keeps the foreign keys of later splits, like a disk whose merges have not reached them.
+    pub fn keep_foreign_keys(&self) {
+        self.lock().keeps_foreign_keys = true;
+    }
 }
 
 impl Disk {
@@ -55,6 +62,9 @@ impl Disk {
 
     /// Removes the foreign keys of the state to which `key` belongs.
     pub(super) fn drop_foreign_keys(&mut self, key: &[u8], kept: &KeptSlots) -> Vec<Undo> {
+        if self.keeps_foreign_keys {
+            return Vec::new();
+        }
         let map = Arc::make_mut(&mut self.spaces[Space::State as usize]);
         let foreign = map.extract_if(bounds(&KeyRange::prefix(&key[..GENERATION_END])), |key, _| kept.is_foreign(key));
         foreign.map(|(key, old)| Undo { space: Space::State, key, old: Some(old) }).collect()
@@ -78,12 +88,13 @@ impl Splits for MemoryBackend {
         let disk = self.disk.lock();
         let map = &disk.spaces[Space::State as usize];
         let key = TreeId::of_generation(group, generation).kept_slots_key();
-        if map.get(&key[..]).and_then(|value| KeptSlots::from_record(&key, value)) == Some(*kept) {
+        let is_stored = map.get(&key[..]).and_then(|value| KeptSlots::from_record(&key, value)) == Some(*kept);
+        if is_stored && !disk.keeps_foreign_keys {
             return 0;
         }
 
         let foreign = map.range(bounds(&generation_range(group, generation))).filter(|(key, _)| kept.is_foreign(key));
-        foreign.map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>().max(1)
+        foreign.map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>().max(u64::from(!is_stored))
     }
 
     fn prepare_fork(&mut self, _: GroupId, _: u64) -> bool {

@@ -16,10 +16,11 @@
 //! | `raft`, `paxos` | a majority of the voters with their data. The metadata store can stay down |
 //! | `leaderless` | R, W and N - W + 1 ready members, and the metadata store |
 //!
-//! A faulty node joins the core in three cases, which the design pages state as limits:
+//! A faulty node joins the core in four cases, which the design pages state as limits:
 //!
 //! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
 //! - It has removed the core's members just when it stopped hearing the metadata store, or when its disk began to hang.
+//! - It could form a quorum with a removed leaderless replica, and the core cannot tell that they know of the removal.
 //! - Splits or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
 //! **Source.** TigerBeetle's simulator has such a liveness mode.
@@ -33,6 +34,7 @@ use crate::environment::time::{MS, SEC, Time};
 use crate::plan::GroupPlan;
 use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
+use fulcrum_node::event::Event;
 use fulcrum_types::{Fsync, GroupId, Member, Mode, NodeId};
 use std::collections::BTreeSet;
 
@@ -213,6 +215,14 @@ impl World {
             return;
         }
 
+        // A paused node takes a response in its queue for a new one.
+        let deaf = self.nodes_without_responses();
+        let has_queued_response = |world: &World| {
+            let mut queued = deaf.iter().flat_map(|node| &world.hosts[node].inbox);
+            queued.any(|event| matches!(event, Event::Configuration { .. } | Event::CasOutcome { .. }))
+        };
+        self.run_under_load(|world| !has_queued_response(world));
+
         let response_lifetime = 2 * self.plan.options.retry_after.as_nanos() as Time;
         self.run_until(self.now + self.plan.store_quality.delay_max + response_lifetime + self.plan.travel());
         let outside = self.lasting_faults.keys().copied().collect();
@@ -221,13 +231,26 @@ impl World {
         }
     }
 
-    /// Ends the faults of the members for which restarted replicas in the core wait, and of unreachable primaries.
+    /// Ends the faults of the members for which replicas in the core wait, and of unreachable primaries.
     fn admit_awaited_nodes(&mut self) {
         let mut awaited = self.unreachable_primaries();
         for plan in &self.plan.groups {
             let core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node));
             awaited.extend(core.filter_map(|node| self.status(plan.group, *node)).flat_map(|status| status.waits_for));
+            if self.is_core_fenced(plan) {
+                awaited.extend(&plan.replicas);
+            }
         }
         awaited.into_iter().for_each(|node| self.end_lasting_fault(node));
+    }
+
+    /// Whether all leaderless replicas in the core wait for the confirmation of a removal, and a node outside the group
+    /// is faulty.
+    fn is_core_fenced(&self, plan: &GroupPlan) -> bool {
+        let is_fenced = |node: &NodeId| self.leaderless_status(plan.group, *node).is_some_and(|found| found.is_fenced);
+        let mut core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node)).peekable();
+        core.peek().is_some()
+            && core.all(is_fenced)
+            && self.lasting_faults.keys().any(|node| !plan.replicas.contains(node))
     }
 }

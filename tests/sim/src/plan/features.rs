@@ -69,6 +69,8 @@ pub enum Feature {
     Ranges,
     /// Two watches follow the first keyspace across its splits.
     KeyspaceWatches,
+    /// Placement relocates replicas of ordered groups before, during and after their splits.
+    Relocation,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -83,6 +85,8 @@ const EXCLUSIVE: &[&[Feature]] = {
         &[Zones, ReadLocks],
         &[Zones, LimitedLocks],
         &[StoreLoss, LastingFaults],
+        &[Relocation, LastingFaults],
+        &[Relocation, Zones],
     ]
 };
 
@@ -117,6 +121,7 @@ impl Feature {
             Self::Leases => 50,
             Self::Ranges => 100,
             Self::KeyspaceWatches => 40,
+            Self::Relocation => 25,
         }
     }
 
@@ -136,7 +141,7 @@ impl Feature {
             Self::KeyspaceWatches => is_ordered && !has_fixed_groups,
             Self::Watches => is_ordered && workload == Workload::SingleKeys,
             Self::Transactions => is_ordered && workload == Workload::Splits && options.mode != Some(Mode::Async),
-            Self::LongRun => is_ordered && workload == Workload::Splits,
+            Self::LongRun | Self::Relocation => is_ordered && workload == Workload::Splits,
             Self::Backups | Self::CompetingCuts => matches!(workload, Workload::Transactions | Workload::Splits),
             Self::PartialCuts => workload == Workload::Transactions,
             Self::ReadLocks | Self::LimitedLocks => workload != Workload::SingleKeys,

@@ -212,6 +212,14 @@ pub enum Situation {
     SplitDecided,
     /// The parent of a decided split was itself a child.
     ChildSplit,
+    /// A group split after the relocation of a replica.
+    SplitAfterRelocation,
+    /// A relocation aborted a split.
+    RelocationDuringSplit,
+    /// A replica of a child was relocated.
+    ChildRelocated,
+    /// A learner joined an ordered group whose primary still stored foreign keys.
+    RelocatedWithForeignKeys,
     /// A node gave up a split.
     SplitAbandoned,
     /// The store aborted a split that had no fork yet.

@@ -6,6 +6,7 @@
 //!
 //! **Faults:** all faults of nodes and of the metadata store. Further faults aim at the [`stages`] of a split. Each
 //! process receives each map after its own delay. Some requests go to a group that does not own their key.
+//! `relocations` change the replicas of parents and children.
 //!
 //! **Checks:** all checks of runs without splits. `logs` also replays the log of every ordered group, and `judge`
 //! compares the joined logs with the responses to clients. After all faults have ended, every aborted split must
@@ -19,6 +20,7 @@ pub(crate) mod judge;
 pub(crate) mod logs;
 mod maps;
 mod placement;
+mod relocations;
 mod watches;
 
 use crate::environment::network::Endpoint;
@@ -33,6 +35,7 @@ use judge::Served;
 use logs::EntryTap;
 use maps::Maps;
 use placement::PlannedSplit;
+use relocations::Relocations;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use watches::Watch;
@@ -42,6 +45,10 @@ use watches::Watch;
 pub enum SplitEvent {
     /// Placement takes a turn.
     Place,
+    /// Placement continues its relocations, and sometimes begins one.
+    ContinueRelocations,
+    /// Placement begins to relocate a replica of this group.
+    Relocate(GroupId),
     /// A cluster map reaches a process.
     Map(Endpoint, Arc<ClusterMap>),
     /// A request to decide or abort the split with this child reaches the metadata store.
@@ -61,6 +68,7 @@ pub struct Splits {
     planned: BTreeMap<GroupId, PlannedSplit>,
     /// The number of groups that the cluster would have without aborts.
     wanted_groups: usize,
+    relocations: Relocations,
     batches: Batches,
     watches: Vec<Watch>,
     rng: Rng,
@@ -81,6 +89,7 @@ impl Splits {
             maps: Maps::new(plan),
             planned: BTreeMap::new(),
             wanted_groups: 0,
+            relocations: Relocations::new(plan.seed),
             batches: Batches::new(plan, rng.fork()),
             watches: Watch::all_of(plan),
             rng,
@@ -100,6 +109,7 @@ impl World {
             let at = self.splits.rng.range(0, 200 * MS);
             self.schedule_split_event(at, event);
         }
+        self.prepare_relocations();
     }
 
     fn schedule_split_event(&mut self, at: Time, event: SplitEvent) {
@@ -109,6 +119,8 @@ impl World {
     pub(crate) fn split_event(&mut self, event: SplitEvent) {
         match event {
             SplitEvent::Place => self.take_placement_turn(),
+            SplitEvent::ContinueRelocations => self.continue_relocations(),
+            SplitEvent::Relocate(group) => self.begin_relocation(group),
             SplitEvent::Map(to, map) => self.map_arrives(to, map),
             SplitEvent::End(child, Some(configuration)) => self.decide_split(child, configuration),
             SplitEvent::End(child, None) => self.abort_split(child),
@@ -121,7 +133,8 @@ impl World {
     /// Returns whether the cluster has all its groups, every process has the newest map, and the logs agree with it.
     pub(crate) fn are_splits_done(&self) -> bool {
         let are_settled = self.hosts.values().flat_map(|host| &host.node).all(|node| !node.has_unsettled_split());
-        are_settled && self.plan.groups.len() >= self.splits.wanted_groups && self.splits.maps.is_known_everywhere()
+        let is_placed = self.plan.groups.len() >= self.splits.wanted_groups && self.splits.relocations.is_idle();
+        are_settled && is_placed && self.splits.maps.is_known_everywhere()
     }
 
     /// Waits until the watches have all changes, and the nodes have deleted the forks of aborted splits.

@@ -163,7 +163,11 @@ impl World {
     #[must_use]
     pub fn wiped_groups(&self) -> BTreeSet<GroupId> {
         let wiped = |node: &NodeId| self.hosts[node].wiped_in.is_some();
-        let groups = self.plan.groups.iter().filter(|plan| plan.replicas.iter().any(wiped));
+        let groups = self
+            .plan
+            .groups
+            .iter()
+            .filter(|plan| plan.replicas.iter().chain(self.former_replicas(plan.group)).any(wiped));
         groups.map(|plan| plan.group).collect()
     }
 

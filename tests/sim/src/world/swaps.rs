@@ -70,7 +70,7 @@ impl World {
 
     fn on_configuration_change(&mut self, change: &Change) {
         let verdict = if self.plan.mode_of(change.group).is_ordered() {
-            configurations::check(change)
+            configurations::check(change, self.former_replicas(change.group))
         } else {
             leaderless::replicas::check_change(change)
         };

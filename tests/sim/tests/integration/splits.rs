@@ -1,6 +1,7 @@
 //! Runs with splits must reach the situations that their checks are about.
 
 use crate::searches::search;
+use fulcrum_sim::plan::features::Feature;
 use fulcrum_sim::plan::{PlanOptions, Workload};
 use fulcrum_sim::run::situations::Situation;
 use fulcrum_types::Mode;
@@ -29,4 +30,18 @@ fn children_inherit_keys_outcomes_and_home_groups() {
 fn leaderless_groups_split_during_faults() {
     let summary = search(1..=10, PlanOptions::of(Workload::Splits).in_mode(Mode::Leaderless));
     assert!(summary.coverage.times(Situation::SplitDecided) >= 10);
+}
+
+#[test]
+#[ignore = "long search"]
+fn replicas_are_relocated_before_during_and_after_splits() {
+    let summary = search(1..=20, PlanOptions::of(Workload::Splits).with(Feature::Relocation));
+    for situation in [
+        Situation::SplitAfterRelocation,
+        Situation::RelocationDuringSplit,
+        Situation::ChildRelocated,
+        Situation::RelocatedWithForeignKeys,
+    ] {
+        assert!(summary.coverage.times(situation) > 0, "{situation} never occurred");
+    }
 }

@@ -81,7 +81,7 @@ impl LocalReplica {
             }
         }
 
-        node.check_room(self.id, ops.map(|op| &op.mutation))
+        node.check_room(&self.log.last_status().in_sync, ops.map(|op| &op.mutation))
     }
 
     /// Rejects a write if its session has seen a log position that this replica's history lacks (rule

@@ -18,7 +18,7 @@ use super::{ApplyOutcome, VersionBases, read_decoded};
 use bytes::Bytes;
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{MapVersion, ReplicatedTime, Slot, SlotSet, Split, SplitPlan, SplitStep, Version, codec};
+use fulcrum_types::{GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Split, SplitPlan, SplitStep, Version, codec};
 use serde::{Deserialize, Serialize};
 
 /// How long a seal that found locks prevents new locks, in milliseconds. The primary renews it while it tries.
@@ -40,6 +40,7 @@ pub(super) struct OwnershipRecord {
 pub(crate) struct Ownership {
     place: Place,
     partitioning: Partitioning,
+    ancestors: Vec<GroupId>,
     record: OwnershipRecord,
 }
 
@@ -107,7 +108,7 @@ impl Ownership {
         let stored = read_decoded(reader, &place.key(StateKind::Slots, &[]), "slots")?;
         let mut record: OwnershipRecord = stored.unwrap_or_default();
         record.bases.start_at(limits.version_base);
-        Ok(Self { place, partitioning: limits.partitioning, record })
+        Ok(Self { place, partitioning: limits.partitioning, ancestors: limits.ancestors.clone(), record })
     }
 
     fn stage(&self, store: &mut Store) {
@@ -160,9 +161,9 @@ impl Ownership {
         self.record.owned.is_some()
     }
 
-    /// Whether this is the state of a child before its first entry.
+    /// Whether this is the state of a child before its first entry. A late fork can have the seal for an ancestor.
     pub(crate) fn is_fork(&self) -> bool {
-        self.seal().is_some_and(|seal| seal.child == self.place.group)
+        self.seal().is_some_and(|seal| seal.child == self.place.group || self.ancestors.contains(&seal.child))
     }
 
     /// Whether the map of a step is new enough to count, and has ended the split of the seal, if there is one.

@@ -216,6 +216,7 @@ pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId,
         clock: replica.state.clock.clone(),
         data_bytes,
         disk_bytes: step.store.disk_bytes().map_or(data_bytes, |bytes| bytes.min(data_bytes)),
+        known_versions: replica.quorums().known_versions(),
     };
     replica.counts.repair_bytes += replica.post_when_durable(from, &Body::Report(report));
 }

@@ -7,15 +7,16 @@
 //! copy is never replaced by an older one.
 
 use crate::environment::metadata::Change;
-use fulcrum_types::{GroupConfiguration, ModeChange};
+use fulcrum_types::{GroupConfiguration, ModeChange, NodeId};
 
-/// Checks one change.
+/// Checks one change. Placement has `removed` these nodes from the replicas of the group.
 ///
 /// # Errors
 /// The rule that the change breaks.
-pub fn check(change: &Change) -> Result<(), String> {
+pub fn check(change: &Change, removed: &[NodeId]) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
     check_well_formed(after)?;
+    check_members_are_replicas(change, removed)?;
     if after.replicas != before.replicas {
         return Err(format!("{by} changed the replicas"));
     }
@@ -74,13 +75,21 @@ fn check_within_epoch(change: &Change) -> Result<(), String> {
     Ok(())
 }
 
+/// A removed replica stays a member until a primary removes it. Only voters can join without the store's consent.
+fn check_members_are_replicas(Change { before, after, .. }: &Change, removed: &[NodeId]) -> Result<(), String> {
+    for member in after.in_sync.iter().filter(|member| !after.replicas.contains(&member.node)) {
+        let is_leaving = removed.contains(&member.node) && (before.has_member(*member) || after.is_voting());
+        if !is_leaving {
+            return Err(format!("{member:?} is in the in-sync set, but is not a replica"));
+        }
+    }
+    Ok(())
+}
+
 fn check_well_formed(configuration: &GroupConfiguration) -> Result<(), String> {
-    let GroupConfiguration { primary, in_sync, replicas, .. } = configuration;
+    let GroupConfiguration { primary, in_sync, .. } = configuration;
     if !in_sync.windows(2).all(|pair| pair[0].node < pair[1].node) {
         return Err(format!("the in-sync set is not sorted by node or has duplicates: {in_sync:?}"));
-    }
-    if let Some(outsider) = in_sync.iter().find(|member| !replicas.contains(&member.node)) {
-        return Err(format!("{outsider:?} is in the in-sync set, but is not a replica"));
     }
     match primary {
         Some(primary) if configuration.is_in_sync(*primary) => Ok(()),
@@ -91,7 +100,7 @@ fn check_well_formed(configuration: &GroupConfiguration) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{ConfigVersion, Epoch, GroupId, Member, NodeId};
+    use fulcrum_types::{ConfigVersion, Epoch, GroupId, Member};
 
     fn configuration(epoch: u64, primary: u64, in_sync: &[u64]) -> GroupConfiguration {
         GroupConfiguration {
@@ -105,7 +114,7 @@ mod tests {
     }
 
     fn check_change(by: u64, before: GroupConfiguration, after: GroupConfiguration) -> Result<(), String> {
-        check(&Change { at: 0, by: NodeId(by), group: GroupId(1), before, after })
+        check(&Change { at: 0, by: NodeId(by), group: GroupId(1), before, after }, &[])
     }
 
     #[test]

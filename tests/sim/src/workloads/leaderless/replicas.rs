@@ -283,7 +283,7 @@ impl World {
     }
 
     /// Changes the replicas of a group in the cluster map and in its configuration at once.
-    fn change_replicas(&mut self, group: GroupId, change: impl FnOnce(&mut GroupConfiguration)) {
+    pub(crate) fn change_replicas(&mut self, group: GroupId, change: impl FnOnce(&mut GroupConfiguration)) {
         let mut configuration = self.metadata.read(group).clone();
         let before = self.plan.map.replicas(group).to_vec();
         change(&mut configuration);
@@ -293,7 +293,7 @@ impl World {
         map.set_replicas(group, replicas.clone());
         self.store_map(map, || format!("placement puts {group} on {replicas:?}"));
 
-        configuration.version = ConfigVersion(self.plan.map.version().0);
+        let configuration = configuration.stored_in(ConfigVersion(self.plan.map.version().0));
         self.metadata.create(group, configuration.clone());
 
         let removed = before.into_iter().filter(|node| !replicas.contains(node));

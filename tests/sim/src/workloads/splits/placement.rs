@@ -49,7 +49,7 @@ impl World {
 
     /// Plans to give a random half of a group's slots to a child.
     pub(super) fn plan_split(&mut self, parent: GroupId) {
-        if self.now < self.metadata.outage_until || self.is_replacing(parent) {
+        if self.now < self.metadata.outage_until || self.is_replacing(parent) || self.is_relocating(parent) {
             return;
         }
         let mut map = ClusterMap::clone(&self.plan.map);
@@ -106,6 +106,9 @@ impl World {
         self.record.count(Situation::SplitDecided);
         if self.splits.planned.contains_key(&parent) {
             self.record.count(Situation::ChildSplit);
+        }
+        if !self.former_replicas(parent).is_empty() {
+            self.record.count(Situation::SplitAfterRelocation);
         }
 
         let replicas = map.replicas(child).to_vec();

@@ -70,7 +70,9 @@ fn draw_ordered(rng: &mut Rng, selection: Selection, has_transactions: bool) -> 
     // Small clusters are faster to simulate.
     let mut plans = std::iter::repeat_with(|| draw_base(rng.next(), selection));
     let is_small = |plan: &Plan| plan.nodes.len() <= 4 && plan.groups.len() <= 3;
-    let mut plan = plans.find(is_small).expect("the iterator has no end");
+    let has_spare_node = |plan: &Plan| plan.groups[0].replicas.len() < plan.nodes.len();
+    let is_usable = |plan: &Plan| is_small(plan) && (has_spare_node(plan) || !plan.has(Feature::Relocation));
+    let mut plan = plans.find(is_usable).expect("the iterator has no end");
 
     plan.safety_phase = rng.range(1_200, 2_200) * MS;
     if plan.has(Feature::LongRun) {

@@ -115,6 +115,7 @@ impl World {
             let fault = SplitEvent::Fault(rng.one_of(SplitFault::VARIANTS), child, rng.skewed(MS, self.plan.fault_max));
             self.schedule_split_event(at, fault);
         }
+        self.aim_relocation(child, stage);
     }
 
     pub(super) fn hit_split(&mut self, fault: SplitFault, child: GroupId, lasts: Time) {

@@ -297,6 +297,24 @@ fn a_replica_takes_a_new_data_id_if_its_disk_turns_out_to_be_older_after_the_sta
 }
 
 #[test]
+fn a_reopened_replica_counts_the_writes_of_its_last_iteration() {
+    let (node, mut world) = (NodeId(1), group(2, Fsync::Always));
+    let before = world.data_id(node);
+    world.crash(node);
+    world.inbox.push_back((node, Event::DiskVersionUnknown));
+    world.start(node);
+    world.until_ready();
+
+    let request = Event::Request { id: RequestId(99), request: group_request(write(vec![put("key", "1")])) };
+    world.nodes.get_mut(&node).unwrap().handle(at(world.ms), request);
+    world.iterate(node, Event::DiskVersion { recorded: 1 });
+
+    assert_ne!(world.data_id(node), before);
+    assert_eq!(world.stored(node, "key"), ["1"]);
+    assert_eq!(world.nodes[&node].leaderless_status(GROUP, at(world.ms)).unwrap().totals.keys, 1);
+}
+
+#[test]
 fn a_replica_that_may_lack_a_write_waits_for_its_only_other_holder() {
     let [reverted, holder, lagging] = NODES;
     for cause in ["dropped tail", "no metadata store", "option"] {

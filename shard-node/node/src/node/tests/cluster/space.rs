@@ -113,6 +113,14 @@ fn a_snapshot_that_cannot_fit_waits_and_stops_no_write() {
 }
 
 #[test]
+fn a_learner_with_a_full_disk_stops_no_write() {
+    let mut rebuild = Rebuild::new(Mode::Sync);
+    rebuild.world.disks[&rebuild.learner].set_fullness(Fullness::Exhausted);
+    write_beside_learner(&mut rebuild);
+    assert_eq!(rebuild.world.in_sync().len(), 2);
+}
+
+#[test]
 fn a_snapshot_that_keeps_the_disk_full_is_abandoned_and_sent_again() {
     let mut rebuild = Rebuild::new(Mode::Sync);
     rebuild.world.wire = Some(Vec::new());

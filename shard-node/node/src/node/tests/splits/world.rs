@@ -41,6 +41,9 @@ pub(super) struct World {
     pub(super) store_returns_ms: u64,
     /// A node that receives no new maps.
     pub(super) uninformed: Option<NodeId>,
+    pub(super) newest_map_after_ms: u64,
+    /// A node, and a copy of its disk after each batch.
+    pub(super) copies: Option<(NodeId, Vec<MemoryDisk>)>,
     /// The wall clock of this node is 2 h ahead.
     pub(super) fast_clock: Option<NodeId>,
     /// How far all wall clocks have stepped ahead.
@@ -73,6 +76,8 @@ impl World {
             drops: Box::new(|_, _| false),
             store_returns_ms: 0,
             uninformed: None,
+            newest_map_after_ms: 500,
+            copies: None,
             fast_clock: None,
             clock_step_ms: 0,
             calls: BTreeMap::new(),
@@ -168,7 +173,7 @@ impl World {
         self.events.insert((self.ms + delay_ms, order), (to, event));
     }
 
-    /// Starts a node. Its first map is `behind` versions old, and the newest one follows after 500 ms.
+    /// Starts a node. Its first map is `behind` versions old, and the newest one follows later.
     pub(super) fn start(&mut self, id: NodeId, behind: u64) {
         let (backend, clean) = self.disks.entry(id).or_default().open(Arc::new(|_: BatchDone| {}));
         let boot = Boot { id: BootId(self.number()), clean };
@@ -182,7 +187,7 @@ impl World {
         self.nodes.insert(id, node);
         self.events.retain(|_, (to, _)| *to != id);
         self.send_map(id, 0, self.old_map(behind));
-        self.send(id, 500, Event::Map(self.map()));
+        self.send(id, self.newest_map_after_ms, Event::Map(self.map()));
     }
 
     pub(super) fn crash(&mut self, id: NodeId, loses_disk: bool) {
@@ -242,6 +247,9 @@ impl World {
                 return;
             }
             for (node, done) in done {
+                if let Some((_, copies)) = self.copies.as_mut().filter(|(copied, _)| *copied == node) {
+                    copies.push(self.disks[&node].survivor());
+                }
                 self.iterate(node, Event::BatchDone(done));
             }
         }
