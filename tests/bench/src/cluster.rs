@@ -11,6 +11,7 @@ pub(crate) mod failover;
 pub(crate) mod floors;
 pub(crate) mod growth;
 pub(crate) mod levels;
+pub(crate) mod rebuild;
 pub(crate) mod scale_out;
 pub(crate) mod split;
 pub(crate) mod ycsb;

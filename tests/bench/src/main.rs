@@ -5,7 +5,8 @@
 //!
 //! The default scenario is [`cluster`]. It compares real processes with etcd, Redis Cluster and PostgreSQL.
 //!
-//! The scenario [`cluster::scale_out`] lets a cluster grow by itself, and [`cluster::split`] measures one split.
+//! The scenario [`cluster::scale_out`] lets a cluster grow by itself. [`cluster::split`] and [`cluster::rebuild`]
+//! measure its two steps.
 //!
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
@@ -24,7 +25,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{day, failover, floors, growth, scale_out, split, ycsb};
+use cluster::{day, failover, floors, growth, rebuild, scale_out, split, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -76,6 +77,8 @@ struct Options {
     #[command(flatten)]
     split: split::SplitOptions,
     #[command(flatten)]
+    growth: growth::GrowthOptions,
+    #[command(flatten)]
     day: day::DayOptions,
     #[command(flatten)]
     cost: cost::CostOptions,
@@ -89,6 +92,8 @@ enum Scenario {
     ScaleOut,
     /// Measures one split, and the cost of a short scan by the number of groups
     Split,
+    /// Compares the rebuild of a node, with --keys of 1 kB, with a copy of its files
+    Rebuild,
     /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
@@ -99,7 +104,7 @@ enum Scenario {
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
     Ycsb,
-    /// Loads --keys into one node, and measures cold reads, starts, memory and disk writes at four sizes
+    /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
     /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
     Cost,
@@ -141,7 +146,8 @@ fn main() -> Result<ExitCode> {
         Scenario::Floors => floors::run(plan, cluster)?,
         Scenario::Failover => failover::run(plan, cluster)?,
         Scenario::Cost => cost::run(&options.cost)?,
-        Scenario::Growth => growth::run(plan, cluster)?,
+        Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
+        Scenario::Rebuild => rebuild::run(plan, cluster)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
     };
     if options.json {

@@ -33,6 +33,11 @@ pub(crate) fn numbered(prefix: &str, number: u64) -> String {
     format!("{prefix}{number:012}")
 }
 
+/// Returns a key of 16 bytes. The keys of consecutive numbers lie anywhere, so the tables of all checkpoints overlap.
+pub(crate) fn scattered_key(number: u64) -> Bytes {
+    format!("{:016x}", fastrand::Rng::with_seed(number).u64(..)).into()
+}
+
 pub(crate) fn value() -> Bytes {
     Bytes::copy_from_slice(&VALUE)
 }
@@ -106,10 +111,24 @@ pub(crate) fn random_value(number: u64, size: u64) -> Bytes {
 
 /// Like [`fill`], with a [`random_value`] of `size` bytes for each key.
 pub(crate) async fn fill_random(keyspace: &Keyspace, keys: u64, size: u64) -> Result<()> {
+    put_all(keyspace, 0..keys, size, |number| key(number).into()).await
+}
+
+/// Writes records of `record_bytes`, each with a [`scattered_key`] and a [`random_value`].
+pub(crate) async fn fill_scattered(
+    keyspace: &Keyspace,
+    numbers: std::ops::Range<u64>,
+    record_bytes: u64,
+) -> Result<()> {
+    put_all(keyspace, numbers, record_bytes - scattered_key(0).len() as u64, scattered_key).await
+}
+
+async fn put_all(keyspace: &Keyspace, numbers: std::ops::Range<u64>, size: u64, key: fn(u64) -> Bytes) -> Result<()> {
     let batch = (BATCH_BYTES / size).clamp(1, BATCH);
+    let end = numbers.end;
     let put = |number| WriteOp::new(key(number), Mutation::put(random_value(number, size)));
-    let batches = stream::iter((0..keys).step_by(batch as usize))
-        .map(|first| write_batch(keyspace, (first..keys.min(first + batch)).map(put).collect()));
+    let batches = stream::iter(numbers.step_by(batch as usize))
+        .map(|first| write_batch(keyspace, (first..end.min(first + batch)).map(put).collect()));
     batches.buffer_unordered(LOADERS as usize).try_collect().await
 }
 

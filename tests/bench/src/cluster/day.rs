@@ -95,6 +95,10 @@ impl Report {
         self.rows.push(row);
         fs::write(&self.file, table(&self.rows)).with_context(|| format!("cannot write {}", self.file.display()))
     }
+
+    fn extend(&mut self, rows: Vec<Row>) -> Result<()> {
+        rows.into_iter().try_for_each(|row| self.add(row))
+    }
 }
 
 /// Runs the scenario. A part that fails does not prevent the later ones.

@@ -1,92 +1,86 @@
-//! Measures how the cost of reads, starts and writes grows with the number of keys on one node.
+//! Measures how the cost of reads, starts and writes grows with the data of one node.
 //!
-//! The scenario loads keys up to each size, kills the node, and starts it again. Before the start and before each read,
-//! it removes the node's files from the page cache. It needs Linux, and TMPDIR on a disk.
+//! The scenario loads random keys up to each size, kills the node, and starts it again. Before the start and before each
+//! read, it removes the node's files from the page cache. It needs Linux, and TMPDIR on a disk.
 
 use super::processes::Processes;
 use super::sandbox::until_ready;
 use super::{ClusterOptions, with_processes};
 use crate::Plan;
-use crate::process::resident_mib_of;
-use crate::report::{Row, median};
-use crate::scenario::{self, annotate};
+use crate::process::{io_counter, peak_mib_of, threads_named};
+use crate::report::{self, Bar, Row, median};
+use crate::scenario::{self, annotate, scattered_key};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use clap::{Args, value_parser};
 use fastrand::Rng;
-use fulcrum_client::{Keyspace, Mutation, Range, WriteOp};
+use fulcrum_client::{Keyspace, Range};
 use fulcrum_test_support::cluster::Member;
 use futures::TryStreamExt;
-use futures::future::try_join_all;
 use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
-/// The sizes are `--keys` divided by these numbers.
-const SIZE_DIVISORS: [u64; 4] = [30, 10, 3, 1];
 const NODE: Member = Member::Node(1);
 const GROUPS: u32 = 8;
-const KEY_BYTES: usize = 16;
-const VALUE_BYTES: usize = 100;
-const LOADERS: u64 = 8;
-const BATCH: u64 = 1_000;
-/// So many consecutive keys ascend through the whole key space. The tables of all checkpoints thus overlap as with
-/// random keys, but the load finds most index blocks in the cache.
-const SWEEP_KEYS: u64 = 50_000;
 const READS: usize = 31;
 const SCAN_ROWS: u64 = 10;
+/// One lookup for so many stored keys loads nearly all filters, because a block of them covers over 2,000 keys.
+const KEYS_PER_LOOKUP: u64 = 400;
+const LOOKUP_BATCH: u64 = 100;
 
-pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
-    with_processes(options, 1, async |_, processes| {
+/// Options of the scenario `growth`.
+#[derive(Args)]
+#[command(next_help_heading = "Options of the scenario `growth`")]
+pub(crate) struct GrowthOptions {
+    /// The ascending sizes at which the node is measured, in MB of keys and values.
+    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "1000,6000")]
+    #[arg(value_parser = value_parser!(u64).range(100..=100_000_000))]
+    sizes_mb: Vec<u64>,
+    /// Size of a key with its value.
+    #[arg(long, default_value_t = 500, value_parser = value_parser!(u64).range(32..=10_000))]
+    record_bytes: u64,
+}
+
+pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &GrowthOptions) -> Result<Vec<Row>> {
+    ensure!(options.sizes_mb.is_sorted_by(|smaller, larger| smaller < larger), "--sizes-mb must ascend");
+    with_processes(cluster, 1, async |_, processes| {
         let keyspace = scenario::keyspace(processes.client(), "growth", plan.mode, 1, GROUPS).await?;
         let mut rows = Vec::new();
         let mut loaded = 0;
-        for size in SIZE_DIVISORS.map(|divisor| plan.keys / divisor) {
-            eprintln!("loading up to {size} keys ...");
-            let mut of_size = measure_load(processes, &keyspace, loaded..size).await?;
+        for megabytes in &options.sizes_mb {
+            eprintln!("loading up to {megabytes} MB ...");
+            let keys = megabytes * 1_000_000 / options.record_bytes;
+            let mut of_size = measure_load(processes, &keyspace, loaded..keys, options.record_bytes).await?;
             of_size.push(measure_start(processes, &keyspace).await?);
-            of_size.extend(measure_reads(processes, &keyspace, size).await?);
+            of_size.extend(measure_reads(processes, &keyspace, keys).await?);
 
-            rows.extend(of_size.into_iter().map(|row| Row { name: format!("{size} keys, {}", row.name), ..row }));
-            loaded = size;
+            // A run can take an hour, so a late failure must not lose these results.
+            eprint!("{}", report::table(&of_size));
+            rows.extend(of_size.into_iter().map(|row| Row { name: format!("{megabytes} MB, {}", row.name), ..row }));
+            loaded = keys;
         }
         Ok(rows)
     })
 }
 
-fn key(number: u64) -> Bytes {
-    let suffix = Rng::with_seed(number).u64(..1 << 48);
-    format!("{:04x}{suffix:012x}", number % SWEEP_KEYS).into()
-}
+async fn measure_load(
+    processes: &Processes,
+    keyspace: &Keyspace,
+    numbers: std::ops::Range<u64>,
+    record_bytes: u64,
+) -> Result<Vec<Row>> {
+    let bytes = ((numbers.end - numbers.start) * record_bytes) as f64;
+    let cost = processes.cost_of(scenario::fill_scattered(keyspace, numbers, record_bytes)).await?;
+    let rate = format!("since the previous size, at {:.1} MB/s", bytes / 1e6 / cost.seconds);
 
-async fn measure_load(processes: &Processes, keyspace: &Keyspace, numbers: std::ops::Range<u64>) -> Result<Vec<Row>> {
-    let written_before = processes.written_bytes().context("the system does not count written bytes")?;
-    let began = Instant::now();
-    try_join_all((0..LOADERS).map(|loader| load(keyspace, numbers.start + loader * BATCH, numbers.end))).await?;
-
-    let count = (numbers.end - numbers.start) as f64;
-    let rate = count / began.elapsed().as_secs_f64();
-    let written = processes.written_bytes().unwrap_or_default().saturating_sub(written_before) as f64;
-    let per_byte = written / count / (KEY_BYTES + VALUE_BYTES) as f64;
     let files = files_of_node(processes)?;
     let lengths = files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len());
-    let disk = format!("{} MiB on disk", lengths.sum::<u64>() >> 20);
+    let disk = format!("{} MB on disk, in {} files", lengths.sum::<u64>() / 1_000_000, files.len());
     Ok(vec![
-        Row::new("disk writes per byte", per_byte, "x", format!("since the previous size, at {rate:.0} keys/s")),
-        Row::new("memory", resident_mib_of(pid(processes)?)?, "MiB", disk),
+        Row::new("CPU time per GB", cost.cpu_seconds * 1e9 / bytes, "s", rate),
+        Row::new("disk writes per byte", cost.written_bytes / bytes, "x", disk),
+        Row::new("peak memory", peak_mib_of(pid(processes)?)?, "MiB", String::new()),
     ])
-}
-
-/// Writes one loader's share of the keys from `start` to `end`. The values do not compress.
-async fn load(keyspace: &Keyspace, start: u64, end: u64) -> Result<()> {
-    let mut random = Rng::with_seed(start);
-    for first in (start..end).step_by((LOADERS * BATCH) as usize) {
-        let mut values = vec![0; BATCH as usize * VALUE_BYTES];
-        random.fill(&mut values);
-        let mut values = Bytes::from(values);
-
-        let put = |number| WriteOp::new(key(number), Mutation::put(values.split_to(VALUE_BYTES)));
-        scenario::write_batch(keyspace, (first..end.min(first + BATCH)).map(put).collect()).await?;
-    }
-    Ok(())
 }
 
 async fn measure_start(processes: &mut Processes, keyspace: &Keyspace) -> Result<Row> {
@@ -96,30 +90,46 @@ async fn measure_start(processes: &mut Processes, keyspace: &Keyspace) -> Result
     let began = Instant::now();
     processes.restart(NODE)?;
     until_ready("the node", async || scan(keyspace, Bytes::new()).await).await?;
-    Ok(Row::new("start", began.elapsed().as_secs_f64(), "s", "from a kill under load until all groups serve".into()))
+    let detail = "from a kill under load until all groups serve".to_owned();
+    Ok(Row::new("start", began.elapsed().as_secs_f64(), "s", detail).bar(Bar::AtMost(15.0)))
 }
 
-async fn measure_reads(processes: &Processes, keyspace: &Keyspace, size: u64) -> Result<[Row; 2]> {
-    processes.settle().await;
-    let mut random = Rng::with_seed(size);
-    let gets = measure_cold(processes, "cold get", async || get(keyspace, key(random.u64(..size))).await).await?;
-    let scans = measure_cold(processes, "cold scan", async || scan(keyspace, key(random.u64(..size))).await).await?;
-    Ok([gets, scans])
+async fn measure_reads(processes: &Processes, keyspace: &Keyspace, keys: u64) -> Result<[Row; 2]> {
+    load_filters(keyspace, keys).await?;
+
+    let mut random = Rng::with_seed(keys);
+    let mut stored_key = || scattered_key(random.u64(..keys));
+    let gets = measure_cold(processes, "cold get", async || get(keyspace, stored_key()).await).await?;
+    let scans = measure_cold(processes, "cold scan", async || scan(keyspace, stored_key()).await).await?;
+    Ok([gets.bar(Bar::AtMost(3.0)), scans])
 }
 
-/// Returns the median of the bytes that `read` makes the node read from the disk.
+/// Looks up absent keys, which loads filters and no data.
+async fn load_filters(keyspace: &Keyspace, keys: u64) -> Result<()> {
+    for first in (keys..keys + keys / KEYS_PER_LOOKUP).step_by(LOOKUP_BATCH as usize) {
+        keyspace.batch_get((first..first + LOOKUP_BATCH).map(scattered_key)).await.map_err(annotate)?;
+    }
+    Ok(())
+}
+
+/// Returns the median number of times that `read` makes the node wait for the disk.
 async fn measure_cold(processes: &Processes, name: &str, mut read: impl AsyncFnMut() -> Result<()>) -> Result<Row> {
+    let pid = pid(processes)?;
+    let mut reads = Vec::new();
     let mut kilobytes = Vec::new();
     let mut milliseconds = Vec::new();
     for _ in 0..READS {
         evict(processes)?;
-        let before = bytes_read_for_requests(pid(processes)?)?;
+        let reads_before = reads_of_pool(pid);
+        let bytes_before = bytes_read_for_requests(pid)?;
         let began = Instant::now();
         read().await?;
         milliseconds.push(began.elapsed().as_secs_f64() * 1e3);
-        kilobytes.push(bytes_read_for_requests(pid(processes)?)?.saturating_sub(before) as f64 / 1e3);
+        kilobytes.push(bytes_read_for_requests(pid)?.saturating_sub(bytes_before) as f64 / 1e3);
+        reads.push(reads_of_pool(pid).saturating_sub(reads_before) as f64);
     }
-    Ok(Row::new(name, median(kilobytes), "kB", format!("in {:.1} ms, medians of {READS}", median(milliseconds))))
+    let detail = format!("{:.0} kB in {:.1} ms, medians of {READS}", median(kilobytes), median(milliseconds));
+    Ok(Row::new(name, median(reads), "reads", detail))
 }
 
 async fn get(keyspace: &Keyspace, key: Bytes) -> Result<()> {
@@ -141,18 +151,15 @@ fn pid(processes: &Processes) -> Result<u32> {
 
 /// The bytes that a node has read from the disk, without those of merges and the scrub.
 fn bytes_read_for_requests(pid: u32) -> Result<u64> {
-    let read_bytes = |folder: &Path| -> Option<u64> {
-        let counters = std::fs::read_to_string(folder.join("io")).ok()?;
-        counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
-    };
-    let is_maintenance =
-        |thread: &PathBuf| std::fs::read_to_string(thread.join("comm")).is_ok_and(|name| name == "storage-tables\n");
-
-    let process = PathBuf::from(format!("/proc/{pid}"));
-    let maintenance = list(&process.join("task"))?.into_iter().find(is_maintenance);
-    let background = maintenance.and_then(|thread| read_bytes(&thread));
-    let (all, background) = read_bytes(&process).zip(background).context("the system does not count read bytes")?;
+    let background = threads_named(pid, "storage-tables").find_map(|thread| io_counter(&thread, "read_bytes"));
+    let all = io_counter(Path::new(&format!("/proc/{pid}")), "read_bytes");
+    let (all, background) = all.zip(background).context("the system does not count read bytes")?;
     Ok(all.saturating_sub(background))
+}
+
+/// The read calls of the threads that wait for the disk on behalf of requests.
+fn reads_of_pool(pid: u32) -> u64 {
+    threads_named(pid, "storage-reader").filter_map(|thread| io_counter(&thread, "syscr")).sum()
 }
 
 fn list(folder: &Path) -> Result<Vec<PathBuf>> {

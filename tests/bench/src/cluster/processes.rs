@@ -5,11 +5,12 @@ use super::credentials::Credentials;
 use super::etcd;
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::zones::{A, RoundTrips, STORE_ZONE, Zone, Zones};
-use crate::process::cpu_seconds_of;
+use crate::process::{cpu_seconds_of, io_counter};
 use anyhow::{Context, Error, Result, ensure};
 use fulcrum_client::{Client, Config};
 use fulcrum_test_support::cluster::{Cluster, Member, ServerConfig};
 use fulcrum_test_support::process::Signal;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -168,12 +169,30 @@ impl Processes {
 
     /// The bytes that all nodes have written to the disk. `None` if the system does not report them.
     pub(super) fn written_bytes(&self) -> Option<u64> {
-        let of_process = |id: u32| {
-            let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
-            counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
-        };
-        self.node_pids().map(of_process).sum()
+        self.node_pids().map(|pid| io_counter(Path::new(&format!("/proc/{pid}")), "write_bytes")).sum()
     }
+
+    /// Returns what all nodes spend while `work` runs.
+    pub(super) async fn cost_of(&self, work: impl Future<Output = Result<()>>) -> Result<NodeCost> {
+        let counters = || self.node_cpu_seconds().zip(self.written_bytes()).context("cannot read the nodes' counters");
+        let (cpu_before, written_before) = counters()?;
+        let began = Instant::now();
+        work.await?;
+
+        let (cpu, written) = counters()?;
+        Ok(NodeCost {
+            seconds: began.elapsed().as_secs_f64(),
+            cpu_seconds: cpu - cpu_before,
+            written_bytes: written.saturating_sub(written_before) as f64,
+        })
+    }
+}
+
+/// What all nodes have spent together in a period.
+pub(super) struct NodeCost {
+    pub(super) seconds: f64,
+    pub(super) cpu_seconds: f64,
+    pub(super) written_bytes: f64,
 }
 
 /// Connects to the router. Fails if the router does not reach all nodes yet.

@@ -48,8 +48,9 @@ const RECORD_PREFIX: &str = "record";
 const RECORD_BYTES: u64 = 4_000;
 const BATCH_RECORDS: u64 = 50;
 const BATCHES_IN_FLIGHT: usize = 4;
-/// The cluster has settled after this many times `rebalance_after` without a change.
-const SETTLED_PERIODS: u32 = 5;
+/// The cluster has settled after this many times `rebalance_after` without a change. Placement reacts to a
+/// higher overhead of a disk after 9.
+const SETTLED_PERIODS: u32 = 12;
 
 /// Options of the scenario `scale-out`.
 #[derive(Args)]
@@ -66,8 +67,8 @@ pub(crate) struct ScaleOutOptions {
     #[arg(long, value_name = "TIME", default_value = "360s", default_value_if("short", "true", "90s"))]
     #[arg(value_parser = duration::parse)]
     grow_for: Duration,
-    /// Longest wait for the last splits and relocations afterwards. With --short: 80s.
-    #[arg(long, value_name = "TIME", default_value = "300s", default_value_if("short", "true", "80s"))]
+    /// Longest wait for the last splits and relocations afterwards. With --short: 240s.
+    #[arg(long, value_name = "TIME", default_value = "480s", default_value_if("short", "true", "240s"))]
     #[arg(value_parser = duration::parse)]
     settle_within: Duration,
     /// The setting of placement. Its other timers and the polls of the status follow it. Raise it for debug programs.
@@ -87,6 +88,10 @@ pub(crate) struct ScaleOutOptions {
 impl ScaleOutOptions {
     fn records(&self) -> u64 {
         self.data_mb * 1_000_000 / RECORD_BYTES
+    }
+
+    fn settled_after(&self) -> Duration {
+        SETTLED_PERIODS * self.rebalance_after
     }
 
     /// The size from which groups may split is so low that the number of nodes decides about the number of groups.
@@ -153,7 +158,8 @@ impl GrowingCluster<'_> {
         observed.checks.extend([batches, Check { violations: wrong as usize, ..records }]);
 
         fs::write(options.plot_dir.join("scale-out.svg"), results::plot(&history, &observed))?;
-        Ok(Verdict { rows: results::rows(&history, &observed), is_correct: observed.checks.iter().all(Check::holds) })
+        let rows = results::rows(&history, &observed, options.settled_after());
+        Ok(Verdict { rows, is_correct: observed.checks.iter().all(Check::holds) })
     }
 
     /// Starts each node in its own mount namespace, so that its disk disappears with its process.
@@ -206,9 +212,7 @@ async fn follow(client: &Client, grown_at: &Cell<Option<Instant>>, options: &Sca
         sleep(options.rebalance_after / 2).await;
         history.add(Instant::now(), admin.status(None).await?);
         let Some(waited) = grown_at.get().map(|at| at.elapsed()) else { continue };
-        if waited >= options.settle_within
-            || waited.min(history.unchanged_for()) >= SETTLED_PERIODS * options.rebalance_after
-        {
+        if waited >= options.settle_within || waited.min(history.unchanged_for()) >= options.settled_after() {
             return Ok(history);
         }
     }

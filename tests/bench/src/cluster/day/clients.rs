@@ -221,11 +221,11 @@ impl Applications {
         requests.join_all().await;
     }
 
-    async fn timed<T>(&self, kind: RequestKind, request: impl Future<Output = T>) -> T {
+    async fn timed<T>(&self, kind: RequestKind, mode: Option<Mode>, request: impl Future<Output = T>) -> T {
         let begun = Instant::now();
         self.observations.lock().begin_request(begun);
         let result = request.await;
-        self.observations.lock().end_request(Sample { kind, begun, latency: begun.elapsed() });
+        self.observations.lock().end_request(Sample { kind, mode, begun, latency: begun.elapsed() });
         result
     }
 
@@ -233,11 +233,11 @@ impl Applications {
         let inserter = self.inserter(mode, turn);
         let key = format!("{}{turn}", topic(turn, 10));
         let read_at = Instant::now() + PERIOD / 2;
-        let put = self.timed(RequestKind::Put, inserter.insert(key.clone())).await;
+        let put = self.timed(RequestKind::Put, Some(mode), inserter.insert(key.clone())).await;
         put.map_err(annotate).context("a put failed")?;
 
         sleep_until(read_at).await;
-        let got = self.timed(RequestKind::Get, inserter.keyspace().get(&key).send()).await;
+        let got = self.timed(RequestKind::Get, Some(mode), inserter.keyspace().get(&key).send()).await;
         let found = got.map_err(annotate).context("a get failed")?.value;
         ensure!(found.is_some_and(|found| found.value == self.value), "a get has missed the put of {key}");
         Ok(())
@@ -253,7 +253,7 @@ impl Applications {
         }
 
         let client = &self.clients[turn % self.clients.len()];
-        self.timed(RequestKind::Transaction, bank.execute(client, 0, transfer)).await.map_err(annotate)
+        self.timed(RequestKind::Transaction, None, bank.execute(client, 0, transfer)).await.map_err(annotate)
     }
 
     async fn audit(&self, locks: Vec<Lock>) -> Result<()> {

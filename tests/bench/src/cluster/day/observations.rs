@@ -1,12 +1,16 @@
 //! Records the latencies and failures of the clients.
 
 use crate::load::{Load, with_latencies};
+use crate::report::Row;
 use anyhow::{Result, bail};
+use fulcrum_client::Mode;
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const FAILURES_SHOWN: usize = 10;
+const STALLS_SHOWN: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
@@ -19,8 +23,59 @@ pub(super) enum RequestKind {
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) kind: RequestKind,
+    /// The mode of the keyspace. `None` for a transaction, which spans two.
+    pub(super) mode: Option<Mode>,
     pub(super) begun: Instant,
     pub(super) latency: Duration,
+}
+
+impl Sample {
+    fn period(&self) -> Range<Instant> {
+        self.begun..self.begun + self.latency
+    }
+
+    /// Whether the request was in flight at some time of a period.
+    fn overlaps(&self, period: &Range<Instant>) -> bool {
+        self.begun < period.end && self.begun + self.latency >= period.start
+    }
+
+    /// Describes the request, and the slowest ones in flight with it. Slow puts beside fast gets point to a journal,
+    /// and a slow control to the machine.
+    fn describe(&self, since: Instant, samples: &[Sample], control: &[Sample]) -> String {
+        let slowest = |samples: &[Sample], kind| {
+            let beside = samples.iter().filter(|other| other.kind == kind && other.overlaps(&self.period()));
+            beside.map(|other| other.latency.as_millis()).max().map_or("-".to_owned(), |ms| ms.to_string())
+        };
+        let [here, control] = [samples, control].map(|samples| {
+            format!("get {}, put {}", slowest(samples, RequestKind::Get), slowest(samples, RequestKind::Put))
+        });
+        let keyspace = self.mode.map_or("the bank", Mode::name);
+        let seconds = self.begun.saturating_duration_since(since).as_secs_f64();
+        format!("{:?} in {keyspace} after {seconds:.2} s; meanwhile {here}; control {control}", self.kind)
+    }
+}
+
+/// Returns a row for each of the longest stalls of a phase. Their times count from `since`.
+pub(super) fn stall_rows(phase: &str, since: Instant, samples: &[Sample], control: &[Sample]) -> Vec<Row> {
+    let name = format!("{phase}, slow request");
+    let row = |stall: Sample| {
+        Row::new(&name, stall.latency.as_secs_f64() * 1e3, "ms", stall.describe(since, samples, control))
+    };
+    stalls(samples).into_iter().map(row).collect()
+}
+
+/// Returns the slowest request of each of the longest stalls. Requests that overlap belong to one stall.
+fn stalls(samples: &[Sample]) -> Vec<Sample> {
+    let mut sorted = samples.to_vec();
+    sorted.sort_by_key(|sample| Reverse(sample.latency));
+
+    let mut stalls: Vec<Sample> = Vec::new();
+    for sample in sorted {
+        if stalls.len() < STALLS_SHOWN && !stalls.iter().any(|stall| sample.overlaps(&stall.period())) {
+            stalls.push(sample);
+        }
+    }
+    stalls
 }
 
 /// Returns the number and the percentiles of samples.
@@ -70,8 +125,7 @@ impl Observations {
         if self.in_flight.first().is_some_and(|begun| *begun < period.end) {
             return None;
         }
-        let overlaps = |sample: &Sample| sample.begun < period.end && sample.begun + sample.latency >= period.start;
-        Some(self.samples.iter().copied().filter(overlaps).collect())
+        Some(self.samples.iter().copied().filter(|sample| sample.overlaps(period)).collect())
     }
 
     pub(super) fn events(&self) -> usize {
@@ -96,8 +150,26 @@ mod tests {
         let period = begun + Duration::from_secs(1)..begun + Duration::from_secs(2);
         observations.begin_request(begun);
         assert!(observations.samples(&period).is_none());
-        observations.end_request(Sample { kind: RequestKind::Get, begun, latency: Duration::from_secs(3) });
+        observations.end_request(Sample { kind: RequestKind::Get, mode: None, begun, latency: Duration::from_secs(3) });
         assert_eq!(observations.samples(&period).unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_stall_is_reported_once_with_the_control_of_its_time() {
+        let start = Instant::now();
+        let put = |(after, latency)| Sample {
+            kind: RequestKind::Put,
+            mode: Some(Mode::Raft),
+            begun: start + Duration::from_millis(after),
+            latency: Duration::from_millis(latency),
+        };
+        let samples = [(0, 50), (1_000, 300), (1_100, 200)].map(put);
+        let stalls = stalls(&samples);
+        assert_eq!(Vec::from_iter(stalls.iter().map(|stall| stall.latency.as_millis())), [300, 50]);
+        assert_eq!(
+            stalls[0].describe(start, &samples, &[(0, 40), (1_200, 7)].map(put)),
+            "Put in raft after 1.00 s; meanwhile get -, put 300; control get -, put 7"
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Compares the rate of each phase beside a light keyspace with its rate in an idle cluster.
 
 use super::control::LightLoad;
-use super::observations::{RequestKind, Sample, summary};
+use super::observations::{RequestKind, Sample, stall_rows, summary};
 use super::phases::{Operator, Phase, Scope, Throughput};
 use super::site::Site;
 use super::{DayOptions, Report, name_of};
@@ -66,6 +66,12 @@ impl<'a> LightKeyspace<'a> {
         Ok(result)
     }
 
+    /// Returns the slowest requests since the last row. Their times count from the first request.
+    fn stall_rows(&self, work: &str) -> Vec<Row> {
+        let Some(first) = self.samples.first() else { return Vec::new() };
+        stall_rows(work, first.begun, &self.samples, &self.control_samples)
+    }
+
     /// Returns the latency of the requests since the last call.
     pub(super) fn take_row(&mut self, work: &str) -> Row {
         let gets = summary(self.samples.iter().filter(|sample| sample.kind == RequestKind::Get));
@@ -95,6 +101,12 @@ pub(super) async fn run(
     let mut operator = Operator::new(site, plan, scope, options.import_mb).await?;
     let mut light = LightKeyspace::create(site, control, plan).await?;
     for &phase in options.phases.iter().filter(|phase| !matches!(phase, Phase::Backup | Phase::Restart)) {
+        // The first drain gathers the replicas of its zone on one node. Only the later ones relocate equal data.
+        if phase == Phase::Relocation {
+            operator.prepare(phase, 0).await?;
+            operator.perform(phase, 0).await?;
+        }
+
         let mut idle = Vec::new();
         let mut beside = Vec::new();
         for run in 0..2 * plan.rounds {
@@ -107,6 +119,7 @@ pub(super) async fn run(
             }
         }
         report.add(rate_row(&name_of(&phase), &idle, &beside))?;
+        report.extend(light.stall_rows(&name_of(&phase)))?;
         report.add(light.take_row(&name_of(&phase)))?;
     }
     operator.check().await

@@ -2,7 +2,7 @@
 
 use super::clients::{Clients, Workload};
 use super::control::LightLoad;
-use super::observations::{RequestKind, Sample, summary};
+use super::observations::{RequestKind, Sample, stall_rows, summary};
 use super::phases::{GROUPS, Operator, Phase, Scope, Throughput};
 use super::plot::{self, PhaseRecord};
 use super::site::{NODES, REPLICAS, Site, bytes_on};
@@ -45,19 +45,23 @@ pub(super) async fn run(
         Clients::start(site, Workload { modes: MODES.into(), connections: CONNECTIONS, watches, locks }).await?;
     let observations = clients.observations.clone();
     let control = control.start().await?;
-    let row_of = async |name: &str, period: &Range<Instant>| {
-        latency_row(name, &observations.samples(period).await, &control.observations.samples(period).await)
+    let rows_of = async |name: &str, period: &Range<Instant>| {
+        let samples = observations.samples(period).await;
+        let control = control.observations.samples(period).await;
+        let mut rows = vec![latency_row(name, &samples, &control)];
+        rows.extend(stall_rows(name, period.start, &samples, &control));
+        rows
     };
 
     let begun = Instant::now();
     sleep(5 * plan.round).await;
-    report.add(row_of("quiet", &(begun..Instant::now())).await)?;
+    report.extend(rows_of("quiet", &(begun..Instant::now())).await)?;
     let mut records = Vec::new();
     let phases = async {
         for &phase in &options.phases {
             let (record, done) = run_phase(&mut operator, phase).await?;
             report.add(work_row(phase, done))?;
-            report.add(row_of(&record.name, &record.period).await)?;
+            report.extend(rows_of(&record.name, &record.period).await)?;
             records.push(record);
             sleep(plan.round).await;
         }
@@ -69,9 +73,9 @@ pub(super) async fn run(
 
     let samples = observations.samples(&day).await;
     std::fs::write(options.out.join("day.svg"), plot::draw(&day, &records, &samples))?;
-    let mut row = row_of("whole day", &day).await;
-    row.detail += &format!(", {} events at {watches} watches, {locks} locks", observations.lock().events());
-    report.add(row)?;
+    let mut rows = rows_of("whole day", &day).await;
+    rows[0].detail += &format!(", {} events at {watches} watches, {locks} locks", observations.lock().events());
+    report.extend(rows)?;
     performed.and(audited)?;
     control.finish().await.context("the control failed")?;
     operator.check().await
@@ -85,7 +89,9 @@ fn spec(mode: Mode) -> KeyspaceSpec {
 
 /// Writes so many rows that each node holds at least `megabytes`. Returns their number.
 async fn fill_archive(site: &Site<'_>, plan: Plan, megabytes: u64, report: &mut Report) -> Result<u64> {
-    let archive = scenario::keyspace(&site.client, ARCHIVE, plan.mode, REPLICAS, ARCHIVE_GROUPS).await?;
+    // The larger groups would otherwise split, and drop their foreign keys during the measurements of other work.
+    let spec = KeyspaceSpec { max_groups: Some(ARCHIVE_GROUPS), ..scenario::spec(plan.mode, REPLICAS, ARCHIVE_GROUPS) };
+    let archive = scenario::keyspace_with(&site.client, ARCHIVE, spec).await?;
     let groups = site.groups().await?;
     let slots = (1..=NODES).map(|node| slots_on(&groups, node)).min().unwrap_or(0);
     ensure!(slots > 0, "a node has received no replica");

@@ -12,6 +12,8 @@ pub(super) struct Point {
     pub(super) groups: usize,
     /// The size of the keys and values on each node that has responded.
     pub(super) node_bytes: BTreeMap<u64, u64>,
+    /// The used space on the disk of each such node.
+    pub(super) used_bytes: BTreeMap<u64, u64>,
 }
 
 /// All polls. It has at least one.
@@ -39,7 +41,9 @@ impl History {
             }
 
             let has_learner = group.in_sync.len() < group.replicas.len();
-            if before.is_none() || has_learner || known != nodes_of(group) {
+            let has_foreign_keys = group.replicas.iter().any(|replica| replica.has_foreign_keys);
+            let has_new_primary = before.is_none_or(|before| before.primary != group.primary);
+            if has_learner || has_foreign_keys || has_new_primary || known != nodes_of(group) {
                 self.changed_at = at;
             }
         }
@@ -64,7 +68,7 @@ impl History {
         &self.relocations
     }
 
-    /// The time from the last split or relocation to the last poll.
+    /// The time from the last change of a group to the last poll. Dropping foreign keys counts as a change.
     pub(super) fn unchanged_for(&self) -> Duration {
         self.last().at - self.changed_at
     }
@@ -77,7 +81,9 @@ impl Point {
         for replica in status.groups.iter().flat_map(|group| &group.replicas) {
             node_bytes.entry(replica.node).and_modify(|bytes| *bytes += replica.data_bytes);
         }
-        Self { at, groups: status.groups.len(), node_bytes }
+        let disks = status.nodes.iter().filter_map(|node| Some((node.id, node.disk?)));
+        let used_bytes = disks.map(|(node, disk)| (node, disk.size_bytes.saturating_sub(disk.free_bytes))).collect();
+        Self { at, groups: status.groups.len(), node_bytes, used_bytes }
     }
 }
 

@@ -6,11 +6,13 @@ use super::workload::{Observations, Sample};
 use crate::cluster::plot::{Axis, BLUE, GREEN, Panel, Plot};
 use crate::load::{Load, with_latencies};
 use crate::report::{Bar, Row};
+use fulcrum_api::wire::v1::status_response::Node;
 use fulcrum_lab::recorded::judge::Check;
+use std::time::Duration;
 
 const NODES: u64 = *NEW_NODES.end();
 
-pub(super) fn rows(history: &History, observed: &Observations) -> Vec<Row> {
+pub(super) fn rows(history: &History, observed: &Observations, settled_after: Duration) -> Vec<Row> {
     let groups = history.last().groups;
     let growth = format!("from {} to {groups} groups", history.points()[0].groups);
     let unchanged = history.unchanged_for().as_secs_f64();
@@ -21,11 +23,29 @@ pub(super) fn rows(history: &History, observed: &Observations) -> Vec<Row> {
     rows.extend([
         Row::new("groups per node", groups as f64 / NODES as f64, "", growth).bar(Bar::AtMost(4.0)),
         relocated_bytes(history),
-        Row::new("time since the last split or relocation", unchanged, "s", String::new()),
+        Row::new("time since the last change of a group", unchanged, "s", String::new())
+            .bar(Bar::AtLeast(settled_after.as_secs_f64())),
         latency_row("writes, p99", &observed.writes),
         latency_row("transfers, p99", &observed.transfers),
     ]);
+    rows.extend(history.status().nodes.iter().map(|node| node_row(history, node)));
     rows
+}
+
+/// Tells what occupies the disk of a node. The overhead consists of the journal, the ballast, logs and garbage.
+fn node_row(history: &History, node: &Node) -> Row {
+    let used_at = |point: &Point| point.used_bytes.get(&node.id).map_or(0.0, |bytes| *bytes as f64 / 1e6);
+    let used = used_at(history.last());
+    let peak = history.points().iter().map(used_at).fold(0.0, f64::max);
+    let size = node.disk.unwrap_or_default().size_bytes.max(1) as f64 / 1e6;
+    let data = final_bytes(history, node.id) / 1e6;
+    let detail = format!(
+        "{} replicas, {} primaries; data {data:.0}, overhead {:.0}, peak use {peak:.0} of {size:.0} MB",
+        node.replicas,
+        node.primaries,
+        used - data
+    );
+    Row::new(&format!("used share of node {}", node.id), 100.0 * used / size, "%", detail)
 }
 
 fn check_row(check: &Check) -> Row {
