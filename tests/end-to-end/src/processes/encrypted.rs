@@ -19,7 +19,6 @@ async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
         Some(Encrypted { authority: authority.file(), processes: processes.clone(), client: client.clone() });
     world.start(3);
     let mut coordinator = world.coordinator();
-    world.wait_for_nodes().await;
 
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);

@@ -71,7 +71,7 @@ async fn starts_without_etcd_and_waits_for_it(world: &mut World) {
 }
 
 async fn stores_and_returns_values(world: &World) {
-    world.wait_for_nodes().await;
+    world.wait_for_nodes();
     assert_eq!(world.ok(&["status"])["nodes"][1]["zone"], "zone-2");
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);

@@ -13,11 +13,10 @@ const SHORT_LEASE: (&str, &str) = ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "3s
 /// An address at which nothing listens.
 const WRONG_ADDRESS: (&str, &str) = ("FULCRUM__SHARD_NODE__ADVERTISE", "127.0.0.1:1");
 
-async fn cluster(nodes: usize) -> Option<World> {
+fn cluster(nodes: usize) -> Option<World> {
     let mut world = World::new()?;
     world.settings = vec![SHORT_LEASE];
     world.start(nodes);
-    world.wait_for_nodes().await;
     Some(world)
 }
 
@@ -34,7 +33,7 @@ fn replicas_on(world: &World, node: usize) -> usize {
 
 #[tokio::test]
 async fn a_clone_does_not_displace_a_paused_node_but_a_moved_node_returns() {
-    let Some(mut world) = cluster(1).await else { return };
+    let Some(mut world) = cluster(1) else { return };
     let copy = world.data_dir(98);
     assert!(Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status().unwrap().success());
 
@@ -54,7 +53,7 @@ async fn a_clone_does_not_displace_a_paused_node_but_a_moved_node_returns() {
 
 #[tokio::test]
 async fn a_node_of_another_cluster_with_the_same_name_and_number_does_not_count() {
-    let Some(mut world) = cluster(1).await else { return };
+    let Some(mut world) = cluster(1) else { return };
     world.kill_node(1);
     let mut stranger = world.cluster.config(Member::Node(1)).clone();
     stranger.data = world.data_dir(98);
@@ -75,7 +74,7 @@ async fn an_isolated_node_gets_no_replicas_until_its_peers_reach_it() {
     eventually!("n1 runs placement", world.ok(&["status"])["placement"]["acting"] == 1);
     world.settings = vec![SHORT_LEASE];
     (0..3).for_each(|_| world.add_node());
-    world.wait_for_nodes().await;
+    world.wait_for_nodes();
 
     let eager = ["--rebalance-after", "200ms", "--rebalance-interval", "200ms", "--failover-cooldown", "0s"];
     world.ok(&[&["placement", "set"], &eager[..]].concat());

@@ -108,7 +108,6 @@ fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_l
     let mut other = world.other_router();
     let routers = [world.router_address.clone(), announced(&other, "address")];
     let metrics = [world.metrics(ROUTER).to_owned(), announced(&other, "metrics")];
-    until(TIMEOUT, || world.ok(&["status"])["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3)).unwrap();
     for (name, mode) in [("data", "raft"), ("locks", "sync")] {
         world.ok(&["keyspace", "create", name, "--mode", mode, "--groups", "1"]);
     }

@@ -34,7 +34,6 @@ async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
 /// Starts the cluster with short placement timeouts, and writes data.
 async fn start(world: &mut World) {
     world.start(4);
-    world.wait_for_nodes().await;
     let times = [
         "placement",
         "set",

@@ -43,7 +43,7 @@ async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
     let alone = announced(&coordinator, "address");
     are(200, &probed).await;
     world.add_node();
-    world.wait_for_nodes().await;
+    world.wait_for_nodes();
     world.ok(&["keyspace", "create", "users", "--groups", "1", "--replication-factor", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     does_not_depend_on_others(&mut world, &probed).await;

@@ -9,11 +9,10 @@ use std::path::PathBuf;
 
 const NODES: usize = 3;
 
-async fn start() -> Option<World> {
+fn start() -> Option<World> {
     let mut world = World::new()?;
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "3s")];
     world.start(NODES);
-    world.wait_for_nodes().await;
     Some(world)
 }
 
@@ -95,7 +94,7 @@ async fn repair(world: &mut World) {
 
 #[tokio::test]
 async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
-    let Some(mut world) = start().await else { return };
+    let Some(mut world) = start() else { return };
     let snapshot = go_on_after_a_snapshot(&mut world).await;
     world.etcd.restore(&snapshot);
 
@@ -125,7 +124,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
 
 #[tokio::test]
 async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
-    let Some(mut world) = start().await else { return };
+    let Some(mut world) = start() else { return };
     let snapshot = go_on_after_a_snapshot(&mut world).await;
     world.cluster.kill_all();
     let etcd = world.metadata();
@@ -150,7 +149,6 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
 async fn writes_raise_the_disk_version_and_leave_no_history_in_etcd() {
     let Some(mut world) = World::new() else { return };
     world.start(1);
-    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "only", "--groups", "1", "--replication-factor", "1"]);
     let etcd = world.metadata();
     let instance = etcd.get("/fulcrum/test/founding").await.unwrap().unwrap().value;

@@ -8,6 +8,7 @@ use fulcrum_test_support::certificates::Signed;
 use fulcrum_test_support::cluster::{Cluster, Member, NO_ETCD, ServerConfig, built_programs};
 use fulcrum_test_support::etcd::Etcd;
 use fulcrum_test_support::process::Process;
+use fulcrum_test_support::wait::{self, until};
 use fulcrum_test_support::{eventually, http};
 use fulcrum_types::Mono;
 use serde_json::Value;
@@ -213,17 +214,18 @@ impl World {
         config.spawn().unwrap()
     }
 
-    /// Starts a router and this number of nodes. Waits until the router serves.
+    /// Starts a router and this number of nodes. Waits until the router knows them all.
     pub fn start(&mut self, nodes: usize) {
         self.start_router();
         (0..nodes).for_each(|_| self.add_node());
         self.wait_for_router();
+        self.wait_for_nodes();
     }
 
-    /// Waits until the cluster map has all nodes.
-    pub async fn wait_for_nodes(&self) {
+    /// Waits until the cluster map has all nodes. A node listens before it registers.
+    pub fn wait_for_nodes(&self) {
         let known = || self.ok(&["status"])["nodes"].as_array().map(Vec::len);
-        eventually!("the cluster map has all nodes", known() == Some(self.cluster.nodes().len()));
+        until(wait::TIMEOUT, || known() == Some(self.cluster.nodes().len())).expect("the cluster map has all nodes");
     }
 
     /// Starts the next node of the cluster.

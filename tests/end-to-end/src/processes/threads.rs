@@ -25,7 +25,6 @@ async fn four_threads_share_the_work_of_sixteen_connections() {
     let Some(mut world) = World::new() else { return };
     world.gate_settings = vec![("FULCRUM__ROUTER__THREADS", "4")];
     world.start(1);
-    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "k", "--mode", "raft", "--replication-factor", "1", "--groups", "2"]);
     eventually!("the keyspace serves", world.fulcrum(&["put", "k", "warm", "up"]).status.success());
     // The Rust package would share one connection between all clients of this process.

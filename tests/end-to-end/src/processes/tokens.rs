@@ -83,7 +83,10 @@ pub async fn started(mut world: World) -> Tokens {
     world.settings.extend(auth);
     world.gate_settings.extend(auth);
     world.gate_settings.push(("FULCRUM__AUDIT__FILE", kept(&world.folder().join("audit"))));
-    world.start(3);
+    // `World::start` sends no token.
+    world.start_router();
+    (0..3).for_each(|_| world.add_node());
+    world.wait_for_router();
     Tokens { world, root, internal }
 }
 

@@ -44,7 +44,6 @@ async fn cluster(traces: (String, &'static str)) -> Option<World> {
     let mut world = World::new()?;
     world.traces = Some(traces);
     world.start(3);
-    world.wait_for_nodes().await;
     for keyspace in ["orders", "stock"] {
         world.ok(&["keyspace", "create", keyspace, "--groups", "1"]);
         world.ok(&["--deadline", "20s", "put", keyspace, "first", "1"]);

@@ -97,7 +97,6 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
     let Some(mut world) = World::new() else { return };
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s")];
     world.start(4);
-    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     eventually!("three replicas are in sync", is_whole(&world));
@@ -130,7 +129,6 @@ async fn a_node_survives_more_connections_than_its_file_limit() {
     let Some(mut world) = World::new() else { return };
     world.open_files = Some(256);
     world.start(2);
-    world.wait_for_nodes().await;
     world.ok(&["keyspace", "create", "users", "--groups", "4", "--replication-factor", "2"]);
     world.ok(&["--deadline", "20s", "put", "users", "alice", "1"]);
     let address = world.ok(&["status"])["nodes"][0]["address"].clone();

@@ -76,7 +76,7 @@ impl Cluster {
         }
         let [first, second] = ROUTERS.map(|router| world.cluster.config(router).listen.clone());
         NODES.iter().for_each(|_| world.add_node());
-        world.wait_for_nodes().await;
+        world.wait_for_nodes();
         let client = Client::connect(Config::new(first).or(second).deadline(TIMEOUT)).await.unwrap();
         Self { world, client }
     }
