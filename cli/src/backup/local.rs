@@ -114,10 +114,11 @@ impl Storage for LocalDirectory {
         let path = self.path.join(name);
         let mut file =
             File::options().write(true).create_new(true).mode(FILE_MODE).open(&path).map_err(with_path(&path))?;
-        for part in content.chunks(SYNC_BYTES) {
+        let (parts, rest) = content.as_chunks::<SYNC_BYTES>();
+        for part in parts {
             file.write_all(part).and_then(|()| file.sync_data()).map_err(with_path(&path))?;
         }
-        file.sync_all().map_err(with_path(&path))
+        file.write_all(rest).and_then(|()| file.sync_all()).map_err(with_path(&path))
     }
 
     fn remove(&self, names: Vec<String>) -> io::Result<()> {

@@ -22,7 +22,8 @@ pub(super) fn add_checksum(content: &[u8]) -> Bytes {
     build_record(content.len(), |record| record.extend_from_slice(content))
 }
 
-fn build_record(size: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+/// Creates a record from about `size` bytes that `fill` appends.
+pub(super) fn build_record(size: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut record = Vec::with_capacity(HEADER_BYTES + size);
     // The checksum later overwrites all but the first byte of the header.
     record.resize(HEADER_BYTES, FORMAT);

@@ -7,10 +7,10 @@ use crate::error::StorageError;
 use crate::fetch::{Fetch, Pool};
 use crate::kept_slots::SlotFilters;
 use crate::maintenance::apply_clears;
-use crate::record::add_checksum;
+use crate::record::build_record;
 use crate::store::StoreSnapshot;
 use crate::tables::{BlockCursor, Table, TableFiles, TablePiece, Tables, TreeId};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -78,13 +78,12 @@ struct TableReader {
 
 impl TableReader {
     fn read_part(&mut self, part_bytes: usize) -> ReadResult {
-        let mut content = BytesMut::with_capacity(part_bytes);
-        match self.read_piece(part_bytes as u64)? {
-            Some(TablePiece::Records(records)) => records.iter().for_each(|record| put_record(&mut content, record)),
-            Some(TablePiece::Blocks(blocks)) => blocks.iter().for_each(|block| put_block(&mut content, block)),
-            None => return Ok(None),
-        }
-        Ok(Some(add_checksum(&content)))
+        let Some(piece) = self.read_piece(part_bytes as u64)? else { return Ok(None) };
+        let fill = |content: &mut Vec<u8>| match piece {
+            TablePiece::Records(records) => records.iter().for_each(|record| put_record(content, record)),
+            TablePiece::Blocks(blocks) => blocks.iter().for_each(|block| put_block(content, block)),
+        };
+        Ok(Some(build_record(part_bytes, fill)))
     }
 
     fn read_piece(&mut self, limit_bytes: u64) -> Result<Option<TablePiece>, StorageError> {

@@ -11,7 +11,7 @@
 use crate::keys::{GENERATION_END, STATE_PREFIX, StateKind, state_key};
 use crate::reader::Record;
 use crate::tables::{ReceivedBlock, TreeId};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use fulcrum_types::codec::{self, Malformed};
 
 /// The content of the parts before and after the tables of a large snapshot.
@@ -49,7 +49,7 @@ fn take_key(rest: &mut Bytes, kind: u8, state: TreeId) -> Result<Bytes, Malforme
     if u16::try_from(key.len()).is_ok() { Ok(key) } else { Err(Malformed::Invalid) }
 }
 
-pub(super) fn put_record(content: &mut BytesMut, record: &Record) {
+pub(super) fn put_record(content: &mut impl BufMut, record: &Record) {
     if record.value.is_none() {
         content.put_u8(TOMBSTONE);
     }
@@ -60,7 +60,7 @@ pub(super) fn put_record(content: &mut BytesMut, record: &Record) {
     }
 }
 
-pub(super) fn put_block(content: &mut BytesMut, stored: &[u8]) {
+pub(super) fn put_block(content: &mut impl BufMut, stored: &[u8]) {
     content.put_u8(BLOCK);
     codec::put_bytes(content, stored);
 }

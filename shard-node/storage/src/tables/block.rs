@@ -114,17 +114,18 @@ pub(super) struct Block {
 
 impl Block {
     /// Decodes a block as it is stored. Returns `None` if it is malformed. The other methods rely on these checks.
-    pub(super) fn decode(mut stored: Vec<u8>) -> Option<Self> {
-        let bytes = match stored.pop()? {
-            PLAIN => stored,
-            LZ4 => decompress(&stored)?,
+    pub(super) fn decode(stored: impl Into<Bytes>) -> Option<Self> {
+        let stored = stored.into();
+        let bytes = match stored.split_last()? {
+            (&PLAIN, content) => stored.slice_ref(content),
+            (&LZ4, content) => decompress(content)?.into(),
             _ => return None,
         };
 
         // The block ends with the offsets of its records and their number.
         let count = u32::from_le_bytes(*bytes.last_chunk()?) as usize;
         let offsets = bytes.len().checked_sub(OFFSET_BYTES * (count + 1))?;
-        let block = Self { bytes: bytes.into(), offsets };
+        let block = Self { bytes, offsets };
         let is_valid = count > 0 && (0..count).all(|position| block.is_whole(position));
         is_valid.then_some(block)
     }

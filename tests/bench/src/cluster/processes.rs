@@ -203,3 +203,11 @@ async fn connect_to_complete_cluster(config: &Config, count: usize) -> Result<Cl
     ensure!(ready == count, "{ready} of {count} shard-nodes are ready");
     Ok(client)
 }
+
+/// Fails while a node has its lease. Until then, that node refuses to start with an empty disk.
+pub(super) async fn check_lease_ended(client: &Client, node: Member) -> Result<()> {
+    let nodes = client.admin().status(None).await?.nodes;
+    let has_lease = nodes.iter().any(|other| Member::Node(other.id) == node && other.leased());
+    ensure!(!has_lease, "the node still has its lease");
+    Ok(())
+}

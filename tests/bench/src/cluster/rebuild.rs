@@ -2,7 +2,7 @@
 //!
 //! The cost of the rebuild is that of all three nodes. The scenario needs Linux, and TMPDIR on a disk.
 
-use super::processes::Processes;
+use super::processes::{Processes, check_lease_ended};
 use super::records::REPLICAS;
 use super::sandbox::until_ready;
 use super::{ClusterOptions, with_processes};
@@ -43,7 +43,7 @@ pub(crate) fn run(plan: Plan, cluster: &ClusterOptions) -> Result<Vec<Row>> {
         let data = processes.cluster.config(NODE).data.clone();
         processes.cluster.kill(NODE);
         fs::remove_dir_all(&data)?;
-        until_ready("the end of the lease", async || check_lease_ended(processes.client()).await).await?;
+        until_ready("the end of the lease", async || check_lease_ended(processes.client(), NODE).await).await?;
         processes.restart(NODE)?;
         let cost = processes.cost_of(until_complete(processes.client(), plan.keys)).await?;
         let written = cost.written_bytes + written_until_quiet(processes).await?;
@@ -77,13 +77,6 @@ async fn written_until_quiet(processes: &Processes) -> Result<f64> {
         }
         ensure!(Instant::now() < until, "the nodes still write after {TIME_LIMIT:?}");
     }
-}
-
-/// A node with an empty disk refuses to start while its old lease lasts.
-async fn check_lease_ended(client: &Client) -> Result<()> {
-    let nodes = client.admin().status(None).await?.nodes;
-    ensure!(!nodes.iter().any(|node| Member::Node(node.id) == NODE && node.leased()), "the node still has its lease");
-    Ok(())
 }
 
 /// Waits until all replicas are in sync, and have all keys.

@@ -77,7 +77,7 @@ pub(crate) struct ReceivedBlock {
 impl ReceivedBlock {
     /// Returns `None` if the block is malformed.
     pub(crate) fn check(stored: Bytes, state: TreeId) -> Option<Self> {
-        let block = Block::decode(stored.to_vec())?;
+        let block = Block::decode(stored.clone())?;
         let keys = || (0..block.len()).map(|position| block.key(position));
         let is_valid_key = |key: &[u8]| {
             let has_kind = key.first().copied().and_then(StateKind::from_tag).is_some();

@@ -2,7 +2,7 @@
 
 use crate::cluster::ClusterOptions;
 use crate::cluster::credentials::Credentials;
-use crate::cluster::processes::Processes;
+use crate::cluster::processes::{Processes, check_lease_ended};
 use crate::cluster::sandbox::{Sandbox, until_ready};
 use crate::cluster::zones::{B, RoundTrips};
 use anyhow::{Result, ensure};
@@ -75,9 +75,7 @@ impl<'a> Site<'a> {
         until_ready("the stop of a node", async || {
             ensure!(!self.is_running(node), "the process still runs");
             tokio::time::sleep(super::phases::POLL_EVERY).await;
-            let nodes = self.client.admin().status(None).await?.nodes;
-            ensure!(!nodes.iter().any(|other| other.id == node && other.leased()), "n{node} still has its lease");
-            Ok(())
+            check_lease_ended(&self.client, Member::Node(node)).await
         })
         .await
     }
