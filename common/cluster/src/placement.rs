@@ -24,6 +24,7 @@
 //!    in-sync replica is first removed from `replicas`. Its data can be deleted only after the primary has also removed
 //!    it from the in-sync set. A lost replica outside the in-sync set goes earlier if the group has two extra replicas
 //!    and needs another one. So does one of two in-sync members on a machine, if another replica is down.
+//!    In a group with two extra replicas that needs another one, draining members count towards the required number.
 //! 3. *Limit the load.* Each node receives one replica at a time. A machine sends and receives at most `rebuilds` each.
 //!    While at least half of the machines are down, no rebuild starts. Dead nodes count only if they hold replicas
 //!    and are not draining.

@@ -195,6 +195,19 @@ fn drain(create: Create) {
 }
 
 #[test]
+fn a_drain_of_all_nodes_of_a_group_ends() {
+    for create in KINDS {
+        let mut world = create(6, 0, 1, 3);
+        let old = world.cluster_state.groups[&GroupId(1)].placed.clone();
+        for node in &old {
+            world.cluster_state.nodes.get_mut(node).unwrap().draining = true;
+        }
+        world.run_for(300);
+        assert!(world.is_whole() && old.iter().all(|node| world.replicas_of(node.0) == 0), "{:?}", world.cluster_state);
+    }
+}
+
+#[test]
 fn a_cancelled_drain_moves_nothing_more() {
     let mut world = World::new(5, 0, 10, 3);
     world.cluster_state.settings.rebalance_after = std::time::Duration::ZERO;

@@ -6,7 +6,7 @@
 //!
 //! 1. **Abandoned:** a member of a leaderless group is on a lost node, which an operator is draining.
 //! 2. **Surplus:** the group has more than `wanted` replicas, and can spare one. This is how a rebuild normally ends.
-//! 3. **Blocking:** a lost or stalled learner takes up the place that a new replica needs.
+//! 3. **Blocking:** a lost or stalled learner, or a leaving member, takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
 use crate::placement::assessment::{learners, living_members};
@@ -146,7 +146,7 @@ impl Turn<'_> {
         members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
     }
 
-    /// Finds a lost or stalled replica outside the in-sync set, in a group that is too large to get a replacement.
+    /// Finds a lost or stalled learner, or else a leaving member, in a group that is too large to get a replacement.
     fn blocking_replica(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let configuration = &group.configuration;
         if configuration.replicas.len() < group.wanted + EXTRA_REPLICAS_MAX || !self.needs_replica(id, group) {
@@ -155,5 +155,22 @@ impl Turn<'_> {
         let mut replicas = configuration.replicas.iter().copied();
         replicas
             .find(|node| (self.lost.contains(node) || self.is_stalled(id, *node)) && !configuration.is_in_sync(*node))
+            .or_else(|| self.blocking_member(group))
+    }
+
+    /// Finds a leaving member without which enough live members remain, even if some of those are draining. A voter
+    /// goes earlier, when it [is replaced](Self::is_replaced).
+    fn blocking_member(&self, group: &GroupEntry) -> Option<NodeId> {
+        let configuration = &group.configuration;
+        if group.is_voting() || !self.irreplaceable_dead_members(group).is_empty() {
+            return None;
+        }
+
+        let may_go = |node: &NodeId| {
+            let others: Vec<NodeId> = living_members(self.cluster_state, group).filter(|other| other != node).collect();
+            let is_backup = configuration.is_in_sync(*node) && configuration.primary != Some(*node);
+            is_backup && self.leaving.contains(node) && self.are_enough(group, &others, *node)
+        };
+        configuration.replicas.iter().copied().filter(may_go).min_by_key(|node| self.cluster_state.is_alive(*node))
     }
 }
