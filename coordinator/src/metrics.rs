@@ -15,7 +15,6 @@ fulcrum_server::declare_metrics! {
         transactions_total: IntCounterVec[outcome] =
             "Completed commit requests, by outcome: committed, aborted, unknown, refused or cancelled.",
         aborts_total: IntCounterVec[cause] = "Aborted transactions, by cause.",
-        transaction_seconds: HistogramVec[outcome] = "Time from the commit request to its response.",
         phase_seconds: HistogramVec[phase] =
             "Duration of each phase of a transaction: prepare, decide, resolve or validate.",
         commit_rounds: Histogram(ROUND_BUCKETS) =
@@ -26,7 +25,6 @@ fulcrum_server::declare_metrics! {
             "Transactions that the coordinator abandoned because a group did not respond. The participants resolve \
              them.",
         open_transactions: IntGaugeVec[stage] = "Transactions in flight at this coordinator, by stage.",
-        reads_in_flight: IntGauge = "Reads, validations and outcome lookups in flight at this coordinator.",
         calls_in_flight: IntGauge = "Calls in flight to shard groups.",
         undecided_oldest_seconds: Gauge = "Age of the oldest undecided transaction at this coordinator.",
     }
@@ -39,10 +37,8 @@ impl Metrics {
             Observation::Passed { phase, took } => {
                 self.phase_seconds.with_label_values(&[phase.name()]).observe(took.as_secs_f64());
             }
-            Observation::Ended { how, participants, rounds, took, .. } => {
-                let outcome = outcome_label(how);
-                self.transactions_total.with_label_values(&[outcome]).inc();
-                self.transaction_seconds.with_label_values(&[outcome]).observe(took.as_secs_f64());
+            Observation::Ended { how, participants, rounds, .. } => {
+                self.transactions_total.with_label_values(&[outcome_label(how)]).inc();
                 self.transaction_groups.observe(*participants as f64);
                 match how {
                     Ending::Committed => self.commit_rounds.observe(f64::from(*rounds)),
@@ -62,7 +58,6 @@ impl Metrics {
         {
             self.open_transactions.with_label_values(&[stage]).set(gauge(count));
         }
-        self.reads_in_flight.set(gauge(status.reading));
         self.calls_in_flight.set(gauge(calls));
         self.undecided_oldest_seconds.set(status.oldest_undecided.as_secs_f64());
     }

@@ -26,7 +26,6 @@ fulcrum_server::declare_metrics! {
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
             "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
-        pub(crate) watched_groups: IntGauge = "Number of groups being watched, summed over all open watches.",
         pub(crate) lock_waiters: IntGauge = "Clients that wait for a lock.",
         pub(crate) lock_turns_total: IntCounter = "Wake-ups of clients whose lock was free. Each causes one put.",
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",

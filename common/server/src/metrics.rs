@@ -21,9 +21,19 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Histogram buckets for latencies, in seconds: from 50 microseconds to 10 seconds.
+///
+/// Each bound is at most 28 % above the previous one. The middle of a bucket is therefore within 14 % of its values.
+#[rustfmt::skip]
 pub const LATENCY_BUCKETS: &[f64] = &[
-    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+    5e-5, 6.4e-5, 8e-5,
+    1e-4, 1.25e-4, 1.6e-4, 2e-4, 2.5e-4, 3.2e-4, 4e-4, 5e-4, 6.4e-4, 8e-4,
+    1e-3, 1.25e-3, 1.6e-3, 2e-3, 2.5e-3, 3.2e-3, 4e-3, 5e-3, 6.4e-3, 8e-3,
+    1e-2, 1.25e-2, 1.6e-2, 2e-2, 2.5e-2, 3.2e-2, 4e-2, 5e-2, 6.4e-2, 8e-2,
+    1e-1, 1.25e-1, 1.6e-1, 2e-1, 2.5e-1, 3.2e-1, 4e-1, 5e-1, 6.4e-1, 8e-1,
+    1.0, 1.25, 1.6, 2.0, 2.5, 3.2, 4.0, 5.0, 6.4, 8.0, 10.0,
 ];
+/// Histogram buckets for the staleness bounds of reads, in seconds.
+pub const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
 /// The label values of a metric without labels.
 pub const NO_LABELS: &[&str] = &[];
@@ -33,7 +43,7 @@ const KEYSPACE: &str = "keyspace";
 /// Value of the label `keyspace` for a keyspace that is not in the cluster map.
 pub const UNKNOWN_KEYSPACE: &str = "unknown";
 /// Allowed name suffixes of histograms: base units, or counts of items.
-const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_events", "_operations", "_rounds", "_groups"];
+const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_operations", "_rounds", "_groups"];
 
 /// Declares a struct of metrics, with a function `new` that registers them.
 ///

@@ -100,9 +100,7 @@ impl EventLoop {
 
     /// Runs one iteration. Returns why the loop must end, if it must.
     fn iterate(&mut self, inbox_batch: &mut InboxBatch) -> Option<LoopExit> {
-        self.metrics.event_loop_iterations_total.inc();
         self.effects.traces().iteration_begins();
-        self.metrics.event_loop_events.observe(inbox_batch.len() as f64);
         let mut now = self.clock.now();
         let mut exit = None;
 

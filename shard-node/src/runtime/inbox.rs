@@ -106,13 +106,6 @@ pub(crate) struct InboxBatch {
     has_more: bool,
 }
 
-impl InboxBatch {
-    /// Number of waiting events, without the tick.
-    pub(crate) fn len(&self) -> usize {
-        self.notices.len() + self.peers.len() + self.requests.len() + self.cancelled.len()
-    }
-}
-
 /// Counts of the requests rejected and the messages dropped because a queue was full, since the node started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ShedCounts {
@@ -400,7 +393,7 @@ mod tests {
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
         let mut batch = InboxBatch::default();
         inbox.take(&mut batch, || Mono(0)).await;
-        assert_eq!(batch.len(), 3);
+        assert_eq!(batch.requests.len(), 3);
         // The limit is 4 outstanding requests and 3 are outstanding, so the inbox accepts one more and rejects the
         // next.
         assert!(submit(&inbox).is_ok());

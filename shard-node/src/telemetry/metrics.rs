@@ -14,7 +14,7 @@ pub(crate) use requests::{RequestLabels, RequestMetrics};
 
 use crate::telemetry::failover_history::is_failover;
 use fulcrum_node::event::{FailoverPhases, Observation};
-use fulcrum_server::metrics::Metrics;
+use fulcrum_server::metrics::{Metrics, STALENESS_BUCKETS};
 use fulcrum_types::Role;
 use leaderless::LeaderlessMetrics;
 use prometheus::IntCounterVec;
@@ -30,7 +30,7 @@ fulcrum_server::declare_metrics! {
     pub(crate) struct NodeMetrics("fulcrum_shard_node_") {
         pub(crate) request_seconds: HistogramVec[keyspace, mode, level, operation] =
             "Time from arrival to response, including errors. Gets that a router coalesced count as one request.",
-        pub(crate) served_staleness_seconds: HistogramVec[keyspace, level] =
+        pub(crate) served_staleness_seconds: HistogramVec[keyspace, level](STALENESS_BUCKETS) =
             "Staleness bound of reads, as proved by their receipts.",
         pub(crate) errors_total: IntCounterVec[keyspace, cause] = "Requests that failed, by error code.",
 
@@ -42,12 +42,8 @@ fulcrum_server::declare_metrics! {
         failover_phase_seconds: HistogramVec[keyspace, phase](PHASE_BUCKETS) =
             "Duration of the phases of failovers to this node: detect, fence, catch_up, first_acknowledgement.",
         evictions_total: IntCounterVec[keyspace] = "Replicas removed from the in-sync sets of groups led by this node.",
-        admissions_total: IntCounterVec[keyspace] = "Replicas added to the in-sync sets of groups led by this node.",
-        loss_certificates_total: IntCounterVec[keyspace] = "Loss certificates created by this node.",
         diverged_entries_total: IntCounterVec[keyspace] =
             "Log entries on this node that diverged from the history that survived a failover.",
-        snapshots_total: IntCounterVec[keyspace, direction] =
-            "Replica snapshots that this node started to send (sent) or finished installing (installed).",
         rebuilds_total: IntCounterVec[keyspace] =
             "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
         applied_entries_total: IntCounterVec[keyspace] = "Log entries applied.",
@@ -77,8 +73,6 @@ fulcrum_server::declare_metrics! {
         locked_keys: IntGaugeVec[keyspace] = "Locked keys in groups led by this node.",
         lock_waiters: IntGaugeVec[keyspace] = "Requests that wait for locks in groups led by this node.",
 
-        pub(crate) event_loop_iterations_total: IntCounter = "Iterations of the event loop.",
-        pub(crate) event_loop_events: Histogram(COUNT_BUCKETS) = "Events handled in one iteration of the event loop.",
         pub(crate) storage_write_seconds: Histogram = "Time to write a batch to the operating system, without fsync.",
         pub(crate) fsync_seconds: Histogram = "Duration of an fsync of the journal.",
         pub(crate) fsync_operations: Histogram(COUNT_BUCKETS) = "Writes accepted between two fsyncs.",
@@ -125,7 +119,6 @@ fulcrum_server::declare_metrics! {
         damaged_replicas: IntGauge = "Replicas with a table that parity cannot restore. They wait for an intact copy.",
         damaged_files_kept: IntGauge = "1 while the node keeps the files of a damaged journal or manifest, because a group may need them.",
         damaged_files_total: IntCounter = "Files in which a start, a read or the scrub has found damage.",
-        scrubbed_bytes_total: IntCounter = "Bytes of table files that the scrub has checked.",
         blocking_reads_total: IntCounter = "Blocks for which the event loop has waited, because they were not in memory.",
         storage_cache_hits_total: IntCounter = "Blocks that the event loop has found in the block cache.",
         storage_cache_misses_total: IntCounter = "Blocks that the event loop has not found in the block cache.",
@@ -137,7 +130,6 @@ fulcrum_server::declare_metrics! {
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
 
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
-        watch_steps_waiting: IntGauge = "Polls of watches that wait for a change.",
         backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
         pub(crate) info: IntGaugeVec[shard_node] = "Always 1. Dashboards take the name of the node from its label.",
         map_version: IntGauge = "Version of the cluster map that this node uses.",
@@ -185,13 +177,7 @@ impl NodeMetrics {
 
             // Replication.
             Observation::Evicted { .. } => count(&self.evictions_total, 1),
-            Observation::Admitted { .. } => count(&self.admissions_total, 1),
-            Observation::CertificateOpened { .. } => count(&self.loss_certificates_total, 1),
             Observation::DivergenceRecorded { entries, .. } => count(&self.diverged_entries_total, *entries),
-            Observation::SnapshotStarted { .. } => self.snapshots_total.with_label_values(&[keyspace, "sent"]).inc(),
-            Observation::SnapshotInstalled { .. } => {
-                self.snapshots_total.with_label_values(&[keyspace, "installed"]).inc()
-            }
             Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds_total, 1),
             Observation::Applied { entries, .. } => count(&self.applied_entries_total, *entries),
 
@@ -237,7 +223,11 @@ impl NodeMetrics {
             Observation::SiblingsRead { .. } => self.leaderless.observe(keyspace, observation),
 
             // These are only logged.
-            Observation::SnapshotEnded { .. }
+            Observation::Admitted { .. }
+            | Observation::CertificateOpened { .. }
+            | Observation::SnapshotStarted { .. }
+            | Observation::SnapshotEnded { .. }
+            | Observation::SnapshotInstalled { .. }
             | Observation::SnapshotLacksSpace { .. }
             | Observation::Damaged { .. }
             | Observation::NewData { .. }

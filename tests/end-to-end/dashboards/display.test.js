@@ -68,7 +68,7 @@ test("a stat panel is green only for good values", async () => {
     ["Within the latency goal", 0.98, "98.000% (orange)"],
     ["Longest pause", 0.02, "20 ms (green)"],
     ["Longest pause", 6, "6 s (red)"],
-    ["Lowered reads", 0.00001, "0.001% (orange)"],
+    ["Reads lowered by lag or silence", 0.00001, "0.001% (orange)"],
     ["Processes up", 100, "100"],
     ["Processes down", 1, "1 (red)"],
     ["Groups", 100, "100"],
@@ -92,6 +92,7 @@ test("the table is green only for good values", async () => {
     ["p99", 0.002, "2 ms"],
     ["longest pause", 2, "2 s (orange)"],
     ["staleness p99", 10, "no bound (orange)"],
+    ["lowered reads", 1, "100.000%"],
     ["lost writes", 5, "5 (red)"],
     ["lost writes", -1, "unknown (orange)"],
   ]) {
@@ -113,10 +114,19 @@ test("the table shows the trade-off of each mode and level, including transactio
 
   assert.equal(byName["sync linearizable"]["staleness p99"], "0 s");
   assert.match(byName["sync bounded"]["staleness p99"], /^[\d.]+ [mµ]?s$/);
-  assert.equal(byName["sync linearizable"]["lowered reads"], "0.000% (green)");
-  assert.match(byName["async linearizable"]["lowered reads"], /orange/);
+  assert.equal(byName["sync linearizable"]["lowered reads"], "0.000%");
+  assert.match(byName["async linearizable"]["lowered reads"], /^[1-9][\d.]+%$/);
   assert.equal(byName["sync write"]["staleness p99"], "–");
   assert.equal(byName["sync write"]["lost writes"], "0 (green)");
+});
+
+test("reads that are lowered by distance cause no warning", async () => {
+  const panel = titled("Reads lowered by lag or silence");
+  assert.match(await stat(panel, recording), /orange/);
+
+  // The recording has no far client. Its lowered reads all have the reason lag, which stands in for distance here.
+  const targets = panel.targets.map((target) => ({ ...target, expr: target.expr.replace('"distance"', '"lag"') }));
+  assert.equal(await stat({ ...panel, targets }, recording), "0.000% (green)");
 });
 
 test("the first screen shows the lost writes and failed requests that the router counted", async () => {

@@ -9,8 +9,10 @@ use crate::workspace::root;
 const FOLDER: &str = "deploy/helm/fulcrum/dashboards";
 /// The value of a variable that selects all series, including those that lack its label.
 const ALL: &str = ".*";
+const RULES: &str = "deploy/prometheus/rules";
 const RECORDING: &str = "deploy/prometheus/rules/recording.yml";
 const ALERTS: &str = "deploy/prometheus/rules/alerts.yml";
+const GUIDES: &str = "docs/guides";
 const RUNBOOKS: &str = "docs/runbooks";
 /// Lists every metric that a service registers. A test keeps it current.
 const REFERENCE: &str = "docs/reference/metrics.md";
@@ -34,12 +36,43 @@ fn metrics(text: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("fulcrum_") || word.contains(":fulcrum_")).collect()
 }
 
+/// Removes the suffix that a series of a histogram adds to the name of its metric.
+fn base_name(series: &str) -> &str {
+    ["_bucket", "_sum", "_count"].iter().find_map(|end| series.strip_suffix(end)).unwrap_or(series)
+}
+
 fn exists(metric: &str, registered: &BTreeSet<&str>, rules: &str) -> bool {
-    let of_histogram = ["_bucket", "_sum", "_count"];
-    let base = of_histogram.iter().find_map(|end| metric.strip_suffix(end));
-    rules.contains(&format!("record: {metric}\n"))
-        || registered.contains(metric)
-        || base.is_some_and(|base| registered.contains(base))
+    rules.contains(&format!("record: {metric}\n")) || registered.contains(base_name(metric))
+}
+
+/// Returns the Rust tests of the workspace: whole files, and the modules `tests` of other files.
+fn rust_tests() -> String {
+    let mut tests = String::new();
+    for path in crate::tidy::listed(root()).unwrap() {
+        // Git still lists a deleted file until the deletion is staged.
+        if !path.ends_with(".rs") || !root().join(&path).exists() {
+            continue;
+        }
+        let text = read(&path);
+        let is_test_file = path.split(['/', '.']).any(|part| part == "tests");
+        let start = if is_test_file { 0 } else { text.find("\nmod tests {").unwrap_or(text.len()) };
+        tests += &text[start..];
+    }
+    // An escaped line break would otherwise become part of the next name.
+    tests.replace("\\n", " ")
+}
+
+#[test]
+fn every_metric_occurs_in_a_dashboard_rule_guide_or_test() {
+    let paths =
+        [FOLDER, RULES, RUNBOOKS, GUIDES].into_iter().flat_map(files).filter(|path| root().join(path).is_file());
+    let text: String = paths.map(|path| read(&path)).chain([rust_tests()]).collect();
+    let used: BTreeSet<&str> = metrics(&text).into_iter().map(base_name).collect();
+
+    let reference = read(REFERENCE);
+    let registered = metrics(reference.split_once("-->").unwrap().1);
+    let unused: Vec<_> = registered.difference(&used).collect();
+    assert!(unused.is_empty(), "show these metrics to operators, or delete them: {unused:#?}");
 }
 
 #[test]

@@ -2,9 +2,9 @@
 //!
 //! A stand-alone coordinator exports these metrics under the same names as a router, so that one query covers both.
 
-use super::Metrics;
 use super::outcomes::{Cause, FAILED_OUTCOMES, cause, outcome};
 use super::pauses::LongestPause;
+use super::{Metrics, STALENESS_BUCKETS};
 use foldhash::fast::RandomState;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_types::{GroupId, KeyspaceId, RequestError};
@@ -18,7 +18,6 @@ use strum::VariantNames;
 /// The default of the setting `latency_goal`.
 pub const DEFAULT_LATENCY_GOAL: Duration = Duration::from_millis(100);
 
-const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 /// The gauge of the longest pause covers one to two such periods, so a scrape at this interval sees every pause.
 const PAUSE_PERIOD: Duration = Duration::from_secs(30);
 

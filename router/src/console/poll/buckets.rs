@@ -65,6 +65,8 @@ impl Buckets {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_server::metrics;
+    use prometheus::core::Metric;
 
     fn buckets([first, second, all]: [u64; 3]) -> Buckets {
         Buckets(vec![(0.001, first), (0.005, second), (f64::INFINITY, all)])
@@ -77,6 +79,38 @@ mod tests {
         assert_eq!(buckets([1, 1, 100]).quantile_ms(0.99), Some(5.0));
         assert_eq!(buckets([0, 0, 0]).quantile_ms(0.5), None);
         assert_eq!(Buckets::default().quantile_ms(0.5), None);
+    }
+
+    /// Asserts that a histogram of latencies estimates a quantile of the ascending `times_ms` within 15 %.
+    fn assert_estimates(quantile: f64, times_ms: &[f64]) {
+        let histogram = prometheus::Histogram::with_opts(metrics::options("latency_seconds", "Latency.")).unwrap();
+        times_ms.iter().for_each(|ms| histogram.observe(ms / 1e3));
+
+        let estimate = Buckets::of(histogram.metric().get_histogram()).quantile_ms(quantile).unwrap();
+        let exact = times_ms[(quantile * times_ms.len() as f64) as usize];
+        assert!((estimate / exact - 1.0).abs() <= 0.15, "quantile {quantile} is {exact} ms, but shows as {estimate}");
+    }
+
+    /// Times above 50 µs and below `end_ms`, in steps of 1 %.
+    fn times_below(end_ms: f64) -> impl Iterator<Item = f64> {
+        (1..).map(|step| 0.05 * 1.01_f64.powi(step)).take_while(move |ms| *ms < end_ms)
+    }
+
+    #[test]
+    fn the_median_of_equal_latencies_is_within_15_percent() {
+        times_below(10_000.0).for_each(|ms| assert_estimates(0.5, &[ms]));
+    }
+
+    #[test]
+    fn quantiles_of_latencies_with_a_tail_are_within_15_percent() {
+        for fastest_ms in times_below(4_000.0) {
+            // An exponentially distributed wait adds a quarter on average.
+            let time_ms = |rank| fastest_ms * (1.0 - (1.0 - f64::from(rank) / 400.0).ln() / 4.0);
+            let times_ms: Vec<_> = (0..400).map(time_ms).collect();
+            for quantile in [0.5, 0.95, 0.99] {
+                assert_estimates(quantile, &times_ms);
+            }
+        }
     }
 
     #[test]

@@ -174,12 +174,11 @@ impl WatchTask {
         }
     }
 
-    /// Replaces this watch's share of the router's watched groups, in the counter and in its metric.
+    /// Replaces this watch's share of the router's watched groups.
     fn set_counted_groups(&mut self, groups: usize) {
         let change = groups as i64 - self.counted_groups as i64;
         self.counted_groups = groups;
         self.watch.service.watches.watched_groups.add(change);
-        self.watch.service.dispatch.metrics.watched_groups.add(change);
     }
 
     /// Whether idle groups may become active. If the pool of watches is full, the watch finishes its steps first.

@@ -21,8 +21,6 @@ fulcrum_server::declare_metrics! {
         leaderless_ready: IntGaugeVec[keyspace, group] =
             "1 while the leaderless replica on this node counts for quorums, 0 while it takes over the data.",
         keys_with_siblings: IntGaugeVec[keyspace, group] = "Keys with more than one value, per replica on this node.",
-        dot_index_entries: IntGaugeVec[keyspace, group] =
-            "Writes that stay in the dot index until all replicas have them, per replica on this node.",
         repair_backlog: IntGaugeVec[keyspace, peer] =
             "Writes that this node has and the peer is not known to have: the sum over the keyspace's groups.",
         garbage_collection_blocked_seconds: GaugeVec[keyspace, peer] =
@@ -62,7 +60,6 @@ impl LeaderlessMetrics {
             &self.leaderless_accepts_writes,
             &self.leaderless_needs_forced_start,
             &self.keys_with_siblings,
-            &self.dot_index_entries,
             &self.repair_backlog,
         ];
         for series in gauges {
@@ -78,7 +75,6 @@ impl LeaderlessMetrics {
             set(&self.leaderless_accepts_writes, u64::from(status.accepts_writes));
             set(&self.leaderless_needs_forced_start, u64::from(status.needs_forced_start));
             set(&self.keys_with_siblings, status.totals.keys_with_siblings);
-            set(&self.dot_index_entries, status.indexed);
 
             // The groups of a keyspace share the series of a peer.
             for peer in &status.peers {

@@ -157,7 +157,6 @@ impl NodeMetrics {
     /// Updates the gauges of the node itself.
     pub(crate) fn refresh_node(&self, disk_healthy: bool, has_set_aside_files: bool, status: &NodeStatus) {
         self.quiescent_replicas.set(gauge(status.quiescent));
-        self.watch_steps_waiting.set(gauge(status.watching));
         self.backup_snapshots.set(gauge(status.pinned));
         self.disk_healthy.set(i64::from(disk_healthy));
         self.disk_full.set(i64::from(status.is_disk_full));
@@ -167,7 +166,6 @@ impl NodeMetrics {
         // The storage engine keeps running totals. The counters catch up with them.
         for (counter, total) in [
             (&self.damaged_files_total, status.storage.damaged_files),
-            (&self.scrubbed_bytes_total, status.storage.scrubbed_bytes),
             (&self.blocking_reads_total, status.storage.blocking_reads),
             (&self.storage_cache_hits_total, status.storage.cache_hits),
             (&self.storage_cache_misses_total, status.storage.cache_misses),
