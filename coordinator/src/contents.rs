@@ -10,9 +10,9 @@ use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
-    Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead, TransactionValues,
-    Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, LogPosition, NamedKey,
+    Observations, Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, SessionToken, Slot,
+    TransactionRead, TransactionValues, Version,
 };
 use std::collections::BTreeMap;
 
@@ -34,6 +34,11 @@ pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Sl
     validate_key(&key.what)?;
     let slot = keyspace.slot_of(&key.what);
     Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
+}
+
+/// Returns the position that the history of a participant must contain for a session.
+pub(crate) fn session_position(map: &ClusterMap, session: &SessionToken, at: Participant) -> Option<LogPosition> {
+    map.keyspace(at.keyspace)?.scaling.session_position(at.group, &session.groups)
 }
 
 /// Finds the group of a range read, and builds the request to it.
@@ -82,7 +87,7 @@ pub(crate) fn split_read(
     let mut part_indexes: BTreeMap<Participant, usize> = BTreeMap::new();
     let mut part_of = |parts: &mut Vec<PlannedRead>, participant: Participant| {
         *part_indexes.entry(participant).or_insert_with(|| {
-            let seen = read.session.groups.get(&participant.group).copied();
+            let seen = session_position(map, &read.session, participant);
             parts.push(PlannedRead { participant, seen, keys: Vec::new(), ranges: Vec::new() });
             parts.len() - 1
         })

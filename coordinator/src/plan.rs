@@ -4,6 +4,7 @@
 //! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
 //! must therefore compute the same hash, whichever groups own the keys.
 
+use crate::contents::session_position;
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
@@ -52,7 +53,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
     // The parts are sorted by group, so that every coordinator sends the same list of participants.
     let parts = builder.parts.into_iter().map(|(participant, part)| PlannedPart {
         participant,
-        seen: request.session.groups.get(&participant.group).copied(),
+        seen: session_position(map, &request.session, participant),
         part,
         is_limited: false,
     });

@@ -4,7 +4,7 @@
 
 use fulcrum_cluster::ring::{ring_position, split_slots};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError, SlotTable};
-use fulcrum_types::{GroupId, SLOTS, Slot};
+use fulcrum_types::{Epoch, GroupId, SLOTS, Slot};
 use serde::Serialize;
 
 /// Number of example keys.
@@ -74,7 +74,7 @@ fn split_largest_group(map: &mut ClusterMap, keyspace: &Keyspace) {
     if let Some((&parent, owned)) = keyspace.slots.sets().iter().max_by_key(|(_, slots)| slots.len())
         && let Some(child) = map.plan_split(parent, split_slots(owned))
     {
-        map.decide_split(parent, child);
+        map.decide_split(parent, child, Epoch(2));
     }
 }
 

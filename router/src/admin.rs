@@ -1,7 +1,7 @@
 //! The API for operators. [`methods`] receives each gRPC call, checks the caller's rights and writes the audit log.
 //!
 //! - Keyspaces: [`alters`] and [`drops`] continue their changes.
-//! - Nodes and groups: [`cluster_status`], [`placement`] and [`primary_change`].
+//! - Nodes and groups: [`cluster_status`], [`placement`], [`primary_change`] and [`spares`].
 //! - Lost writes: [`loss_reports`] asks the nodes, [`certificates`] combines their reports, and [`losses`] keeps them.
 //! - Access: [`tokens`] manages tokens, and [`visible`] hides what a caller may not see.
 //! - [`backup`] is a gRPC service of its own.
@@ -20,6 +20,7 @@ mod certificates;
 mod loss_reports;
 mod methods;
 mod primary_change;
+mod spares;
 mod tokens;
 mod visible;
 

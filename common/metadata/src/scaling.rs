@@ -80,7 +80,7 @@ impl ClusterStore {
             let mut has_aborted = false;
             for SplitEnd { parent, child, configuration } in ends {
                 match configuration {
-                    Some(first) if map.decide_split(*parent, *child) => {
+                    Some(first) if map.decide_split(*parent, *child, first.epoch) => {
                         ops.push(self.put_configuration(*child, first)?)
                     }
                     Some(_) => {}

@@ -44,7 +44,7 @@ pub enum StalenessBasis {
     /// `paxos`, a majority confirmed it.
     ConfirmingRound,
     /// The primary, while holding a valid lease, sent a heartbeat that echoed an earlier clock reading of this replica.
-    /// The staleness bound counts from that reading.
+    /// The staleness bound counts from that reading. A primary without a lease counts from the end of its last one.
     HeartbeatAck,
     /// In `leaderless`: so many replicas answered the read that at least one of them has each acknowledged write.
     Quorum,

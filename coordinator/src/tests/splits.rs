@@ -2,6 +2,7 @@
 
 use super::*;
 use fulcrum_server::routing::has_moved;
+use fulcrum_types::Epoch;
 
 /// Fake groups that serve only their keys in `newest`. The first call installs that map at the coordinator.
 struct SplitGroups {
@@ -87,7 +88,7 @@ fn split(mut map: ClusterMap, key: &str, others: usize) -> ClusterMap {
     let parent = orders.group_of(key.as_bytes());
     let slots = orders.slots.set_of(parent).iter().take(others).chain([orders.slot_of(key.as_bytes())]);
     let child = map.plan_split(parent, slots.collect()).unwrap();
-    assert!(map.decide_split(parent, child));
+    assert!(map.decide_split(parent, child, Epoch(2)));
     map
 }
 

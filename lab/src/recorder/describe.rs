@@ -90,6 +90,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         // Replication of the log, and heartbeats.
         Body::Append { entries, .. } if entries.is_empty() => heartbeat(),
         Body::Append { previous, entries, .. } => log_entries(Kind::Append, previous.epoch, entries),
+        Body::Commit { through } => Content { text: format!("commit {through}"), ..heartbeat() },
         Body::Fetched { previous, entries, .. } => {
             Content { traffic: Traffic::Foreground, ..log_entries(Kind::Fetched, previous.epoch, entries) }
         }

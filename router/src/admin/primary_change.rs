@@ -88,6 +88,13 @@ impl AdminService {
         let group = GroupId(request.group);
         let node = NodeId(request.node);
         let view = self.dispatch.table.view();
+        if view.map.groups().get(&group).is_some_and(|placed| !placed.replicas.contains(&node)) {
+            self.place_spare(&view, group, node).await?;
+            return Err(invalid(format!(
+                "{group} was not started yet, but the spare on {node} is now one of its replicas; repeat the command \
+                 in 5 s"
+            )));
+        }
         if view.map.is_leaderless(group) {
             self.start_leaderless(&view, group, node, until - REPLY_MARGIN).await?;
             return Ok(Response::new(v1::ForceStartResponse::default()));
@@ -169,7 +176,7 @@ impl AdminService {
     /// Returns the nodes of the group's dead replicas, in sync or not. A replica counts as dead if its node has no node
     /// lease and does not answer a status request. A missing node lease alone is not enough, because a `raft` or
     /// `paxos` primary can serve without one.
-    async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
+    pub(super) async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
         let configuration = self.store.configuration(group).await.map_err(store_error)?;
         let live = self.store.live_nodes().await.map_err(store_error)?;
         let configuration = configuration.unwrap_or_default();

@@ -46,7 +46,7 @@ async fn run_parts(
     keyspace: &Keyspace,
     keys: &[Bytes],
     trace: Option<TraceContext>,
-    create_request: impl Fn(GroupId, &[usize]) -> RoutedRequest,
+    create_request: impl Fn(&Keyspace, GroupId, &[usize]) -> RoutedRequest,
     mut on_result: impl FnMut(Vec<usize>, Result<Answered, RequestError>),
 ) {
     let send = |request: RoutedRequest, positions: Vec<usize>| async move {
@@ -58,7 +58,7 @@ async fn run_parts(
     let all_positions: Vec<usize> = (0..keys.len()).collect();
     let mut in_flight = FuturesUnordered::new();
     for (group, positions) in by_group(keyspace, keys, &all_positions) {
-        in_flight.push(send(create_request(group, &positions), positions));
+        in_flight.push(send(create_request(keyspace, group, &positions), positions));
     }
 
     while let Some((Part { group, positions }, PartResult { result, in_doubt })) = in_flight.next().await {
@@ -70,8 +70,8 @@ async fn run_parts(
         // Split the part by the newest map. `WrongGroup` would tell the client that nothing was applied, so a part that
         // may have been applied (`in_doubt`) is resent even if this map shows no child.
         let view = dispatch.table.view();
-        let newest = view.map.keyspace(keyspace.id);
-        let owners = by_group(newest.map_or(keyspace, Arc::as_ref), keys, &positions);
+        let newest = view.map.keyspace(keyspace.id).map_or(keyspace, Arc::as_ref);
+        let owners = by_group(newest, keys, &positions);
         let has_moved = owners.keys().any(|owner| *owner != group);
         if !has_moved && !in_doubt {
             on_result(positions, Err(error));
@@ -79,7 +79,7 @@ async fn run_parts(
         }
 
         for (owner, positions) in owners {
-            let request = RoutedRequest { in_doubt, ..create_request(owner, &positions) };
+            let request = RoutedRequest { in_doubt, ..create_request(newest, owner, &positions) };
             in_flight.push(send(request, positions));
         }
     }
@@ -100,13 +100,20 @@ pub(crate) async fn get(
 
     // Each group gets one read of its keys.
     let session = consistency.session.clone().map(Arc::new);
-    let create_request = |group, positions: &[usize]| {
+    let create_request = |newest: &Keyspace, group, positions: &[usize]| {
         let keys = positions.iter().map(|position| request.keys[*position].clone());
-        let operation = consistency.request(group, Query::get(keys.collect()));
+        let operation = consistency.request(newest, group, Query::get(keys.collect()));
         RoutedRequest {
             session: session.clone(),
             fallback: consistency.fallback.clone(),
-            ..RoutedRequest::new("batch_get", consistency.kind(group), keyspace.clone(), group, operation, until)
+            ..RoutedRequest::new(
+                "batch_get",
+                consistency.kind(newest, group),
+                keyspace.clone(),
+                group,
+                operation,
+                until,
+            )
         }
     };
 
@@ -160,10 +167,10 @@ pub(crate) async fn write(
         }
     };
 
-    let create_request = |group, positions: &[usize]| {
+    let create_request = |newest: &Keyspace, group, positions: &[usize]| {
         let operation = Operation::Write(vec![WriteRequest {
             idempotency: Some(idempotency),
-            seen: session.as_ref().and_then(|token| token.groups.get(&group).copied()),
+            seen: session.as_ref().and_then(|token| newest.scaling.session_position(group, &token.groups)),
             ops: positions.iter().map(|position| ops[*position].clone()).collect(),
             quorum: request.write_quorum,
         }]);
@@ -212,7 +219,7 @@ mod tests {
         let before = Keyspace { slots: SlotTable::from_ranges(&[(0, 1024, old)]).unwrap(), ..(*keyspace).clone() };
         let keys: Vec<Bytes> = (0..40).map(|n| format!("key {n}").into()).collect();
         let sent = Mutex::new(Vec::new());
-        let create_request = |group, positions: &[usize]| {
+        let create_request = |_: &Keyspace, group, positions: &[usize]| {
             let mut sent = sent.lock().unwrap();
             let until = Instant::now() + Duration::from_secs(if sent.is_empty() { 60 } else { 0 });
             sent.push((group, positions.to_vec()));

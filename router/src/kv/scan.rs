@@ -260,8 +260,8 @@ impl Scan {
             max_bytes: read.max_bytes,
         });
 
-        let operation = self.consistency.request_of_slots(read.group, read.slots, query);
-        let kind = self.consistency.kind(read.group);
+        let operation = self.consistency.request_of_slots(&keyspace, read.group, read.slots, query);
+        let kind = self.consistency.kind(&keyspace, read.group);
         RoutedRequest {
             fallback: self.fallback(read.group, until),
             ..RoutedRequest::new("scan", kind, keyspace, read.group, operation, until)

@@ -80,6 +80,7 @@ impl NodeContext {
                 node: settings.node,
                 store,
                 transfer_bytes: settings.cache_bytes / 4,
+                commit_notices: Default::default(),
                 replicas: 0,
                 logs: LogLoad::default(),
                 out: Vec::new(),

@@ -160,9 +160,7 @@ impl KeyValueService {
             self.apply_work = 0;
             self.run_core(node, now)?;
         }
-        if self.replica.predates_group() || self.replica.machine.ownership().is_fork() {
-            self.replica.log.mark_late_fork();
-        }
+        self.detect_late_fork();
         self.apply_fetch = Some(Fetch::default());
         Ok(())
     }
@@ -221,6 +219,7 @@ impl KeyValueService {
         from: NodeId,
         mut message: Message,
     ) -> Result<(), ReplicaFault> {
+        self.check_late_fork(&message)?;
         let has_entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
         if self.replica.log.awaits_repair() && self.is_backlogged(node) {
             self.replica.log.strip_entries(&mut message);

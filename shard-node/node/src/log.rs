@@ -14,6 +14,7 @@
 //! **Entries.** An appended entry waits in memory until the core reports it as committed. The service then takes it
 //! with [`ReplicatedLog::next_committed`], and confirms it with [`ReplicatedLog::note_applied`].
 
+mod commit_notices;
 mod failover;
 mod history;
 mod io;
@@ -109,7 +110,6 @@ pub(crate) struct ReplicatedLog {
     core: Box<dyn Replica + Send>,
     store: GroupStore,
     history: History,
-    epoch_at_start: Epoch,
 
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
@@ -181,7 +181,6 @@ impl ReplicatedLog {
             last_status: CoreStatus::of(&core.status(now), start.initial_mode),
             core,
             store: storage,
-            epoch_at_start: history.epoch_of(history.last()),
             history,
             unapplied_bytes: unapplied.iter().map(Entry::size).sum(),
             unapplied,
@@ -206,17 +205,16 @@ impl ReplicatedLog {
 
     /// Notes that the applied state is that of an ancestor.
     pub(crate) fn mark_late_fork(&mut self) {
-        self.is_late_fork = self.unapplied.is_empty() && !self.was_forced();
+        self.is_late_fork = true;
     }
 
-    /// Whether this replica knows of a forced start of its group.
-    pub(crate) fn was_forced(&self) -> bool {
-        self.store.last_hard_state().is_some_and(|state| state.forced > Epoch::ZERO)
+    pub(crate) fn is_late_fork(&self) -> bool {
+        self.is_late_fork
     }
 
-    /// The epoch of the last entry that was on the disk when the log was opened.
-    pub(crate) fn epoch_at_start(&self) -> Epoch {
-        self.epoch_at_start
+    /// The epoch of the last forced start of the group, if this replica knows of one.
+    pub(crate) fn forced_epoch(&self) -> Option<Epoch> {
+        self.store.last_hard_state().map(|state| state.forced).filter(|epoch| *epoch > Epoch::ZERO)
     }
 
     /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.

@@ -10,7 +10,7 @@
 //! 2. calls [`Node::end_iteration`] with a fresh clock reading. The replicas send the responses that are ready and
 //!    propose the writes that arrived. The node then closes the storage batch. All replicas share that batch, and thus
 //!    one fsync.
-//! 3. runs the outputs in order.
+//! 3. calls [`Node::send_commit_notices`], and runs the outputs in order.
 //!
 //! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
 //! for that batch.
@@ -246,6 +246,19 @@ impl Node {
         has_work && self.fatal.is_none()
     }
 
+    /// Adds commit notices to `out`, which holds the outputs of [`Node::end_iteration`]. If some keep waiting, returns
+    /// when the loop must iterate again. Without this call, backups learn of commits only from appends and heartbeats.
+    pub fn send_commit_notices(&mut self, now: Mono, out: &mut Vec<Output>) -> Option<Mono> {
+        if self.fatal.is_some() {
+            return None;
+        }
+
+        let io = &mut self.context.io;
+        io.commit_notices.release(now, out, &mut io.out);
+        self.take_outputs(out);
+        self.context.io.commit_notices.next_due()
+    }
+
     fn take_outputs(&mut self, out: &mut Vec<Output>) {
         self.enforce_isolation();
         out.append(&mut self.context.io.out);
@@ -376,6 +389,11 @@ impl Node {
     /// Passes the result of a call to the replica that made it, unless the node made it as a probe.
     fn on_call_result(&mut self, now: Now, call: CallId, result: Result<Answered, RequestError>) {
         let Some(group) = self.context.calls.close(call) else { return };
+        // Apart from probes, only a primary makes calls.
+        if result.is_ok() {
+            self.late_forks.note_serving(group);
+        }
+
         if self.is_quorum_probe(group, call) {
             self.on_quorum_probe(now, group, &result);
         } else if self.late_forks.contains(group) && result.is_ok() {

@@ -53,6 +53,7 @@ mod quorums;
 mod read_repair;
 mod reads;
 mod records;
+mod removals;
 mod replica;
 mod scrub;
 mod slot_totals;

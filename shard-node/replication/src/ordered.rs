@@ -53,6 +53,7 @@
 //! | message | from, to | content |
 //! | --- | --- | --- |
 //! | `Append` | primary to all replicas | new entries, commit index and clocks; without entries, a heartbeat |
+//! | `Commit` | primary to all replicas | a new commit index that no `Append` has carried |
 //! | `Acknowledge` | backup to primary | last durable entry, acknowledged heartbeat, promise, own clock |
 //! | `Mismatch` | backup to primary | the previous entry is not in the backup's log; where to continue |
 //! | `Stale` | any replica to one that is behind | the newer configuration |

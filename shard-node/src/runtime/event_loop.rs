@@ -20,9 +20,11 @@ use fulcrum_os::Clock;
 use fulcrum_storage::BatchDone;
 use fulcrum_types::{Mono, NodeId, Now, Operation};
 use std::collections::VecDeque;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
 
 /// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
 /// the iteration.
@@ -54,6 +56,8 @@ pub(crate) struct EventLoop {
     /// Client writes since the last fsync, for a metric.
     writes_since_sync: u64,
     next_refresh: Mono,
+    /// When the node must send its waiting commit notices. Ticks are too far apart for that.
+    commit_notices_due: Option<Mono>,
     /// An observer of all events and outputs. Only the lab installs one.
     tap: Option<Arc<dyn Tap>>,
 }
@@ -80,6 +84,7 @@ impl EventLoop {
             outputs: Vec::new(),
             writes_since_sync: 0,
             next_refresh,
+            commit_notices_due: None,
             tap: None,
         }
     }
@@ -88,14 +93,30 @@ impl EventLoop {
     pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, LoopExit) {
         let mut inbox_batch = InboxBatch::default();
         self.tap = network.tap();
+        // Almost every commit sets the timer. Postponing one timer costs less than registering a new one.
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            let clock = &self.clock;
-            self.inbox.take(&mut inbox_batch, || clock.now().mono).await;
+            self.await_work(&mut inbox_batch, timer.as_mut()).await;
             network.resumed(node).await;
             if let Some(exit) = self.iterate(&mut inbox_batch) {
                 return (self.node, exit);
             }
         }
+    }
+
+    /// Fills `inbox_batch` once the inbox has work, or commit notices are due.
+    async fn await_work(&mut self, inbox_batch: &mut InboxBatch, mut timer: Pin<&mut Sleep>) {
+        let (inbox, clock) = (&self.inbox, &self.clock);
+        let mut take = pin!(inbox.take(inbox_batch, || clock.now().mono));
+        if let Some(due) = self.commit_notices_due.take() {
+            timer.as_mut().reset(Instant::now() + due.since(clock.now().mono));
+            tokio::select! {
+                biased;
+                () = &mut take => return,
+                () = timer => inbox.nudge(),
+            }
+        }
+        take.await;
     }
 
     /// Runs one iteration. Returns why the loop must end, if it must.
@@ -165,6 +186,7 @@ impl EventLoop {
         let now = self.clock.now();
         let batch = self.node.open_batch();
         let has_more_work = self.node.end_iteration(now, &mut self.outputs);
+        self.commit_notices_due = self.node.send_commit_notices(now.mono, &mut self.outputs);
         if has_more_work {
             self.inbox.nudge();
         }

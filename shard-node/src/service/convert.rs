@@ -49,7 +49,7 @@ impl RequestConverter {
         let consistency = ReadConsistency::decode(keyspace, wire.options)?;
         self.check_session(consistency.session.as_ref())?;
         let group = keyspace.group_of(&wire.key);
-        self.request(keyspace, group, consistency.request(group, Query::get(vec![wire.key])))
+        self.request(keyspace, group, consistency.request(keyspace, group, Query::get(vec![wire.key])))
     }
 
     /// Converts a put, delete or increment.
@@ -62,7 +62,7 @@ impl RequestConverter {
         let group = keyspace.group_of(&write.op.key);
         self.check_session(write.session.as_ref())?;
         write.check(keyspace)?;
-        let (operation, _) = write.into_operation(group);
+        let (operation, _) = write.into_operation(keyspace, group);
         self.request(keyspace, group, operation)
     }
 

@@ -36,12 +36,12 @@ pub(super) fn may_force(
     check_log_is_longest(group, replica, dead)
 }
 
-/// Fails if a replica has no keys, while the node `holder` has those from before the split that created the group.
+/// Fails if a replica has no keys, while the node `holder` has a spare of the group.
 pub(super) fn check_no_spare(group: GroupId, keys: u64, holder: Option<&NodeId>) -> Result<(), String> {
     match holder {
         Some(holder) if keys == 0 => Err(format!(
-            "{group} was not started: this replica is empty, but {holder} has the group's keys from before its split, \
-             and would delete them. See \"Disks from before a split\" in docs/runbooks/group-without-primary.md"
+            "{group} was not started: this replica is empty, but {holder} has the group's keys from an older disk, \
+             and would delete them; run `fulcrum failover force {group} {holder} --accept-loss`"
         )),
         _ => Ok(()),
     }

@@ -150,8 +150,13 @@ impl internal::shard_server::Shard for ShardService {
         let group = GroupId(group);
         let dead = dead.into_iter().map(NodeId).collect();
 
-        let (node, replica) = self.context.replica(group).await?;
+        // The router makes a confirmed spare a replica, which a later request starts.
         let (status, _) = self.context.inquire(Inquiry::Status).await?;
+        if status.spares.contains(&group) {
+            return Ok(Response::new(internal::ForceStartResponse {}));
+        }
+
+        let (node, replica) = self.context.replica(group).await?;
         may_force(group, replica.mode, node, &replica.core, &dead)
             .and_then(|()| check_no_spare(group, replica.size.keys, status.spares_elsewhere.get(&group)))
             .map_err(|reason| error_to_status(&RequestError::Invalid { reason }))?;

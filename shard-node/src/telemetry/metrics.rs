@@ -385,7 +385,7 @@ mod tests {
                 ready: true,
                 needs_forced_start: false,
                 accepts_writes: true,
-                is_fenced: false,
+                fenced_by: Vec::new(),
                 handed_over: false,
                 staleness: None,
                 actors: 1,

@@ -121,6 +121,8 @@ pub struct World {
     pub(crate) lasting_faults: BTreeMap<NodeId, LastingFault>,
     /// When those faults began.
     pub(crate) lasting_faults_since: Time,
+    /// The nodes that have detected their lasting hanging disk, and whether a group depended on them by then.
+    pub(crate) detected_hangs: BTreeMap<NodeId, bool>,
 
     /// The record of the run.
     pub record: RunRecord,
@@ -165,6 +167,7 @@ impl World {
             without_store: WithoutStore::default(),
             lasting_faults: BTreeMap::new(),
             lasting_faults_since: 0,
+            detected_hangs: BTreeMap::new(),
             record,
             invariants: InvariantChecker::default(),
             took_over: BTreeMap::new(),

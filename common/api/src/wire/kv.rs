@@ -37,14 +37,9 @@ impl SingleKeyWrite {
 
     /// Returns the operation for the key's group, and the session.
     #[must_use]
-    pub fn into_operation(self, group: GroupId) -> (Operation, Option<SessionToken>) {
-        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group));
-        let request = WriteRequest {
-            idempotency: self.idempotency,
-            seen: seen.copied(),
-            ops: vec![self.op],
-            quorum: self.quorum,
-        };
+    pub fn into_operation(self, keyspace: &Keyspace, group: GroupId) -> (Operation, Option<SessionToken>) {
+        let seen = self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups));
+        let request = WriteRequest { idempotency: self.idempotency, seen, ops: vec![self.op], quorum: self.quorum };
         (Operation::Write(vec![request]), self.session)
     }
 }

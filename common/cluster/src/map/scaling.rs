@@ -6,7 +6,7 @@
 use super::{ClusterMap, MapError};
 use crate::keyspace::{Keyspace, KeyspaceOptions};
 use crate::limits::MAX_CLUSTER_GROUPS;
-use fulcrum_types::{GroupId, KeyspaceId, SlotSet, SplitPlan};
+use fulcrum_types::{Epoch, GroupId, KeyspaceId, SlotSet, SplitPlan};
 use std::sync::Arc;
 
 impl ClusterMap {
@@ -42,13 +42,14 @@ impl ClusterMap {
     }
 
     /// Adds the child of a planned split on the nodes of its parent, and assigns its slots. The same transaction must
-    /// store the child's configuration. Returns whether the split was still planned.
-    pub fn decide_split(&mut self, parent: GroupId, child: GroupId) -> bool {
+    /// store the child's configuration, which has `first_epoch`. Returns whether the split was still planned.
+    pub fn decide_split(&mut self, parent: GroupId, child: GroupId, first_epoch: Epoch) -> bool {
         let Some(placed) = self.groups.get(&parent).cloned() else { return false };
         let Some((keyspace, plan)) = self.take_plan(parent, child) else { return false };
         keyspace.slots = keyspace.slots.assigned(plan.slots, child);
         keyspace.options.groups += 1;
         keyspace.scaling.parents.insert(child, parent);
+        keyspace.scaling.seal_epochs.insert(child, first_epoch.prev());
         keyspace.scaling.target.take_if(|target| *target <= keyspace.options.groups);
         self.groups.insert(child, placed);
         true

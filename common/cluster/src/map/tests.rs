@@ -3,7 +3,7 @@
 use super::*;
 use crate::SlotTable;
 use crate::ring::{propose_slots, split_slots};
-use fulcrum_types::Mode;
+use fulcrum_types::{Epoch, Mode};
 
 fn map(nodes: u64) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
@@ -22,7 +22,7 @@ fn a_change_of_replicas_aborts_a_split() {
     let child = plan_split(&mut map, GroupId(1));
     assert!(!map.is_removed(child));
     map.set_replicas(GroupId(1), vec![NodeId(1), NodeId(2)]);
-    assert!(!map.decide_split(GroupId(1), child) && map.is_removed(child));
+    assert!(!map.decide_split(GroupId(1), child, Epoch(2)) && map.is_removed(child));
 }
 
 fn plan_split(map: &mut ClusterMap, parent: GroupId) -> GroupId {
@@ -38,7 +38,7 @@ fn a_full_list_of_drained_groups_takes_all_scattered_ids_of_an_old_keyspace() {
         let older = map.clone();
         map.randomize_group_ids(random);
         let child = plan_split(&mut map, GroupId(1));
-        assert!(map.decide_split(GroupId(1), child) && !older.is_removed(child));
+        assert!(map.decide_split(GroupId(1), child, Epoch(2)) && !older.is_removed(child));
     }
     (100..4196).for_each(|number| map.note_drained(GroupId(number).with_suffix(number)));
     assert!(map.finish_drop(id, true).iter().all(|group| map.is_drained(*group)));

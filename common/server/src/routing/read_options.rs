@@ -56,10 +56,10 @@ impl ReadConsistency {
         })
     }
 
-    fn read(&self, group: GroupId, query: Query) -> ReadRequest {
+    fn read(&self, keyspace: &Keyspace, group: GroupId, query: Query) -> ReadRequest {
         ReadRequest {
             level: self.level,
-            seen: self.seen(group),
+            seen: self.seen(keyspace, group),
             slots: None,
             quorum: self.quorum,
             seen_clock: self.seen_clock(group),
@@ -76,26 +76,26 @@ impl ReadConsistency {
 
     /// Returns the read operation for one group.
     #[must_use]
-    pub fn request(&self, group: GroupId, query: Query) -> Operation {
-        Operation::Read(self.read(group, query))
+    pub fn request(&self, keyspace: &Keyspace, group: GroupId, query: Query) -> Operation {
+        Operation::Read(self.read(keyspace, group, query))
     }
 
     /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
     #[must_use]
-    pub fn request_of_slots(&self, group: GroupId, slots: SlotSet, query: Query) -> Operation {
-        Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(group, query) })
+    pub fn request_of_slots(&self, keyspace: &Keyspace, group: GroupId, slots: SlotSet, query: Query) -> Operation {
+        Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(keyspace, group, query) })
     }
 
     /// Returns the request kind, which determines the replicas of `group` that can serve the read.
     #[must_use]
-    pub fn kind(&self, group: GroupId) -> RequestKind {
-        RequestKind::of_read(self.level, self.seen(group))
+    pub fn kind(&self, keyspace: &Keyspace, group: GroupId) -> RequestKind {
+        RequestKind::of_read(self.level, self.seen(keyspace, group))
     }
 
-    /// Returns the newest position of a group that the session has seen.
+    /// Returns the newest position in a group's history that the session has seen.
     #[must_use]
-    pub fn seen(&self, group: GroupId) -> Option<LogPosition> {
-        self.session.as_ref().and_then(|token| token.groups.get(&group).copied())
+    pub fn seen(&self, keyspace: &Keyspace, group: GroupId) -> Option<LogPosition> {
+        self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups))
     }
 }
 

@@ -92,7 +92,7 @@ impl RoutedRequest {
     #[must_use]
     pub fn decoded_write(keyspace: &Arc<Keyspace>, write: SingleKeyWrite, until: Instant) -> Self {
         let group = keyspace.group_of(&write.op.key);
-        let (operation, session) = write.into_operation(group);
+        let (operation, session) = write.into_operation(keyspace, group);
         Self {
             passthrough: true,
             session: session.map(Arc::new),
@@ -109,8 +109,8 @@ impl RoutedRequest {
         let consistency = ReadConsistency::decode(keyspace, request.options)?;
 
         let group = keyspace.group_of(&request.key);
-        let kind = consistency.kind(group);
-        let operation = consistency.request(group, Query::get(vec![request.key]));
+        let kind = consistency.kind(keyspace, group);
+        let operation = consistency.request(keyspace, group, Query::get(vec![request.key]));
         Ok(Self {
             passthrough: true,
             session: consistency.session.map(Arc::new),
@@ -187,8 +187,7 @@ impl RoutedRequest {
         self.keyspace = keyspace.clone();
         self.group = group;
 
-        // The parent's log continues after the seal, so its positions mean nothing to the child.
-        let seen = self.session.as_ref().and_then(|token| token.groups.get(&group).copied());
+        let seen = self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups));
         match &mut self.operation {
             Operation::Read(read) => {
                 let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));

@@ -335,7 +335,7 @@ mod tests {
         let slots = map.keyspace(id).unwrap().slots.set_of(GROUP).iter().take(1).collect();
         let child = map.plan_split(GROUP, slots).unwrap();
         assert!(is_splitting(&map, Instant::now()));
-        map.decide_split(GROUP, child);
+        map.decide_split(GROUP, child, Epoch(2));
         assert!(is_splitting(&map, Instant::now()));
         assert!(!is_splitting(&map, Instant::now() + SPLIT_SETTLES_WITHIN));
     }

@@ -262,7 +262,7 @@ mod tests {
     use super::*;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
-    use fulcrum_types::{Mode, NodeId};
+    use fulcrum_types::{Epoch, Mode, NodeId};
 
     /// A keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
     fn map() -> ClusterMap {
@@ -337,7 +337,7 @@ mod tests {
         for (parent, others) in [(first, 9), (GroupId(4), 0)] {
             let slots = before.slots.set_of(first).iter().take(others).chain([before.slot_of(b"a")]);
             let child = map.plan_split(parent, slots.collect()).unwrap();
-            map.decide_split(parent, child);
+            map.decide_split(parent, child, Epoch(2));
         }
         let keyspace = map.keyspace_by_name("k").unwrap();
         let resume = |token: &str, selection| resumed(token.parse().unwrap(), &map, keyspace, &selection);

@@ -5,7 +5,7 @@
 
 use fulcrum_replication::HardState;
 use fulcrum_storage::{BatchId, Durability, ForkProgress, GroupStore, KeptRecords, LogBase, Store};
-use fulcrum_types::{DataId, GroupId, Index, LogPosition};
+use fulcrum_types::{DataId, Epoch, GroupId, Index, LogPosition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,12 +47,20 @@ impl Forks {
     }
 
     /// Forks the current state of `parent`, which ends at `base`. Does nothing unless the node expects that fork.
-    pub(crate) fn begin(&mut self, store: &mut Store, parent: &GroupStore, child: GroupId, base: LogBase) {
+    /// With the parent's `epoch_starts`, the child can tell a session that the parent has lost its position.
+    pub(crate) fn begin(
+        &mut self,
+        store: &mut Store,
+        parent: &GroupStore,
+        child: GroupId,
+        base: LogBase,
+        epoch_starts: &[(Epoch, Index)],
+    ) {
         let Some(Fork::Expected(hard_state)) = self.by_child.get_mut(&child) else { return };
         let position = base.position;
         hard_state.epoch = position.epoch;
         hard_state.configuration.epoch = position.epoch;
-        hard_state.epoch_starts = vec![(position.epoch, Index(1))];
+        hard_state.epoch_starts = epoch_starts.iter().copied().filter(|(_, first)| *first <= position.index).collect();
         hard_state.commit = position.index;
 
         GroupStore::create(store, child, base, hard_state);

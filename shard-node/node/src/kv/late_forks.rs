@@ -1,19 +1,21 @@
-//! The part of an ancestor with a log in a late fork. `node/late_forks.rs` decides when to make one.
+//! Late forks of groups with a log. `node/late_forks.rs` decides when to make one.
 //!
 //! The ancestor's log can have acknowledged entries above its commit index. The fork applies them as a forced start
 //! would, up to its seal.
 //!
-//! **Epochs.** A child continues the epochs of its parent, so both use those after the seal. With such an epoch, a late
-//! fork could match or outrank the log of a real replica. A state after the seal therefore takes the epoch of the seal.
-//! Any other state takes epoch 0 if its epoch is newer than the disk.
+//! **Epochs.** A restored ancestor with an old map can write other entries at positions that the child has used.
+//! - A late fork lowers its epochs to that of the seal, so it never outranks an entry of the child.
+//! - Its last position then no longer identifies its history. It therefore takes a snapshot from its primary, and does
+//!   not continue its log.
 
 use super::state_machine::{Applied, Command, StateMachine};
 use super::{KeyValueService, open_machine};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
-use fulcrum_replication::{HardState, LogChange};
+use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{HardState, LogChange, Message};
 use fulcrum_storage::{Generation, GroupStore, LogBase, StorageError, Store};
-use fulcrum_types::{Entry, Epoch, GroupId, Index, Payload, SlotSet};
+use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, Payload, SlotSet};
 
 impl KeyValueService {
     /// Returns whether the replica has the keys of `slots`, and stages its state if so.
@@ -26,66 +28,98 @@ impl KeyValueService {
         has_keys
     }
 
-    /// Stores the hard state and the log of a durable late fork of this replica.
-    pub(crate) fn complete_late_fork(&self, node: &mut NodeContext, child: GroupId) -> Result<(), ReplicaFault> {
-        let keyspace = self.replica.keyspace();
-        let mut machine = open_machine(node, child, Generation(0), keyspace)?;
-        let mut applied = machine.applied();
-        let tail = self.tail_after(node, applied)?;
-        if let Some(epoch) = self.epoch_of_seal(&machine) {
-            applied.position.epoch = epoch;
-        } else if applied.position.epoch > self.log().epoch_at_start() {
-            applied.position.epoch = Epoch::ZERO;
-        }
-
+    /// Gives a late fork the entries that follow its state, which had the position `forked` in this replica.
+    pub(crate) fn extend_late_fork(
+        &self,
+        node: &mut NodeContext,
+        child: GroupId,
+        forked: LogPosition,
+        seal_epoch: Epoch,
+    ) -> Result<(), ReplicaFault> {
+        let mut machine = open_machine(node, child, Generation(0), self.replica.keyspace())?;
+        let slots = self.replica.keyspace().slots.set_of(child);
+        let tail = self.tail_after(node, forked)?;
         let store = &mut node.io.store;
-        applied.stage(store, child, Generation(0));
-        let mut hard_state = create_late_fork(store, child, applied);
         let mut storage = GroupStore::open(store, child)?.storage;
-        let slots = keyspace.slots.set_of(child);
-        for entry in tail {
-            if self.epoch_of_seal(&machine).is_some() || gives_up(&entry, &slots) {
+
+        for mut entry in tail {
+            if self.has_sealed(&machine) || gives_up(&entry, &slots) {
                 break;
             }
+            entry.position.epoch = entry.position.epoch.min(seal_epoch);
             storage.change(store, &LogChange::Append(vec![entry.clone()]))?;
             machine.apply(store, &entry)?;
-            hard_state.epoch = entry.position.epoch;
-            hard_state.configuration.epoch = entry.position.epoch;
-            hard_state.commit = entry.position.index;
+            storage.note_applied(store, entry.position.index);
         }
-        Ok(storage.change(store, &LogChange::HardState(hard_state))?)
+        Ok(())
     }
 
-    /// The entries that follow a state, without those of epochs that are newer than the disk.
-    fn tail_after(&self, node: &NodeContext, applied: Applied) -> Result<Vec<Entry>, StorageError> {
+    fn tail_after(&self, node: &NodeContext, position: LogPosition) -> Result<Vec<Entry>, StorageError> {
         let log = self.log();
         let last = log.history().last();
-        let mut tail = Vec::new();
-        if log.history().holds(applied.position) && (log.kept_after()..last).contains(&applied.position.index) {
-            for stored in log.entries(&node.io, applied.position.index.next(), last)? {
-                tail.push(stored?.entry);
-            }
+        if !log.history().holds(position) || !(log.kept_after()..last).contains(&position.index) {
+            return Ok(Vec::new());
         }
-        tail.retain(|entry| entry.position.epoch <= log.epoch_at_start());
-        Ok(tail)
+        log.entries(&node.io, position.index.next(), last)?.map(|stored| Ok(stored?.entry)).collect()
     }
 
-    /// The epoch in which this group has sealed the slots of a late fork, if the fork has applied that seal.
-    fn epoch_of_seal(&self, fork: &StateMachine) -> Option<Epoch> {
-        let seal = fork.ownership().seal()?;
-        (fork.ownership().is_fork() && seal.child > self.replica.id).then_some(seal.position.epoch)
+    /// Whether a late fork has applied the entry with which this group has sealed its slots.
+    fn has_sealed(&self, fork: &StateMachine) -> bool {
+        fork.ownership().is_fork() && fork.ownership().seal().is_some_and(|seal| seal.child > self.replica.id)
+    }
+
+    /// Marks the log of a child that has no entry of its own yet.
+    pub(super) fn detect_late_fork(&mut self) {
+        let history = self.log().history();
+        let seal_epoch = self.replica.keyspace().scaling.seal_epochs.get(&self.replica.id);
+        if seal_epoch.is_some_and(|sealed| history.epoch_of(history.last()) <= *sealed) {
+            self.replica.log.mark_late_fork();
+        }
+    }
+
+    /// Fails if the primary would continue the log of a late fork. The core replaces a longer or much shorter one.
+    pub(super) fn check_late_fork(&self, message: &Message) -> Result<(), ReplicaFault> {
+        let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
+        if !self.log().is_late_fork() || message.header.epoch < self.log().last_status().epoch {
+            return Ok(());
+        }
+
+        // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
+        // The seal of an ancestor proves nothing, because a group in between can have started by force.
+        let has_own_seal = self.replica.machine.ownership().seal().is_some_and(|seal| seal.child == self.replica.id);
+        let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
+        let last = self.replica.applied();
+        let continues = *previous == last || entries.iter().any(|entry| entry.position == last);
+        if is_proven || !continues || last.index == Index::ZERO {
+            return Ok(());
+        }
+        Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
     }
 }
 
-/// Stores and returns a hard state without a data id, for an empty log that follows `applied`.
-pub(crate) fn create_late_fork(store: &mut Store, child: GroupId, applied: Applied) -> HardState {
+/// Stores a hard state without a data id, for an empty log that follows `applied`. `starts` has the first index of each
+/// epoch of the ancestor.
+pub(crate) fn create_late_fork(
+    store: &mut Store,
+    child: GroupId,
+    mut applied: Applied,
+    starts: &[(Epoch, Index)],
+    seal_epoch: Epoch,
+) {
+    if applied.position.epoch > seal_epoch {
+        applied.position.epoch = seal_epoch;
+        applied.stage(store, child, Generation(0));
+    }
+
     let Applied { position, time, .. } = applied;
-    let mut hard_state = HardState::default();
-    hard_state.configuration.epoch = position.epoch;
-    hard_state.epoch = position.epoch;
-    hard_state.epoch_starts = vec![(position.epoch, Index(1))];
+    let begun = starts.iter().filter(|(_, first)| *first < position.index);
+    let mut epoch_starts: Vec<_> = begun.map(|(epoch, first)| (position.epoch.min(*epoch), *first)).collect();
+    epoch_starts.push((position.epoch, position.index.max(Index(1))));
+    epoch_starts.dedup_by_key(|(epoch, _)| *epoch);
+
+    let mut hard_state = HardState { epoch: seal_epoch, epoch_starts, ..HardState::default() };
+    hard_state.configuration.epoch = seal_epoch;
     GroupStore::create(store, child, LogBase { position, time }, &hard_state);
-    hard_state
 }
 
 /// Whether an entry would drop keys of `slots`. After a forced start, no seal precedes such an entry.

@@ -93,9 +93,7 @@ impl KeyValueService {
             ReadError::Fenced => RequestError::Fenced,
             ReadError::TooStale(bound) => cannot_serve(*bound),
             ReadError::Behind => cannot_serve(None),
-            ReadError::HistoryLost => {
-                RequestError::HistoryLost { group: self.replica.id, seen: read.seen.unwrap_or_default() }
-            }
+            ReadError::HistoryLost => self.replica.history_lost(read.seen.unwrap_or_default()),
             ReadError::Overloaded => RequestError::Overloaded,
         };
         node.reply(id, Err(error));

@@ -49,7 +49,8 @@ impl KeyValueService {
     pub(super) fn fork(&mut self, node: &mut NodeContext, now: Mono, child: GroupId) {
         self.replica.machine.stage_applied(&mut node.io.store);
         let base = LogBase { position: self.replica.applied(), time: self.replica.machine.time() };
-        node.forks.begin(&mut node.io.store, self.replica.log.storage(), child, base);
+        let log = &self.replica.log;
+        node.forks.begin(&mut node.io.store, log.storage(), child, base, log.history().starts());
         self.next_seal = now;
     }
 

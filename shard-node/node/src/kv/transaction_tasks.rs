@@ -154,7 +154,7 @@ impl KeyValueService {
             Some(CallPurpose::Decide(id)) => {
                 self.transactions.in_doubt.on_decision(&self.replica, now.mono, id, result)
             }
-            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(to, &ids, &result),
+            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(node, to, &ids, &result),
             Some(CallPurpose::LookUp(id)) => return self.on_lookup(node, now, call, id, result),
             None => {}
         }

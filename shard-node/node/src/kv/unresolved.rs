@@ -9,10 +9,9 @@ use super::calls::{CallPurpose, GroupCalls};
 use super::replica::LocalReplica;
 use crate::context::NodeContext;
 use crate::timers::CALL_TIMEOUT;
-use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::in_doubt::RESEND_COMMIT_AFTER;
 use fulcrum_types::{
-    Answer, Answered, GroupId, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
+    Answer, Answered, CommittedPart, Mono, Participant, RequestError, Resolution, TransactionAnswer, TransactionId,
     TransactionOperation, Verdict,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,26 +27,24 @@ struct UnresolvedCommit {
     resend_at: Mono,
     /// The participants that have not answered.
     remaining: BTreeSet<Participant>,
-    /// Whether `remaining` has received the descendants of the participants.
-    has_descendants: bool,
+    /// After a restore of old disks, the late forks of the participants have the prepare too. They would abort it once
+    /// the record of the commit has expired.
+    precedes_forced_start: bool,
 }
 
-impl UnresolvedCommit {
-    /// Adds the groups that have split from the participants. After a restore of old disks, their late forks have the
-    /// prepare too, and would abort it once the record of the commit has expired.
-    fn add_descendants(&mut self, map: &ClusterMap, own: GroupId) {
-        if std::mem::replace(&mut self.has_descendants, true) {
-            return;
-        }
-        for participant in self.remaining.clone() {
-            let Some(keyspace) = map.keyspace_of(participant.group) else { continue };
-            for &child in keyspace.scaling.parents.keys() {
-                if child != own && keyspace.scaling.lineage(child).any(|group| group == participant.group) {
-                    self.remaining.insert(Participant::new(keyspace.id, child));
-                }
-            }
-        }
-    }
+/// The groups that have split from a participant.
+fn children_of(node: &NodeContext, parent: Participant) -> impl Iterator<Item = Participant> {
+    let keyspace = node.map.as_ref().and_then(|map| map.keyspace_of(parent.group));
+    let splits = keyspace.into_iter().flat_map(|keyspace| &keyspace.scaling.parents);
+    splits.filter(move |(_, group)| **group == parent.group).map(move |(&group, _)| Participant { group, ..parent })
+}
+
+/// Whether the group has recorded a commit before its last forced start.
+fn precedes_forced_start(replica: &LocalReplica, parts: &[CommittedPart]) -> bool {
+    let Some(forced) = replica.log.forced_epoch() else { return false };
+    let start = replica.log.history().starts().iter().find(|(epoch, _)| *epoch >= forced);
+    let own = parts.iter().find(|part| part.participant.group == replica.id);
+    start.zip(own).is_none_or(|((_, first), own)| own.version < replica.machine.version_bases().version_at(*first))
 }
 
 /// The unresolved commits of a home group, at its primary.
@@ -98,7 +95,8 @@ impl UnresolvedCommits {
         let remaining = participants.filter(|participant| participant.group != replica.id).collect();
         let resend_at = now + RESEND_COMMIT_AFTER;
         self.due.insert((resend_at, id));
-        self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining, has_descendants: false });
+        let precedes_forced_start = precedes_forced_start(replica, &record.parts);
+        self.commits.insert(id, UnresolvedCommit { since: now, resend_at, remaining, precedes_forced_start });
     }
 
     /// Resends commit decisions to the participants that have not confirmed them, once the resend time has come.
@@ -120,12 +118,6 @@ impl UnresolvedCommits {
             let Some(commit) = self.commits.get_mut(&id) else {
                 continue;
             };
-
-            if replica.log.was_forced()
-                && let Some(map) = &node.map
-            {
-                commit.add_descendants(map, replica.id);
-            }
 
             // A removed group has nothing left to resolve.
             commit.remaining.retain(|other| !node.is_removed(other.group));
@@ -150,11 +142,12 @@ impl UnresolvedCommits {
     /// commits.
     pub(super) fn on_resolved(
         &mut self,
+        node: &NodeContext,
         to: Participant,
         ids: &[TransactionId],
         result: &Result<Answered, RequestError>,
     ) {
-        let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Resolved(_)), .. }) = result else {
+        let Ok(Answered { answer: Answer::Transaction(TransactionAnswer::Resolved(_)), receipt, .. }) = result else {
             return;
         };
 
@@ -162,6 +155,14 @@ impl UnresolvedCommits {
             let Some(commit) = self.commits.get_mut(id) else {
                 continue;
             };
+            if commit.precedes_forced_start && commit.remaining.contains(&to) {
+                // An older map than the participant's can lack a child that has forked before this resolution.
+                if node.map_version() < receipt.map_version {
+                    continue;
+                }
+                commit.remaining.extend(children_of(node, to));
+            }
+
             commit.remaining.remove(&to);
             if commit.remaining.is_empty() {
                 self.finished.insert(*id);

@@ -115,7 +115,7 @@ impl LeaderlessService {
         self.flush(node, now)?;
         let position = LogPosition { epoch: self.membership.configuration().epoch, index: Index::ZERO };
         node.forks.set_data_id(child, self.membership.data());
-        node.forks.begin(&mut node.io.store, &self.storage, child, LogBase { position, ..LogBase::default() });
+        node.forks.begin(&mut node.io.store, &self.storage, child, LogBase { position, ..LogBase::default() }, &[]);
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 //! A *transfer* sends a snapshot or old log entries to a lagging peer, page by page. A page occupies memory until the
 //! peer confirms it. [`NodeIo`] divides a fixed amount of memory among the transfers of all replicas.
 
+use super::commit_notices::CommitNotices;
 use crate::event::{Observation, Output};
 use fulcrum_storage::{SNAPSHOT_PART_BYTES, StorageError, Store};
 use fulcrum_types::NodeId;
@@ -27,6 +28,8 @@ pub(crate) struct NodeIo {
     pub(crate) replicas: usize,
     /// The load of all active logs at the last tick.
     pub(crate) logs: LogLoad,
+    /// The commit notices that wait for another message to their peer.
+    pub(crate) commit_notices: CommitNotices,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
 }
@@ -75,7 +78,7 @@ pub(crate) enum ReplicaFault {
     /// The replica's data is damaged. The replica stops and keeps its data. The node rebuilds it under a new data id
     /// (rule "data id") once a peer is intact and the group works without it.
     Damaged(String),
-    /// A received snapshot is invalid. The node rebuilds the replica at once, because the sender has a copy.
+    /// A late fork or a received snapshot is invalid. The node rebuilds the replica at once, because a peer has a copy.
     BadSnapshot(String),
     /// A table of the replica is unreadable. The node repairs or rebuilds the replica from an intact peer.
     Unreadable(String),

@@ -34,6 +34,7 @@ impl ReplicatedLog {
                 return self.write(io, id, &change);
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
+            Effect::AnnounceCommit { to, message } => io.commit_notices.hold(now.mono, to, group, message),
             Effect::Commit { through } => self.commit = self.commit.max(through),
 
             // The metadata store.
@@ -91,6 +92,10 @@ impl ReplicatedLog {
             return;
         }
 
+        if matches!(message.body, Body::Append { .. }) {
+            io.commit_notices.cancel(to, self.id);
+        }
+
         let awaited_write = after.filter(|write| self.pending.is_pending(*write));
         match awaited_write {
             Some(write) => self.pending.hold(write, to, message),
@@ -105,7 +110,7 @@ impl ReplicatedLog {
 
     /// Whether a late fork discards only its ancestor's history. The group has that, unless it was forced to start.
     fn is_inherited(&self, divergence: &Divergence) -> bool {
-        self.is_late_fork && (divergence.entries.is_empty() || !self.was_forced())
+        self.is_late_fork && (divergence.entries.is_empty() || self.forced_epoch().is_none())
     }
 
     /// Stages a change of the log in the open storage batch.

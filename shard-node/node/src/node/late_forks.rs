@@ -5,7 +5,11 @@
 //! Healthy peers bring it up to date, and only a forced start makes it the child's state.
 //!
 //! A late fork of a child on other nodes is a *spare*. It stays until that child serves. Meanwhile the node announces
-//! it to the child's replicas, which then refuse a forced start without keys.
+//! it to the child's replicas, which then refuse a forced start without keys. A forced start that names this
+//! node makes the spare a replica.
+//!
+//! A replica that was relocated before the node started can be a last copy too. The node announces such a *returned*
+//! replica like a spare. If `leaving` removes it before its group has answered, it loses its data id and becomes one.
 //!
 //! **Faults.** The hard state follows the durable fork, so a state without one is a complete fork from before a crash.
 //! Until then the ancestor is paused, because its peers could replace its log or drop its keys. If the disk has no room
@@ -19,12 +23,13 @@ use crate::kv::create_late_fork;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_replication::HardState;
 use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{HardState, LogChange};
 use fulcrum_storage::{
-    Applied, Durability, ForkProgress, Generation, GroupStore, KeptRecords, Reader, Space, group_range,
+    Applied, Durability, ForkProgress, Generation, GroupStore, KeptRecords, Reader, Space, StorageError, Store,
+    group_range,
 };
-use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, Participant};
+use fulcrum_types::{DataId, Epoch, GroupId, Mono, NodeId, Now, Participant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +51,8 @@ pub(super) struct LateForks {
     postponed: BTreeSet<GroupId>,
     /// The spares on this node, with the time of the last probe.
     spares: BTreeMap<GroupId, Option<Mono>>,
+    /// The returned replicas, with the time of the last probe.
+    returned: BTreeMap<GroupId, Option<Mono>>,
     /// The last announcement of a spare on another node.
     announced: BTreeMap<GroupId, (NodeId, Mono)>,
 }
@@ -78,6 +85,17 @@ impl LateForks {
         self.announced.insert(child, (from, now));
     }
 
+    /// Records that a group serves, so that its returned replica need not become a spare.
+    pub(super) fn note_serving(&mut self, group: GroupId) {
+        self.returned.remove(&group);
+    }
+
+    /// The groups with a complete spare or a returned replica on this node.
+    pub(super) fn spares(&self) -> BTreeSet<GroupId> {
+        let groups = self.spares.keys().chain(self.returned.keys());
+        groups.copied().filter(|group| !self.pending.contains_key(group)).collect()
+    }
+
     pub(super) fn spares_elsewhere(&self) -> BTreeMap<GroupId, NodeId> {
         self.announced.iter().map(|(child, (node, _))| (*child, *node)).collect()
     }
@@ -90,8 +108,12 @@ impl Node {
             let hard_state = GroupStore::hard_state(&self.context.io.store, group);
             if matches!(hard_state, Ok(Some(HardState { data: DataId::ZERO, .. }))) {
                 self.late_forks.spares.insert(group, None);
+            } else if map.keyspace_of(group).is_some_and(|keyspace| self.has_replica_data(keyspace, group)) {
+                self.late_forks.returned.insert(group, None);
             }
         }
+        let own = self.context.settings.node;
+        self.late_forks.returned.retain(|group, _| !map.is_removed(*group) && !map.replicas(*group).contains(&own));
 
         let mut first_forks = BTreeMap::new();
         for keyspace in map.keyspaces().values() {
@@ -202,14 +224,17 @@ impl Node {
 
     /// Stores the hard state of a durable fork, which is then a spare. Removes a fork without a readable position.
     fn complete_late_fork(&mut self, child: GroupId, ancestor: GroupId) {
+        let seal_epoch = self.seal_epoch(child, ancestor).unwrap_or_default();
         let store = &mut self.context.io.store;
         let Ok(applied) = Applied::read(store, child, Generation(0)) else {
             return GroupStore::remove(store, child, KeptRecords::Certificates);
         };
-        create_late_fork(store, child, applied);
+        let service = self.replicas.get(&ancestor).and_then(HostedReplica::ordered);
+        let starts = service.map(|service| service.log().history().starts()).unwrap_or_default();
+        create_late_fork(store, child, applied, starts, seal_epoch);
 
-        if let Some(HostedReplica::Ordered(service)) = self.replicas.get(&ancestor)
-            && let Err(fault) = service.complete_late_fork(&mut self.context, child)
+        if let Some(service) = service
+            && let Err(fault) = service.extend_late_fork(&mut self.context, child, applied.position, seal_epoch)
         {
             let reason = format!("its late fork can lack the last writes of {ancestor}: {fault:?}");
             self.context.observe(Observation::SplitAbandoned { group: child, reason });
@@ -219,10 +244,19 @@ impl Node {
         self.late_forks.spares.insert(child, None);
     }
 
+    /// The epoch in which the log of `ancestor` has sealed the slots of `child`.
+    fn seal_epoch(&self, child: GroupId, ancestor: GroupId) -> Option<Epoch> {
+        let keyspace = self.context.map.as_ref()?.keyspace_of(child).filter(|found| !found.is_leaderless())?;
+        let branch = keyspace.scaling.lineage(child).take_while(|group| *group != ancestor).last()?;
+        keyspace.scaling.seal_epochs.get(&branch).copied()
+    }
+
     /// Hosts the late forks that have become durable, and probes the groups of the spares.
     pub(super) fn tick_late_forks(&mut self, now: Now) {
         let Some(map) = self.context.map.clone() else { return };
-        self.finish_late_forks();
+        if !self.late_forks.postponed.is_empty() {
+            self.finish_late_forks();
+        }
         let resumed = self.late_forks.take_resumed();
         if !resumed.is_empty() {
             self.follow_placement(now, &map);
@@ -232,26 +266,40 @@ impl Node {
         }
 
         self.late_forks.announced.retain(|_, (_, received)| now.mono.since(*received) <= ANNOUNCEMENT_FOR);
-        for (child, probed) in self.late_forks.spares.clone() {
-            match map.keyspace_of(child) {
+        for (group, probed) in self.late_forks.spares.clone().into_iter().chain(self.late_forks.returned.clone()) {
+            match map.keyspace_of(group) {
                 Some(keyspace) if probed.is_none_or(|probed| now.mono.since(probed) >= PROBE_EVERY) => {
-                    self.probe_for_spare(now.mono, &map, keyspace, child);
+                    self.probe_for_spare(now.mono, &map, keyspace, group);
                 }
-                None if map.is_removed(child) => self.delete_spare(child),
+                None if map.is_removed(group) => self.delete_spare(group),
                 _ => {}
             }
         }
     }
 
-    fn probe_for_spare(&mut self, now: Mono, map: &ClusterMap, keyspace: &Keyspace, child: GroupId) {
-        self.late_forks.spares.insert(child, Some(now));
-        for &replica in map.replicas(child) {
-            self.context.notify_peer(replica, child, Body::Split(Bytes::new()));
+    fn probe_for_spare(&mut self, now: Mono, map: &ClusterMap, keyspace: &Keyspace, group: GroupId) {
+        for probes in [&mut self.late_forks.spares, &mut self.late_forks.returned] {
+            probes.entry(group).and_modify(|probed| *probed = Some(now));
         }
-        if let Some(operation) = quorum_read(keyspace, child) {
-            let call = self.context.calls.open(child);
-            let to = Participant::new(keyspace.id, child);
+        for &replica in map.replicas(group) {
+            self.context.notify_peer(replica, group, Body::Split(Bytes::new()));
+        }
+        if let Some(operation) = quorum_read(keyspace, group) {
+            let call = self.context.calls.open(group);
+            let to = Participant::new(keyspace.id, group);
             self.context.emit(Output::Call { call, to, operation, deadline: PROBE_EVERY });
+        }
+    }
+
+    /// Deletes the data of a removed replica, unless it is a readable returned one. That becomes a spare.
+    pub(super) fn delete_or_keep_as_spare(&mut self, group: GroupId) {
+        let has_returned = self.late_forks.returned.remove(&group).is_some();
+        if has_returned && clear_data_id(&mut self.context.io.store, group).is_ok() {
+            self.orphans.insert(group);
+            self.groups_with_certificates.insert(group);
+            self.late_forks.spares.insert(group, None);
+        } else {
+            self.delete_data(group);
         }
     }
 
@@ -264,4 +312,13 @@ impl Node {
             self.delete_data(group);
         }
     }
+}
+
+/// Makes a replica take a new data id when it is opened, so that it never counts as the member that it was.
+fn clear_data_id(store: &mut Store, group: GroupId) -> Result<(), StorageError> {
+    let mut opened = GroupStore::open(store, group)?;
+    let state = HardState { data: DataId::ZERO, reverted_from: DataId::ZERO, ..opened.hard_state.unwrap_or_default() };
+    opened.storage.change(store, &LogChange::HardState(state))?;
+    store.require(Durability::Synced);
+    Ok(())
 }

@@ -100,11 +100,11 @@ impl Node {
         }
     }
 
-    /// Stops a replica that belongs elsewhere and deletes its data.
+    /// Stops a replica that belongs elsewhere. Deletes its data, unless that becomes a spare (`late_forks`).
     pub(super) fn dismiss(&mut self, group: GroupId) {
         self.stop_replica(group, "the group is no longer placed on this node");
         self.stopped.remove(&group);
-        self.delete_data(group);
+        self.delete_or_keep_as_spare(group);
         self.context.observe(Observation::ReplicaRemoved { group });
     }
 
@@ -135,7 +135,7 @@ impl Node {
                 }
                 (Belonging::Retained | Belonging::Elsewhere, _) => {
                     self.orphans.remove(&group);
-                    self.delete_data(group);
+                    self.delete_or_keep_as_spare(group);
                 }
             }
         }

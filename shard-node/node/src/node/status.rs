@@ -31,6 +31,8 @@ pub struct NodeStatus {
     pub stopped: BTreeMap<GroupId, String>,
     /// Replicas with an unreadable table, with the reason.
     pub damaged: BTreeMap<GroupId, String>,
+    /// Groups without a replica here, whose keys from before their split are on this node.
+    pub spares: BTreeSet<GroupId>,
     /// Groups whose keys from before their split are on a node without a replica, with one such node.
     pub spares_elsewhere: BTreeMap<GroupId, NodeId>,
     /// Number of requests that wait.
@@ -77,6 +79,7 @@ impl Node {
             quiescent: self.quiescence.len(),
             stopped: self.stopped.clone(),
             damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason().to_owned())).collect(),
+            spares: self.late_forks.spares(),
             spares_elsewhere: self.late_forks.spares_elsewhere(),
             waiting: self.context.requests.len(),
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),

@@ -218,6 +218,13 @@ pub enum Effect {
         /// Send the message only after this write is durable.
         after: Option<WriteId>,
     },
+    /// Send a commit notice to a peer within a few milliseconds. A later notice or append to that peer replaces it.
+    AnnounceCommit {
+        /// The recipient.
+        to: NodeId,
+        /// The notice. It depends on no disk write.
+        message: Message,
+    },
     /// Apply entries in order up to this index. They are all in this replica's log.
     Commit {
         /// The last entry to apply.

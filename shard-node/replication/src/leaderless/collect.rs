@@ -11,6 +11,7 @@
 //! | index entries, tombstones | [`Table::Dots`] | the floor covers their writes |
 //! | *hidden* data, which has lost a conflict | [`Table::Dots`] | the floor covers the winning write |
 //! | expired values | [`Table::Tasks`] | the wall clocks of all replicas have passed the expiry |
+//! | tasks of foreign keys | a pass over all timed tasks | a split has given their keys to another group |
 //! | marks | a pass over all marks | they are older than `remember_for` |
 
 use super::actor::last_dot_below;
@@ -20,13 +21,13 @@ use super::marks::{Mark, MarkSweep, Request};
 use super::mutation;
 use super::object::{BEFORE_ANY_EXPIRY, Content, NO_TIMESTAMP, Object, Tombstone, Version};
 use super::records::{
-    DOT_BYTES, GARBAGE_PREFIX_BYTES, TIMED_PREFIX_BYTES, after_dot, dot_key, dot_of, split_timed, timed_key,
+    DOT_BYTES, GARBAGE_PREFIX_BYTES, TIMED_PREFIX_BYTES, UNLISTED, after_dot, dot_key, dot_of, split_timed, timed_key,
 };
 use super::replica::Replica;
 use super::state::State;
 use super::step::{RecordPage, Step};
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, Dot, Mono};
+use fulcrum_types::{Conflicts, Dot, Mono, SlotSet};
 
 /// Number of records that a flush collects. It lets garbage collection keep up with any rate of writes.
 pub(super) const RECORDS_PER_FLUSH: usize = 128;
@@ -41,19 +42,23 @@ pub(super) struct Collector {
     marks: MarkSweep,
     /// The next key to remove while the replica discards its data.
     discard_from: Bytes,
+    /// The kept slots at the start of the last pass over the timed tasks.
+    task_slots: SlotSet,
+    /// The next task of that pass, until it ends.
+    next_task: Option<Bytes>,
 }
 
 impl Collector {
     /// A collector that starts at the first key, if the replica is discarding its data.
     pub fn new(now: Mono, state: &State) -> Self {
         let marks = if state.discarding { MarkSweep::Running(Bytes::new()) } else { MarkSweep::Ended(now) };
-        Self { marks, discard_from: Bytes::new() }
+        Self { marks, discard_from: Bytes::new(), task_slots: SlotSet::ALL, next_task: None }
     }
 
     pub fn has_work(&self, replica: &Replica) -> bool {
         let state = &replica.state;
         let has_due_task = replica.schedule.first_due_ms() <= lowest_peer_wall_ms(replica).unwrap_or(0);
-        let has_garbage = state.swept != state.floor || has_due_task;
+        let has_garbage = state.swept != state.floor || has_due_task || self.may_have_foreign_tasks(replica);
         (state.ready && has_garbage) || self.marks.is_running() || state.discarding
     }
 
@@ -61,7 +66,36 @@ impl Collector {
     pub fn tick(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         self.marks.advance(replica, step, limit)?;
         sweep_index(replica, step, limit)?;
-        run_due_tasks(replica, step, limit)
+        run_due_tasks(replica, step, limit)?;
+        self.remove_foreign_tasks(replica, step, limit)
+    }
+
+    fn may_have_foreign_tasks(&self, replica: &Replica) -> bool {
+        let has_tasks = replica.schedule.first_due_ms() != u64::MAX;
+        has_tasks && (self.task_slots != replica.slots.kept || self.next_task.is_some())
+    }
+
+    /// Removes the next timed tasks of foreign keys. No delete reaches them, so they would stay until they are due.
+    fn remove_foreign_tasks(&mut self, replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        if !replica.state.ready || !self.may_have_foreign_tasks(replica) {
+            return Ok(());
+        }
+        if self.task_slots != replica.slots.kept {
+            self.task_slots = replica.slots.kept;
+            self.next_task = Some(timed_key(replica.schedule.first_due_ms(), &[]).into());
+        }
+
+        let start = self.next_task.as_deref().unwrap_or_default();
+        let page = step.try_read(|step| step.read_forward(Table::Tasks, (start, &[UNLISTED]), limit, STEP_BYTES))?;
+        let Some(page) = page else { return Ok(()) };
+        for (task, _) in &page.records {
+            let (_, key) = split_timed(task)?;
+            if replica.is_foreign(step, &key) {
+                replica.state.stage(step, Table::Tasks, task, None);
+            }
+        }
+        self.next_task = page.next;
+        Ok(())
     }
 
     /// Adds some removals to a flush that writes to the disk anyway.

@@ -426,8 +426,8 @@ pub struct Status {
     pub needs_forced_start: bool,
     /// Whether the replica is ready and reaches enough members for a write.
     pub accepts_writes: bool,
-    /// Whether writes wait, because the replicas that may not know about a removal could form a quorum.
-    pub is_fenced: bool,
+    /// The replicas for which writes wait, because they may not know about a removal and could form a quorum.
+    pub fenced_by: Vec<NodeId>,
     /// Whether the replica was removed, and the remaining replicas have all its writes.
     pub handed_over: bool,
     /// The staleness bound that the replica can prove without a message.

@@ -217,7 +217,7 @@ impl Core {
             ready: state.ready,
             needs_forced_start,
             accepts_writes: may_write && quorums.reachable() >= quorums.write(),
-            is_fenced: quorums.is_fenced(),
+            fenced_by: quorums.fenced_by().into_iter().flatten().collect(),
             handed_over: has_handed_over(&self.replica),
             staleness: quorums.staleness(now),
             actors: state.clock.actors().len(),
@@ -273,6 +273,7 @@ impl Core {
     fn on_persisted(&mut self, step: &mut Step<'_>, id: WriteId) -> Result<(), Fault> {
         self.replica.state.on_persisted(id);
         self.replica.peers.on_persisted(id);
+        self.record_stored_configuration(step.now.mono);
         self.writes.on_persisted(&self.replica, step);
         self.advance_takeover(step);
         self.reads.on_persisted(&mut self.replica, step, id)

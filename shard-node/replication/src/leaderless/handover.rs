@@ -46,13 +46,7 @@ impl Handover {
         }
 
         // The replica keeps track of the removed replicas at least until all members know about the removal.
-        if replica.state.has_unconfirmed_removal() {
-            if replica.quorums().members_unaware_of_removal() > 0 {
-                return;
-            }
-            replica.state.confirm_removal();
-        }
-        if !replica.state.departed.is_empty() {
+        if replica.state.removals.are_confirmed() && !replica.state.departed.is_empty() {
             self.release_departed(replica, step.now.mono);
         }
     }
@@ -102,11 +96,15 @@ impl Handover {
     }
 }
 
-/// Whether this replica was removed, and all members have its writes.
+/// Whether this replica was removed, and all members have its writes. They must also have heard that it knows about
+/// its removal, because a deleted replica cannot tell them.
 pub(super) fn has_handed_over(replica: &Replica) -> bool {
-    let has_all_writes = |member: &Member| {
-        replica.peers.latest_report(member.node).is_some_and(|report| report.clock.includes(&replica.state.clock))
+    let needs_nothing = |member: &Member| {
+        replica.peers.latest_report(member.node).is_some_and(|report| {
+            let is_current = report.responder.version >= replica.membership().version;
+            is_current && !report.awaits_recipient && report.clock.includes(&replica.state.clock)
+        })
     };
     let members = &replica.membership().in_sync;
-    replica.is_removed() && !members.is_empty() && members.iter().all(has_all_writes)
+    replica.is_removed() && !members.is_empty() && members.iter().all(needs_nothing)
 }

@@ -16,9 +16,10 @@
 use super::clock::Clock;
 use super::marks::Mark;
 use super::membership::Membership;
+use super::removals::Removals;
 use super::timeline::Timelines;
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, NodeId, VersionVector, codec};
+use fulcrum_types::{ConfigVersion, DataId, Direction, Dot, Mono, VersionVector, codec};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an encoded mark.
@@ -49,6 +50,7 @@ pub(super) struct Header {
     #[serde(with = "super::codec::era")]
     pub forgotten: DataId,
     pub timelines: Timelines,
+    pub removals: Removals,
 }
 
 /// The sender's state when it made a response. It decides whether the response counts for a quorum.
@@ -138,8 +140,8 @@ pub(super) struct Report {
     pub data_bytes: u64,
     /// The space that they need on a disk, in bytes. It is at most `data_bytes`.
     pub disk_bytes: u64,
-    /// The configurations that members and removed replicas are known to have on their disks. Empty before any removal.
-    pub known_versions: Vec<(NodeId, ConfigVersion)>,
+    /// The recipient was removed, and the replica has not heard that it knows this.
+    pub awaits_recipient: bool,
 }
 
 impl Report {

@@ -37,8 +37,6 @@ pub(super) struct Peer {
     outbox: Vec<Bytes>,
     /// The configuration that the peer's last message named.
     version: ConfigVersion,
-    /// The newest configuration that the peer is known to have on its disk.
-    durable_version: ConfigVersion,
     /// The peer's wall clock in its last report.
     wall_clock: Option<Reading>,
     liveness: Liveness,
@@ -119,18 +117,8 @@ impl Peer {
         self.liveness.is_silent = false;
     }
 
-    /// Records a response that the peer sent only when the configuration `version` was on its disk.
-    pub fn on_durable_response(&mut self, version: ConfigVersion) {
-        self.on_response();
-        self.durable_version = self.durable_version.max(version);
-    }
-
     pub fn version(&self) -> ConfigVersion {
         self.version
-    }
-
-    pub fn durable_version(&self) -> ConfigVersion {
-        self.durable_version
     }
 
     /// For how long the replica has waited for a response.

@@ -14,13 +14,13 @@
 //! 6. A restarted member may run on an older disk, or have a wrong wall clock. It therefore repeats step 3. It stops
 //!    waiting after `silent_after`, unless it has dropped a tail or has the option `wait_after_restart`.
 //!
-//! This module has rules 1 and 4. The module `takeover` has rules 2, 3 and 6, and `handover` has rule 5.
+//! This module has rule 1. `takeover` has rules 2, 3 and 6, `removals` has rule 4, and `handover` has rule 5.
 
 use super::contract::Options;
-use super::peer::Peer;
 use super::peers::Peers;
 use super::state::DurableState;
-use fulcrum_types::{ConfigVersion, Mono, NodeId, RequestError};
+use fulcrum_types::{Mono, NodeId, RequestError};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A read-only view of a replica that computes its quorums.
@@ -98,31 +98,12 @@ impl<'a> Quorums<'a> {
         RequestError::NoQuorum { reachable: reachable as u32, required: required as u32 }
     }
 
-    /// Whether replicas that do not know about a removal could still form a quorum that misses a new write (rule 4).
-    pub fn is_fenced(self) -> bool {
-        if !self.state.has_unconfirmed_removal() || self.options.write_quorum == 1 {
-            return false;
+    /// The replicas that may not know about a removal, if they could form a quorum that misses a new write (rule 4).
+    pub fn fenced_by(self) -> Option<BTreeSet<NodeId>> {
+        if self.options.write_quorum == 1 {
+            return None;
         }
-        let members = self.members_unaware_of_removal();
-        let departed = self.state.departed.iter().filter(|node| !self.knows_removal(**node)).count();
-        members > 0 && members + departed > self.max_lacking()
-    }
-
-    /// What a report tells the peers for rule 4. They can have missed responses, or have forgotten them in a restart.
-    pub fn known_versions(self) -> Vec<(NodeId, ConfigVersion)> {
-        let confirmed = self.state.confirmed_removal;
-        if confirmed == ConfigVersion::ZERO && !self.state.has_unconfirmed_removal() {
-            return Vec::new();
-        }
-
-        let members = self.state.membership.members_except(self.options.node);
-        let of_members = members.map(|member| (member.node, self.durable_version(member.node).max(confirmed)));
-        let of_departed = self.state.departed.iter().map(|node| (*node, self.durable_version(*node)));
-        of_members.chain(of_departed).collect()
-    }
-
-    pub fn members_unaware_of_removal(self) -> usize {
-        self.state.membership.in_sync.iter().filter(|member| !self.knows_removal(member.node)).count()
+        self.state.removals.outdated_quorum(&self.state.membership, self.max_lacking() + 1)
     }
 
     /// Whether a write must be durable on this replica before it is acknowledged. With W = 1, a new member could
@@ -162,23 +143,6 @@ impl<'a> Quorums<'a> {
     pub fn staleness(self, now: Mono) -> Option<Duration> {
         let fresh_at = self.fresh_at(now)?;
         Some(self.options.with_drift(now.since(fresh_at)))
-    }
-
-    /// Whether a replica is known to have the configuration of the last removal on its disk.
-    fn knows_removal(self, node: NodeId) -> bool {
-        if node == self.options.node {
-            return self.state.is_membership_durable();
-        }
-
-        let reports = self.peers.configured().iter().filter_map(|peer| self.peers.latest_report(*peer));
-        let mut reported = reports.flat_map(|report| &report.known_versions);
-        self.durable_version(node) >= self.state.removal
-            || reported.any(|(other, version)| *other == node && *version >= self.state.removal)
-    }
-
-    /// The newest configuration that a peer has told this replica to have on its disk.
-    fn durable_version(self, node: NodeId) -> ConfigVersion {
-        self.peers.get(node).map_or(ConfigVersion::ZERO, Peer::durable_version)
     }
 
     /// N - W: the number of ready members that may lack an acknowledged write.

@@ -21,6 +21,7 @@ use super::clock::Clock;
 use super::contract::{Effect, Fault, Options, Start, Store, Table, Totals};
 use super::membership::Membership;
 use super::message::{Header, Responder};
+use super::removals::Removals;
 use super::slot_totals::SlotTotals;
 use super::step::Step;
 use super::timeline::Timelines;
@@ -71,10 +72,7 @@ pub(super) struct State {
     pub membership: Membership,
     /// Removed replicas that may have writes which this replica lacks.
     pub departed: Vec<NodeId>,
-    /// The configuration that removed the last of them, until all members are known to have it. Otherwise 0.
-    pub removal: ConfigVersion,
-    /// The last such configuration that all members are known to have.
-    pub confirmed_removal: ConfigVersion,
+    pub removals: Removals,
     pub scrubbed_at_ms: u64,
     pub totals: Totals,
 }
@@ -100,9 +98,9 @@ impl State {
         if self.has_unlisted || self.has_partial_copy() { self.clock.retired } else { self.sealed }
     }
 
-    /// Whether some member may not know about the last removal of a replica.
-    pub fn has_unconfirmed_removal(&self) -> bool {
-        self.removal > ConfigVersion::ZERO
+    /// Whether a member may not know about a removal, or a removed replica may have writes that this one lacks.
+    pub fn has_open_removal(&self) -> bool {
+        !self.removals.are_confirmed() || !self.departed.is_empty()
     }
 
     pub fn writes_above_floor(&self) -> u64 {
@@ -124,6 +122,7 @@ impl State {
             clean: self.clean_below(),
             forgotten: self.clock.forgotten,
             timelines: self.timelines,
+            removals: self.removals.clone(),
         }
     }
 }
@@ -245,22 +244,37 @@ impl DurableState {
 /// Membership and timelines.
 impl DurableState {
     /// Takes a newer configuration, which no longer contains the peers `removed`.
-    pub fn set_membership(&mut self, membership: Membership, removed: &[NodeId]) {
+    pub fn set_membership(&mut self, membership: Membership, removed: &[NodeId], replication_factor: usize) {
         let state = self.modify();
         state.departed.retain(|node| !membership.contains(*node));
-        if !removed.is_empty() {
-            state.departed.extend(removed);
-            state.removal = membership.version;
-        }
+        state.departed.extend(removed);
+        state.removals.add_change(&state.membership, &membership, replication_factor);
         state.membership = membership;
         self.membership_write = self.barrier();
     }
 
-    /// Records that all members know about the last removal.
-    pub fn confirm_removal(&mut self) {
+    /// Forgets the configuration, and everything that refers to its versions.
+    pub fn forget_membership(&mut self) {
         let state = self.modify();
-        // A late fork forgets its configuration, and must not keep a version of its ancestor.
-        state.confirmed_removal = std::mem::take(&mut state.removal).min(state.membership.version);
+        state.membership = Membership::default();
+        state.removals = Removals::default();
+        self.membership_write = self.barrier();
+    }
+
+    /// Adds what a peer has `reported` about removals, and what this replica on the node `own` has stored.
+    pub fn update_removals(&mut self, own: NodeId, reported: Option<&Removals>) {
+        let mut removals = self.removals.clone();
+        if let Some(reported) = reported {
+            removals.merge(reported);
+        }
+        if self.is_membership_durable() {
+            removals.record_stored(own, self.membership.version);
+        }
+        removals.settle(&self.membership);
+
+        if removals != self.removals {
+            self.modify().removals = removals;
+        }
     }
 
     pub fn forget_departed(&mut self) {

@@ -203,7 +203,7 @@ impl Writes {
         id: u64,
         responder: Responder,
     ) {
-        replica.peers.entry(from).on_durable_response(responder.version);
+        replica.peers.entry(from).on_response();
 
         // Find the last batch that begins at or before this id.
         let Some((&batch_id, batch)) = self.batches.range_mut(..=id).next_back() else {
@@ -266,7 +266,7 @@ impl Writes {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         let quorums = replica.quorums();
         let lacks_own_copy = quorums.needs_own_copy() && !replica.state.is_durable(batch.local_write);
-        if quorums.is_fenced() || lacks_own_copy {
+        if quorums.fenced_by().is_some() || lacks_own_copy {
             return;
         }
 

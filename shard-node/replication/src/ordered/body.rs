@@ -266,4 +266,9 @@ pub enum Body {
         /// The sender's checksum.
         checksum: RangeChecksum,
     },
+    /// Primary to all replicas: a commit notice. It is no heartbeat, and has no response.
+    Commit {
+        /// The primary's commit index.
+        through: Index,
+    },
 }

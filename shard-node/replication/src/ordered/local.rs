@@ -86,6 +86,12 @@ impl Envelope {
     pub(super) fn send(self, to: NodeId, body: Body, effects: &mut Vec<Effect>) {
         effects.push(Effect::Send { to, message: Message { header: self.header, body }, after: self.after });
     }
+
+    /// Sends a commit notice. It need not wait for the disk, because the primary's epoch and these entries are durable.
+    pub(super) fn announce_commit(self, to: NodeId, through: Index, effects: &mut Vec<Effect>) {
+        let message = Message { header: self.header, body: Body::Commit { through } };
+        effects.push(Effect::AnnounceCommit { to, message });
+    }
 }
 
 impl LocalState {

@@ -93,6 +93,7 @@ impl OrderedReplica {
 
     /// Drives the timers of the current role. A primary without a majority steps down.
     fn on_tick(&mut self, now: Now, disk_healthy: bool, effects: &mut Vec<Effect>) {
+        self.record_lease(now.mono);
         self.local.set_disk_healthy(disk_healthy);
         self.local.tend_metadata(now, effects);
         self.tend_detached_transfers(now, effects);
@@ -256,7 +257,8 @@ impl Replica for OrderedReplica {
                 status.staleness = Some(Duration::ZERO);
             }
         } else {
-            status.staleness = self.backup.staleness.bound(now.mono, local.options());
+            // The proof of a former primary must not look like contact with a primary.
+            status.staleness = self.backup.leader().and(self.backup.staleness.bound(now.mono, local.options()));
             status.needs_forced_start = self.backup.reports().needs_forced_start(local, now.mono);
             if now.mono >= self.backup.promises.election_timeout() {
                 status.probed = self.backup.reports().recent(now.mono, local.options());

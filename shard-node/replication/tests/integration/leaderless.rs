@@ -3,6 +3,7 @@
 mod attempts;
 mod large;
 mod ledger;
+mod removals;
 mod scenarios;
 mod script;
 mod simulation;

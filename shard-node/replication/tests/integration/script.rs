@@ -5,6 +5,7 @@
 //! | `cluster MODE N [min=N] [retain/catchup/append=BYTES] [lag=ENTRIES] [waiting=N]` | new group on N empty nodes |
 //! | `run MS` | time passes in steps of 25 ms: ticks, disks, network |
 //! | `settle` | disks and network finish all work; no time passes |
+//! | `announce` | the newest commit notices leave; without this command, they are lost |
 //! | `tick A` | one tick of one node |
 //! | `evict A` | the node lacks memory for its log |
 //! | `propose NODE TEXT...`, `send NODE TEXT...` | client writes; `send` does not wait for disks and network |
@@ -127,6 +128,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     match verb {
         "run" => world.pass(number(rest.first())?),
         "settle" => world.settle(),
+        "announce" => world.send_commit_notices(),
         "tick" => world.tick(node(rest.first())?),
         "evict" => world.step(node(rest.first())?, Input::Evict),
         "propose" => {

@@ -39,6 +39,8 @@ pub struct World {
     /// Real time in milliseconds. The nodes' clocks differ from it.
     pub time: u64,
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
+    /// The newest commit notice of each link. It waits for [`Self::send_commit_notices`].
+    commit_notices: BTreeMap<(NodeId, NodeId), Message>,
     /// Links that lose all messages in one direction.
     pub partitioned: BTreeSet<(NodeId, NodeId)>,
     /// Links that hold back all messages in one direction.
@@ -75,6 +77,7 @@ impl World {
             nodes: BTreeMap::new(),
             time: 1_000_000,
             wires: BTreeMap::new(),
+            commit_notices: BTreeMap::new(),
             partitioned: BTreeSet::new(),
             held: BTreeSet::new(),
             configuration,
@@ -191,6 +194,9 @@ impl World {
                 }
                 _ => self.transmit(id, to, message),
             },
+            Effect::AnnounceCommit { to, message } => {
+                self.commit_notices.insert((id, to), message);
+            }
             Effect::Commit { through } => {
                 let log: Vec<&Entry> = self.nodes[&id].volatile.history_to(through).collect();
                 self.checks.committed(self.mode_of(id), id, through, &log);
@@ -376,6 +382,13 @@ impl World {
             self.step(id, Input::Persisted { through });
         }
         count > 0
+    }
+
+    pub fn send_commit_notices(&mut self) {
+        for ((from, to), message) in std::mem::take(&mut self.commit_notices) {
+            self.transmit(from, to, message);
+        }
+        self.settle();
     }
 
     fn transmit(&mut self, from: NodeId, to: NodeId, message: Message) {

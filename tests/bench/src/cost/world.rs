@@ -175,6 +175,7 @@ impl World {
             let host = self.host(node);
             if host.has_work {
                 host.has_work = host.node.end_iteration(now, &mut outputs);
+                host.node.send_commit_notices(now.mono, &mut outputs);
             }
             outputs.drain(..).try_for_each(|output| self.run_output(node, output))?;
         }

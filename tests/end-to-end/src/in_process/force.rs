@@ -246,3 +246,52 @@ async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes
     keeps_its_data_and_serves(&client).await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn a_relocated_child_starts_from_a_disk_that_precedes_its_split() {
+    let times = TimesConfig { node_lease: Duration::from_secs(3), ..TimesConfig::default() };
+    let mut cluster = LocalCluster::start(LocalClusterOptions { times, ..Default::default() }).await.unwrap();
+    let client = connect(&cluster).await;
+    let (admin, users, store) = (client.admin(), client.keyspace("users"), cluster.store().clone());
+    let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..KeyspaceSpec::default() };
+    admin.create_keyspace("users", spec).await.unwrap();
+    let keys = Vec::from_iter((0..32).map(|number| format!("k{number}")));
+    for key in &keys {
+        users.put(key.clone(), "1").await.unwrap();
+    }
+
+    let old = NodeId(group(&client).await.primary.unwrap());
+    let folder = cluster.data_dir().to_owned();
+    let (disk, copy) = (|node: NodeId| folder.join(format!("node-{}", node.0)), folder.join("copy"));
+    cluster.crash_node(old).await;
+    assert!(std::process::Command::new("cp").arg("-r").args([&disk(old), &copy]).status().unwrap().success());
+    cluster.restart_node(old).await.unwrap();
+
+    admin.scale_keyspace("users", 2).await.unwrap();
+    eventually!("the split", store.load_map().await.unwrap().groups().len() == 2);
+    admin.drain_node(old).await.unwrap();
+    eventually!("the drain", store.load_map().await.unwrap().groups_on(old).count() == 0);
+    admin.abort_drain(old).await.unwrap();
+    let map = store.load_map().await.unwrap();
+    let child = *map.groups().keys().last().unwrap();
+    let new = map.replicas(child)[0];
+    eventually!("no spare", refused_with("has none of its data")(&admin.force_start(child, old).await));
+
+    for node in [new, old] {
+        cluster.crash_node(node).await;
+        std::fs::remove_dir_all(disk(node)).unwrap();
+    }
+    std::fs::rename(copy, disk(old)).unwrap();
+    for node in [new, old] {
+        cluster.restart_node(node).await.unwrap();
+    }
+
+    eventually!(
+        "the spare is placed",
+        refused_with("is now one of its replicas")(&admin.force_start(child, old).await)
+    );
+    eventually!("the child starts", admin.force_start(child, old).await.is_ok());
+    let key = keys.into_iter().find(|key| map.keyspace_of(child).unwrap().group_of(key.as_bytes()) == child);
+    assert_eq!(users.get(key.unwrap()).await.unwrap().value.unwrap().value, "1");
+    cluster.stop().await;
+}

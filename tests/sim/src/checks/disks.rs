@@ -5,7 +5,9 @@ use fulcrum_checker::SurvivingLog;
 use fulcrum_checker::convergence::ReplicaState;
 use fulcrum_node::state_machine::{Limits, StateMachine};
 use fulcrum_replication::HardState;
-use fulcrum_storage::{GroupStore, LogBase, MemoryDisk, Store, certificates, disk_version};
+use fulcrum_storage::{
+    Applied, Generation, GroupStore, LogBase, MemoryDisk, Reader, Space, Store, certificates, disk_version, group_range,
+};
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, NodeId, Payload};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -20,8 +22,6 @@ pub struct Inspection {
     pub base: LogBase,
     /// The log.
     pub log: Vec<Entry>,
-    /// Entries that loss certificates on this disk list as lost. Each entry is paired with the epoch that replaced it.
-    pub diverged: Vec<(Epoch, LogPosition)>,
     checksum: u64,
 }
 
@@ -39,11 +39,7 @@ impl Inspection {
         for entry in opened.log.iter().filter(|e| e.position.index > applied) {
             machine.apply(&mut store, entry)?;
         }
-        let certificates = certificates(&store, group)?;
-        let divergences = certificates.iter().flat_map(|c| &c.diverged);
-        let diverged = divergences.flat_map(|d| d.entries.iter().map(|e| (d.new_epoch, e.position)));
         Ok(Self {
-            diverged: diverged.collect(),
             checksum: machine.checksum(&store)?,
             hard_state: opened.hard_state,
             base: opened.base,
@@ -88,6 +84,35 @@ impl Inspection {
 /// The data could not be read.
 pub fn hard_state(disk: &MemoryDisk, group: GroupId) -> Result<Option<HardState>, Box<dyn Error>> {
     Ok(GroupStore::hard_state(&open(disk), group)?)
+}
+
+/// Returns whether a disk has a late fork that the node completes at its start: a state without metadata or a log,
+/// beside a replica of one of its `ancestors`. Fails if that state is unreadable.
+pub(crate) fn has_pending_late_fork(
+    disk: &MemoryDisk,
+    group: GroupId,
+    mut ancestors: impl Iterator<Item = GroupId>,
+    limits: Limits,
+) -> Result<bool, Box<dyn Error>> {
+    let store = open(disk);
+    let range = group_range(group);
+    let has_records = |space: Space| store.range(space, &range.start, &range.end).next().is_some();
+    if has_records(Space::Meta) || has_records(Space::Log) {
+        return Ok(false);
+    }
+    if Applied::read(&store, group, Generation(0))?.position.index == Index::ZERO {
+        return Ok(false);
+    }
+
+    StateMachine::open(&store, group, Generation(0), limits, 0)?.checksum(&store)?;
+    Ok(ancestors.any(|ancestor| matches!(GroupStore::hard_state(&store, ancestor), Ok(Some(_)))))
+}
+
+/// Returns the entries that the loss certificates on a disk list, each with the epoch that replaced it.
+pub(crate) fn diverged(disk: &MemoryDisk, group: GroupId) -> Result<Vec<(Epoch, LogPosition)>, Box<dyn Error>> {
+    let certificates = certificates(&open(disk), group)?;
+    let divergences = certificates.iter().flat_map(|certificate| &certificate.diverged);
+    Ok(divergences.flat_map(|lost| lost.entries.iter().map(|entry| (lost.new_epoch, entry.position))).collect())
 }
 
 /// Returns whether the version on a disk is lower than the `recorded` one.

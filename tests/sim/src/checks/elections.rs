@@ -11,6 +11,16 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Epoch, GroupId, Member, NodeId, Role};
 
 impl World {
+    /// Tells the check of votes which campaigns a node has forgotten, because it has received an older disk.
+    pub(crate) fn note_erased_campaigns(&mut self, node: NodeId) {
+        for index in 0..self.plan.groups.len() {
+            let group = self.plan.groups[index].group;
+            let Ok(hard) = hard_state(&self.hosts[&node].disk, group) else { continue };
+            let kept = hard.and_then(|hard| hard.voted).map_or(Epoch::ZERO, |(epoch, _)| epoch);
+            self.invariants.voting.forget_failed_campaigns(group, node, kept);
+        }
+    }
+
     /// Checks a vote or vote request that a node sends, and counts `paxos` fetches.
     pub(crate) fn check_vote(&mut self, node: NodeId, to: NodeId, group: GroupId, message: &Message) {
         let candidate = match &message.body {

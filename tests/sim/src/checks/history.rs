@@ -11,7 +11,7 @@ use fulcrum_checker::{
     History, ObservedValue, Operation, SurvivingLog, Violation, convergence, durability, epochs, linearizability,
     receipts, sessions, staleness,
 };
-use fulcrum_types::{GroupId, NodeId, StalenessBasis};
+use fulcrum_types::{Epoch, GroupId, LogPosition, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The property that a run reports if the checker cannot decide a history.
@@ -27,6 +27,8 @@ pub struct Evidence<'a> {
     pub final_values: BTreeMap<Bytes, ObservedValue>,
     /// The data on each replica's disk.
     pub disks: BTreeMap<(GroupId, NodeId), Inspection>,
+    /// The entries that the loss certificates of all nodes list, each with the epoch that replaced it.
+    pub diverged: Vec<(GroupId, Epoch, LogPosition)>,
     /// The primary of each group.
     pub primaries: BTreeMap<GroupId, NodeId>,
     /// Groups in which a replica lost its disk, which may have held the only copy of some data.
@@ -53,7 +55,7 @@ pub fn check(evidence: &Evidence) -> Result<u64, RunFailure> {
         check_linearizability(checked)?;
     }
     let lost = lost_writes(evidence, &logs)?;
-    check_sessions(checked, &logs)?;
+    first_violation(checked, "sessions", sessions::check(checked, &logs).violations)?;
     if are_leases_valid {
         check_staleness(evidence, &logs)?;
     }
@@ -78,12 +80,6 @@ fn check_linearizability(history: &History) -> Result<(), RunFailure> {
     let report = linearizability::check(history);
     first_violation(history, "linearizability", report.violations)?;
     report.undecided.first().map_or(Ok(()), |why| Err(RunFailure::new(UNDECIDED, why.clone())))
-}
-
-fn check_sessions(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<(), RunFailure> {
-    let mut violations = sessions::check(history, logs).violations;
-    violations.retain(|violation| !is_loss_at_an_earlier_owner(history, violation, logs));
-    first_violation(history, "sessions", violations)
 }
 
 fn check_staleness(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<(), RunFailure> {
@@ -119,17 +115,15 @@ pub fn check_watches(watchers: &[Watcher], evidence: &Evidence) -> Result<(), Ru
 /// Counts acknowledged writes that did not survive. Only `async` may lose any, and loss certificates must list all of
 /// them.
 fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> Result<u64, RunFailure> {
-    let Evidence { plan, history, disks, final_values, .. } = evidence;
+    let Evidence { plan, history, diverged, final_values, .. } = evidence;
     let mut certificates = Certificates::default();
-    for ((group, _), disk) in disks {
-        for (taken_by, at) in &disk.diverged {
-            // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch. The entry does
-            // not count as lost if that epoch was discarded and the entry is in the surviving log.
-            let is_replacement_final = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
-            let survived = logs.get(group).is_some_and(|log| log.contains(*at));
-            if is_replacement_final || !survived {
-                certificates.lost.insert((*group, at.epoch, at.index));
-            }
+    for (group, taken_by, at) in diverged {
+        // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch. The entry does
+        // not count as lost if that epoch was discarded and the entry is in the surviving log.
+        let is_replacement_final = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
+        let survived = logs.get(group).is_some_and(|log| log.contains(*at));
+        if is_replacement_final || !survived {
+            certificates.lost.insert((*group, at.epoch, at.index));
         }
     }
     certificates.open.clone_from(&evidence.wiped);
@@ -151,20 +145,6 @@ fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, S
     let read = violation.operations.first().and_then(|place| history.operations().get(*place));
     let position = read.and_then(Operation::position);
     position.is_none_or(|(group, at)| logs.get(&group).is_none_or(|log| log.contains(at)))
-}
-
-/// Returns whether a session missed a write that an `async` group lost before a child got the key. Only the
-/// parent can report that loss. `docs/design/scaling.md` states this limit.
-fn is_loss_at_an_earlier_owner(
-    history: &History,
-    violation: &Violation,
-    logs: &BTreeMap<GroupId, SurvivingLog>,
-) -> bool {
-    let mut positions = (violation.operations.iter()).map(|place| history.operations()[*place].position());
-    let (Some(Some((later, _))), Some(Some((earlier, at)))) = (positions.next(), positions.next()) else {
-        return false;
-    };
-    later != earlier && logs.get(&earlier).is_some_and(|log| !log.contains(at))
 }
 
 fn has_lease_proof(operation: &Operation) -> bool {

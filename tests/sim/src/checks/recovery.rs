@@ -1,7 +1,7 @@
 //! The end of a run with single keys. All faults end. Within a time limit, every replica must be in sync, and every key
 //! must be readable and writable. Then the checkers run.
 
-use super::disks::Inspection;
+use super::disks::{Inspection, diverged};
 use super::expiry;
 use super::history::{self, Evidence};
 use crate::environment::time::{MS, SEC, Time};
@@ -9,7 +9,7 @@ use crate::workloads::single_keys::{Process, Session};
 use crate::world::{RunFailure, SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_checker::{History, ObservedValue, Outcome};
-use fulcrum_types::{Fsync, GroupId, Level, NodeId};
+use fulcrum_types::{Epoch, Fsync, GroupId, Level, LogPosition, NodeId};
 use std::collections::BTreeMap;
 
 /// Interval at which a wait tests its condition.
@@ -65,6 +65,7 @@ fn run_checkers(world: &mut World, final_values: BTreeMap<Bytes, ObservedValue>)
         history: expiry::without_expiring_keys(&History::merge(logs)),
         final_values,
         disks,
+        diverged: world.read_certificates()?,
         primaries: world.primaries(),
         wiped: world.wiped_groups(),
         joined,
@@ -162,6 +163,19 @@ impl World {
             }
         }
         None
+    }
+
+    /// Reads the loss certificates of all nodes, like a router. A certificate stays on a node that its group has left.
+    fn read_certificates(&self) -> Result<Vec<(GroupId, Epoch, LogPosition)>, RunFailure> {
+        let mut listed = Vec::new();
+        for (node, host) in &self.hosts {
+            for group in self.plan.groups.iter().map(|plan| plan.group) {
+                let entries = diverged(&host.disk, group)
+                    .map_err(|error| RunFailure::new("storage", format!("{node}, {group}: {error}")))?;
+                listed.extend(entries.into_iter().map(|(epoch, position)| (group, epoch, position)));
+            }
+        }
+        Ok(listed)
     }
 
     /// Reads the disk of each replica.

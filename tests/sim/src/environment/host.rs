@@ -90,6 +90,8 @@ pub struct Host {
     pub inbox: VecDeque<Event>,
     /// Whether an iteration is scheduled or in progress.
     pub is_busy: bool,
+    /// When the timer for commit notices fires, or last fired.
+    pub wakes_at: Time,
     /// The clock reading that the event loop took at the start of an iteration that then stalled. Requests that arrive
     /// during the stall are handled with this outdated reading.
     pub stale_clock: Option<Now>,
@@ -129,6 +131,7 @@ impl Host {
             node: None,
             inbox: VecDeque::new(),
             is_busy: false,
+            wakes_at: 0,
             stale_clock: None,
             paused_until: 0,
             stalled_until: 0,

@@ -163,6 +163,7 @@ impl World {
         if host.lose_disk(self.now) {
             self.record.count(Situation::OlderDisk);
             self.hide_older_disk(node);
+            self.note_erased_campaigns(node);
         }
 
         let groups = self.groups_on(node).into_iter();

@@ -19,7 +19,7 @@
 //! A faulty node joins the core in four cases, which the design pages state as limits:
 //!
 //! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
-//! - It has removed the core's members just when it stopped hearing the metadata store, or when its disk began to hang.
+//! - It has removed the core's members just when it stopped hearing the store, or before it detected its hanging disk.
 //! - It could form a quorum with a removed leaderless replica, and the core cannot tell that they know of the removal.
 //! - Splits or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
@@ -231,9 +231,28 @@ impl World {
         }
     }
 
+    /// Records whether a node has removed the core's members before it could know that its disk hangs. It learns that
+    /// only from an overdue sync, which an idle node can begin long after the fault.
+    pub(crate) fn note_overdue_sync(&mut self, node: NodeId) {
+        if self.lasting_faults.get(&node) != Some(&LastingFault::HangingDisk) || self.detected_hangs.contains_key(&node)
+        {
+            return;
+        }
+
+        let outside: BTreeSet<NodeId> = self.lasting_faults.keys().copied().collect();
+        let others: BTreeSet<NodeId> = outside.iter().copied().filter(|other| *other != node).collect();
+        let is_needed = self.plan.groups.iter().any(|plan| {
+            matches!(self.plan.mode_of(plan.group), Mode::Sync | Mode::Async)
+                && !self.meets_requirements(plan, &outside)
+                && self.meets_requirements(plan, &others)
+        });
+        self.detected_hangs.insert(node, is_needed);
+    }
+
     /// Ends the faults of the members for which replicas in the core wait, and of unreachable primaries.
     fn admit_awaited_nodes(&mut self) {
         let mut awaited = self.unreachable_primaries();
+        awaited.extend(self.detected_hangs.iter().filter(|(_, is_needed)| **is_needed).map(|(node, _)| *node));
         for plan in &self.plan.groups {
             let core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node));
             awaited.extend(core.filter_map(|node| self.status(plan.group, *node)).flat_map(|status| status.waits_for));
@@ -244,13 +263,15 @@ impl World {
         awaited.into_iter().for_each(|node| self.end_lasting_fault(node));
     }
 
-    /// Whether all leaderless replicas in the core wait for the confirmation of a removal, and a node outside the group
-    /// is faulty.
+    /// Whether all leaderless replicas in the core wait for a removed replica whose node is faulty.
     fn is_core_fenced(&self, plan: &GroupPlan) -> bool {
-        let is_fenced = |node: &NodeId| self.leaderless_status(plan.group, *node).is_some_and(|found| found.is_fenced);
+        let is_faulty_outsider =
+            |node: &NodeId| self.lasting_faults.contains_key(node) && !self.metadata.read(plan.group).is_in_sync(*node);
+        let is_fenced = |node: &NodeId| {
+            self.leaderless_status(plan.group, *node)
+                .is_some_and(|found| found.fenced_by.iter().any(is_faulty_outsider))
+        };
         let mut core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node)).peekable();
-        core.peek().is_some()
-            && core.all(is_fenced)
-            && self.lasting_faults.keys().any(|node| !plan.replicas.contains(node))
+        core.peek().is_some() && core.all(is_fenced)
     }
 }

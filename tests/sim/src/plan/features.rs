@@ -71,6 +71,8 @@ pub enum Feature {
     KeyspaceWatches,
     /// Placement relocates replicas of ordered groups before, during and after their splits.
     Relocation,
+    /// Nodes send commit notices. Other runs lose all of them, so that faults more often meet backups that lag.
+    CommitNotices,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -122,6 +124,7 @@ impl Feature {
             Self::Ranges => 100,
             Self::KeyspaceWatches => 40,
             Self::Relocation => 25,
+            Self::CommitNotices => 50,
         }
     }
 
@@ -135,7 +138,7 @@ impl Feature {
             Self::Raft | Self::Paxos => has_fixed_groups && options.mode.is_none(),
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::TornWrites => !is_ordered,
-            Self::LogEviction | Self::IdleClients | Self::Scrubs => is_ordered,
+            Self::LogEviction | Self::IdleClients | Self::Scrubs | Self::CommitNotices => is_ordered,
             Self::ModeChanges => is_ordered && workload != Workload::Applications,
             Self::ClockSteps => is_ordered && has_fixed_groups,
             Self::KeyspaceWatches => is_ordered && !has_fixed_groups,

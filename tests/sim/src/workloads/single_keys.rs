@@ -11,7 +11,7 @@ use crate::run::summary::Tally;
 use bytes::Bytes;
 use fulcrum_checker::history::Ticket;
 use fulcrum_checker::{Call, ClientLog, Condition as ExpectedCondition, Facts, ObservedValue, Outcome, ValueId};
-use fulcrum_cluster::{Partitioning, slot_of};
+use fulcrum_cluster::{Keyspace, Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
     Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,
@@ -243,12 +243,12 @@ impl Session {
     }
 
     /// Directs the next attempt to a group of the map with this version.
-    pub fn route(&mut self, group: GroupId, map_version: MapVersion) {
+    pub fn route(&mut self, keyspace: &Keyspace, group: GroupId, map_version: MapVersion) {
         let Some(in_flight) = &mut self.in_flight else { return };
         in_flight.group = group;
         self.routed_by = map_version;
 
-        let seen = self.seen.get(&group).copied();
+        let seen = keyspace.scaling.session_position(group, &self.seen);
         match &mut in_flight.operation {
             Operation::Read(read) => read.seen = seen,
             Operation::Write(requests) => requests[0].seen = seen,

@@ -137,8 +137,9 @@ impl World {
         are_settled && is_placed && self.splits.maps.is_known_everywhere()
     }
 
-    /// Waits until the watches have all changes, and the nodes have deleted the forks of aborted splits.
+    /// Waits until removed primaries have reported, the watches have all changes, and aborted forks are deleted.
     pub(crate) fn finish_splits(&mut self, due: Time) {
+        self.wait("progress (removed primaries report)", due, |world| !world.awaits_loss_report());
         self.wait("progress (watches)", due, World::have_watches_caught_up);
         self.wait("splits (aborted forks are deleted)", due, |world| !world.has_aborted_fork());
     }

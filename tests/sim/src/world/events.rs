@@ -39,6 +39,8 @@ pub enum SimulationEvent {
     Start(NodeId),
     /// The timer of a node fires.
     Tick(NodeId, BootId),
+    /// The commit notices of a node are due.
+    Wake(NodeId, BootId),
     /// An iteration of a node's event loop starts.
     Iteration(NodeId, BootId),
     /// A stalled iteration ends.
@@ -151,6 +153,8 @@ impl World {
         match event {
             E::Start(node) => self.start(node),
             E::Tick(node, boot) => self.tick(node, boot),
+            E::Wake(node, boot) if !self.hosts[&node].is_running(boot) => {}
+            E::Wake(node, _) => self.wake(node),
             E::Iteration(node, boot) => self.begin_iteration(node, boot),
             E::EndIteration(node, boot) => self.end_iteration(node, boot),
             E::DiskDone(node, boot) => self.complete_sync(node, boot),

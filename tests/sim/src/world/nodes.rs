@@ -4,9 +4,10 @@ use super::{SimulationEvent, World};
 use crate::environment::time::{MS, Time, US};
 use crate::faults::lasting::LastingFault;
 use crate::faults::scripted::CrashStep;
+use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use fulcrum_node::Cores;
-use fulcrum_node::event::Event;
+use fulcrum_node::event::{Event, Output};
 use fulcrum_replication::ordered::OrderedReplica;
 use fulcrum_replication::{Message, Options};
 use fulcrum_storage::StorageError;
@@ -81,6 +82,9 @@ impl World {
         let is_overdue = host.syncing.is_some_and(|(_, since)| self.now - since > self.plan.sync_overdue());
         if !host.inbox.iter().any(|event| matches!(event, Event::Tick { .. })) {
             self.deliver(node, Event::Tick { disk_healthy: !is_overdue });
+            if is_overdue {
+                self.note_overdue_sync(node);
+            }
         }
 
         self.queue.at(self.now + interval, SimulationEvent::Tick(node, boot));
@@ -92,10 +96,16 @@ impl World {
         }
     }
 
-    /// Adds an event to a node's inbox. Schedules an iteration of the event loop if there is none.
+    /// Adds an event to a node's inbox, and wakes the node.
     pub(crate) fn deliver(&mut self, node: NodeId, event: Event) {
         let Some(host) = self.hosts.get_mut(&node) else { return };
         host.inbox.push_back(event);
+        self.wake(node);
+    }
+
+    /// Schedules an iteration of the event loop if there is none.
+    pub(super) fn wake(&mut self, node: NodeId) {
+        let Some(host) = self.hosts.get_mut(&node) else { return };
         if !host.is_busy {
             host.is_busy = true;
             self.queue.at(self.now + host.rng.skewed(US, 200 * US), SimulationEvent::Iteration(node, host.boot));
@@ -158,6 +168,9 @@ impl World {
         let mut outputs = Vec::new();
         let running = self.host_mut(node).node.as_mut();
         let has_more_work = running.is_some_and(|running| running.end_iteration(now, &mut outputs));
+        if self.plan.has(Feature::CommitNotices) {
+            self.send_commit_notices(node, &mut outputs);
+        }
         self.check_node(node);
         if self.crashes_in_iteration(node, CrashStep::Sent) {
             return;
@@ -173,6 +186,19 @@ impl World {
         host.is_busy = has_more_work || !host.inbox.is_empty();
         if host.is_busy {
             self.queue.at(self.now + host.rng.skewed(US, 200 * US), SimulationEvent::Iteration(node, boot));
+        }
+    }
+
+    /// Adds commit notices to the outputs of an iteration, and sets the timer for those that keep waiting.
+    fn send_commit_notices(&mut self, node: NodeId, outputs: &mut Vec<Output>) {
+        let Some(host) = self.hosts.get_mut(&node) else { return };
+        let now = host.now(self.now).mono;
+        let Some(due) = host.node.as_mut().and_then(|running| running.send_commit_notices(now, outputs)) else {
+            return;
+        };
+        if host.wakes_at <= self.now {
+            host.wakes_at = self.now + host.clock.true_span(due.since(now).as_nanos() as Time);
+            self.queue.at(host.wakes_at, SimulationEvent::Wake(node, host.boot));
         }
     }
 

@@ -151,6 +151,7 @@ fn hashed_values(body: &Body) -> [u64; 2] {
     match body {
         Body::Append { previous, entries, commit, .. } => [previous.index.0 << 20 | entries.len() as u64, commit.0],
         Body::Acknowledge { persisted, applied, .. } => [persisted.0, applied.0],
+        Body::Commit { through } => [0, through.0],
         Body::Mismatch { try_next, .. } => [try_next.index.0, try_next.epoch.0],
         Body::Snapshot { transfer, chunk, .. } => [transfer.0, chunk.number],
         Body::SnapshotProgress { transfer, next, .. } => [transfer.0, *next],

@@ -65,7 +65,7 @@ impl GetCoalescer {
         let options = GetOptions {
             group,
             level: consistency.level,
-            seen: consistency.seen(group),
+            seen: consistency.seen(keyspace, group),
             seen_clock: consistency.seen_clock(group),
             quorum: consistency.quorum,
             fallback: consistency.fallback,

@@ -50,7 +50,8 @@ impl CoalescedRequest {
 
         self.written_bytes += bytes_of(&op);
         self.written_slots.insert(slot);
-        let seen = session.as_ref().and_then(|token| token.groups.get(&self.request.group).copied());
+        let scaling = &self.request.keyspace.scaling;
+        let seen = session.as_ref().and_then(|token| scaling.session_position(self.request.group, &token.groups));
         writes.push(WriteRequest { idempotency, seen, ops: vec![op], quorum });
         self.recipients.push(Recipient { id, session });
     }

@@ -101,7 +101,7 @@ impl LocalReplica {
         let own_epoch = history.epoch_of(seen.index.min(history.last()));
         match own_epoch.cmp(&seen.epoch) {
             Ordering::Equal => Ok(()),
-            Ordering::Greater => Err(RequestError::HistoryLost { group: self.id, seen }),
+            Ordering::Greater => Err(self.history_lost(seen)),
             Ordering::Less => {
                 Err(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
             }

@@ -93,7 +93,13 @@ impl LocalReplica {
         if !self.log.is_primary() || seen.epoch > self.log.last_status().epoch {
             return Err(self.not_primary(node));
         }
-        Err(RequestError::HistoryLost { group: self.id, seen })
+        Err(self.history_lost(seen))
+    }
+
+    /// The error for a lost position. It names the ancestor that has lost an inherited position, because clients remove
+    /// that group from their tokens.
+    pub(crate) fn history_lost(&self, seen: LogPosition) -> RequestError {
+        RequestError::HistoryLost { group: self.keyspace.scaling.owner_of_epoch(self.id, seen.epoch), seen }
     }
 
     /// Runs [`LocalReplica::check_seen`] for one write of a coalesced request. If the write's session has seen an
@@ -101,9 +107,7 @@ impl LocalReplica {
     /// coalesced request instead of redirecting all of it to another replica.
     fn check_seen_of_coalesced(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         match (self.check_seen(node, seen), seen) {
-            (Err(RequestError::NotPrimary { .. }), Some(seen)) if self.log.is_primary() => {
-                Err(RequestError::HistoryLost { group: self.id, seen })
-            }
+            (Err(RequestError::NotPrimary { .. }), Some(seen)) if self.log.is_primary() => Err(self.history_lost(seen)),
             (checked, _) => checked,
         }
     }

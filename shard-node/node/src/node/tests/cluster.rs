@@ -18,6 +18,7 @@ mod transactions;
 mod transfers;
 mod voting;
 mod watches;
+mod weak_reads;
 
 use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};

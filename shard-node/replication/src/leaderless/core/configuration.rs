@@ -25,7 +25,7 @@ impl Core {
         self.advance_takeover(step);
     }
 
-    /// Takes the configuration and the timeline from a header. Returns whether the replica may use the message.
+    /// Takes configuration, removals and timeline from a header. Returns whether the replica may use the message.
     pub(super) fn follow_sender(&mut self, step: &mut Step<'_>, from: NodeId, header: &mut Header) -> bool {
         let now = step.now.mono;
         if let Some(membership) = header.membership.take() {
@@ -38,6 +38,7 @@ impl Core {
             self.replica.probe_if_due(now, from);
             return false;
         }
+        self.replica.state.update_removals(self.replica.options.node, Some(&header.removals));
 
         // Only a response proves that messages pass in both directions again.
         if !self.replica.peers.is_reachable(from) {
@@ -87,7 +88,7 @@ impl Core {
         }
         self.handover.on_configuration(now, &removed);
 
-        replica.state.set_membership(membership, &removed);
+        replica.state.set_membership(membership, &removed, replica.options.replication_factor);
         replica.peers.configure(now, replica.options.node, &replica.state);
         timeline::follow_configuration(replica);
 
@@ -111,6 +112,16 @@ impl Core {
 
         self.start_probe_round(now);
         self.advance_takeover(step);
+    }
+
+    /// Records the configuration that is now on the disk. A removed replica tells the members at once.
+    pub(super) fn record_stored_configuration(&mut self, now: Mono) {
+        let own = self.replica.options.node;
+        let was_awaited = self.replica.state.removals.awaits(own);
+        self.replica.state.update_removals(own, None);
+        if was_awaited && !self.replica.state.removals.awaits(own) {
+            self.start_probe_round(now);
+        }
     }
 
     /// The replica may lack acknowledged writes. It stops counting until it has taken over the data again.

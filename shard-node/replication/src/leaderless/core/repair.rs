@@ -52,7 +52,7 @@ impl Core {
 
         // The replica probes less often while nothing waits for retirement or for garbage collection.
         let has_retired_all = state.clock.forgotten == state.era && state.awaited < state.era;
-        let is_idle = state.departed.is_empty() && has_retired_all && state.writes_above_floor() == 0;
+        let is_idle = !state.has_open_removal() && has_retired_all && state.writes_above_floor() == 0;
         if is_idle { options.idle_repair_every } else { options.repair_every }
     }
 
@@ -73,7 +73,7 @@ impl Core {
             return;
         }
         let peer = self.replica.peers.entry(from);
-        peer.on_durable_response(report.responder.version);
+        peer.on_response();
         let is_overtaken = peer.latest_report().is_some_and(|latest| latest.probe.sent > report.probe.sent);
         if is_overtaken {
             return;
@@ -216,7 +216,7 @@ pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId,
         clock: replica.state.clock.clone(),
         data_bytes,
         disk_bytes: step.store.disk_bytes().map_or(data_bytes, |bytes| bytes.min(data_bytes)),
-        known_versions: replica.quorums().known_versions(),
+        awaits_recipient: replica.state.removals.awaits(from),
     };
     replica.counts.repair_bytes += replica.post_when_durable(from, &Body::Report(report));
 }

@@ -10,7 +10,6 @@
 
 use super::Core;
 use crate::leaderless::contract::Slots;
-use crate::leaderless::membership::Membership;
 use crate::leaderless::time::Reading;
 use fulcrum_types::{ConfigVersion, DataSize, Mono, NodeId};
 
@@ -35,7 +34,7 @@ impl Core {
         let are_all_members = membership.in_sync.len() == membership.replicas.len()
             && membership.replicas.iter().all(|node| membership.is_in_sync(*node));
         let is_serving = state.ready && !self.needs_forced_start();
-        is_serving && membership.version == version && are_all_members && state.departed.is_empty()
+        is_serving && membership.version == version && are_all_members && !state.has_open_removal()
     }
 
     /// Whether the replica reaches all peers, and lacks at most their latest writes.
@@ -72,8 +71,7 @@ impl Core {
     /// Forgets the configuration of a fork that was made after its split. It can be newer than that of the child.
     pub fn forget_membership(&mut self, now: Mono) {
         let replica = &mut self.replica;
-        replica.state.set_membership(Membership::default(), &[]);
-        replica.state.confirm_removal();
+        replica.state.forget_membership();
         replica.peers.configure(now, replica.options.node, &replica.state);
     }
 

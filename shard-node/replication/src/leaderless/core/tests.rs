@@ -33,7 +33,7 @@ fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
     let mut core = Core::open(options, start, Now::default(), &mut store).unwrap();
     let membership =
         Membership { in_sync: vec![Member::new(node, data)], replicas: vec![NodeId(node)], ..Membership::default() };
-    core.replica.state.set_membership(membership, &[]);
+    core.replica.state.set_membership(membership, &[], 3);
     core.replica.state.become_ready();
     (core, store)
 }
@@ -55,10 +55,7 @@ fn the_check_of_the_invariants_names_each_violation() {
         violation_after(|core, dot| core.replica.state.set_swept(VersionVector::from_iter([dot]))),
         "garbage collection is ahead of the floor"
     );
-    assert_eq!(
-        violation_after(|core, _| core.replica.state.set_membership(Membership::default(), &[])),
-        "a ready replica is not a member"
-    );
+    assert_eq!(violation_after(|core, _| core.replica.state.forget_membership()), "a ready replica is not a member");
     assert_eq!(
         violation_after(|core, _| core.replica.state.start_discarding(DataId::ZERO)),
         "a ready replica discards its data"

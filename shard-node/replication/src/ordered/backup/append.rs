@@ -84,6 +84,21 @@ impl Backup {
         self.acknowledge(local, now, effects);
     }
 
+    /// Handles a [`Body::Commit`]. It counts only after an append of this epoch has checked the log.
+    pub(crate) fn on_commit_notice(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        from: NodeId,
+        through: Index,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.leader == Some(from) && self.matched > Index::ZERO {
+            self.leader_commit = self.leader_commit.max(through);
+            self.follow_commit(local, now, effects);
+        }
+    }
+
     /// Processes the heartbeat data that every [`Body::Append`] carries.
     fn on_heartbeat(
         &mut self,

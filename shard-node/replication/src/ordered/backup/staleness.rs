@@ -8,6 +8,8 @@
 //! The proof requires that the backup's state belongs to the primary's history. In `async`, the backup can be sure of
 //! that only for entries that it has matched with the primary's log. A proof is valid only in the epoch in which it was
 //! made (rule "staleness reset"), and only for the incarnation that sent `t0` (rule "stale acknowledgements").
+//!
+//! A primary records the last moment of its lease here. That proof outlasts the lease and the role, but not the epoch.
 
 use crate::contract::{Options, ReadAnswer, ReadError, ReadPermit};
 use crate::ordered::local::LocalState;
@@ -37,7 +39,7 @@ struct Proof {
 
 impl Staleness {
     /// Adds a proof. It takes effect once `commit` is applied.
-    pub(super) fn prove(&mut self, fresh_as_of: Mono, commit: Index, applied: Index) {
+    pub(crate) fn prove(&mut self, fresh_as_of: Mono, commit: Index, applied: Index) {
         if commit <= applied {
             self.fresh_as_of = self.fresh_as_of.max(Some(fresh_as_of));
             return;

@@ -64,6 +64,12 @@ impl Primary {
         if self.is_ready { self.lease_until(local, now) } else { None }
     }
 
+    /// The latest time, up to `now`, that the promises cover. No other primary has acknowledged a write before it.
+    pub(crate) fn last_leased(&self, local: &LocalState, now: Mono) -> Option<Mono> {
+        let until = self.quorum_value(local, Some(now), None, PeerProgress::lease_end)?;
+        self.may_hold_lease(local, now).then_some(until.min(now))
+    }
+
     /// Whether a quorum has acknowledged heartbeats that were sent less than `lease` ago. A lease implies contact.
     pub(crate) fn has_contact(&self, local: &LocalState, now: Mono) -> bool {
         self.quorum_until(local, now, |peer| Some(peer.promised_heartbeat()? + local.options().lease)).is_some()

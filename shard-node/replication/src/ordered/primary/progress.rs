@@ -67,9 +67,7 @@ pub(super) struct PeerProgress {
     pub(super) next: Index,
     pub(super) flow: Flow,
     pub(super) in_flight: InFlight,
-    /// When the primary last sent entries or a heartbeat.
-    pub(super) append_sent: Mono,
-    /// The commit index in that message.
+    /// The commit index in the last append or commit notice.
     pub(super) announced_commit: Index,
     /// When the primary last sent the configuration to the peer.
     configuration_sent: Option<Mono>,
@@ -139,7 +137,6 @@ impl PeerProgress {
             next,
             flow: Flow::Probe { sent_at: None },
             in_flight: InFlight::default(),
-            append_sent: now,
             announced_commit: Index::ZERO,
             configuration_sent: None,
 

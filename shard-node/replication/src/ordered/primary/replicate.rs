@@ -1,6 +1,6 @@
 //! Sends entries and heartbeats to the peers. [`super::responses`] handles their answers.
 //!
-//! Every message is a [`Body::Append`], and also serves as a heartbeat. Its entries depend on the peer's [`Flow`]:
+//! Every [`Body::Append`] also serves as a heartbeat. Its entries depend on the peer's [`Flow`]:
 //!
 //! | flow | entries |
 //! | --- | --- |
@@ -18,12 +18,6 @@ use crate::ordered::body::{Body, HeartbeatClocks};
 use crate::ordered::local::{Envelope, LocalState};
 use fulcrum_types::{Entry, Index, Mono, NodeId, Now};
 use std::time::Duration;
-
-/// A peer with at least this round-trip time learns of a commit without waiting for the next heartbeat. Its clients
-/// would otherwise have to send their `session` reads to the far primary.
-const FAR_ROUND_TRIP: Duration = Duration::from_millis(10);
-/// Minimum time between a message to a peer and such a notice. Under load, the next entries carry the commit index.
-const COMMIT_NOTICE_AFTER: Duration = Duration::from_millis(5);
 
 impl Primary {
     /// Sends the entries that the peers lack, as far as flow control allows.
@@ -142,12 +136,12 @@ impl Sender<'_> {
         }
     }
 
-    /// Tells a far peer about a new commit index.
+    /// Tells a peer about a commit index that no append has carried.
     fn announce_commit(&self, peer: &mut PeerProgress, effects: &mut Vec<Effect>) {
-        let is_new = peer.announced_commit < self.local.commit();
-        let is_due = is_new && self.now.since(peer.append_sent) >= COMMIT_NOTICE_AFTER;
-        if is_due && peer.round_trip() >= FAR_ROUND_TRIP && matches!(peer.flow, Flow::Stream) {
-            self.send_heartbeat(peer, effects);
+        let commit = self.local.commit();
+        if peer.announced_commit < commit {
+            peer.announced_commit = commit;
+            self.envelope.announce_commit(peer.node, commit, effects);
         }
     }
 
@@ -222,8 +216,6 @@ impl Sender<'_> {
             heartbeat: self.heartbeat_for(peer),
         };
         self.envelope.send(peer.node, body, effects);
-
-        peer.append_sent = self.now;
         peer.announced_commit = self.local.commit();
     }
 

@@ -134,6 +134,15 @@ impl OrderedReplica {
         if self.local.is_voting() || self.local.mode_of(&record).is_voting() {
             self.local.note_record(&record);
         }
+
+        // Placement does not raise the version of a voting group. Without a primary, only the record tells a removed
+        // replica that it is placed again, and may thus start by force.
+        let (known, own) = (self.local.configuration(), self.local.me().node);
+        let is_removed = !known.replicas.contains(&own) && !known.is_in_sync(own);
+        let is_later_copy = record.version == known.version && record.store_version() > known.store_version();
+        if is_removed && is_later_copy && record.replicas.contains(&own) && !known.leaving_votes {
+            return self.local.install_configuration(now.mono, record, effects);
+        }
         self.adopt(now, record, effects);
     }
 
@@ -263,6 +272,7 @@ impl OrderedReplica {
         let was_unchecked = self.local.finish_disk_check();
         if was_unchecked && has_reverted {
             self.step_down("the primary's disk is an older copy", effects);
+            self.backup.staleness = Default::default();
             self.local.give_up_data_id(effects);
         }
     }

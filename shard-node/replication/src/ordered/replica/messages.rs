@@ -120,6 +120,7 @@ impl OrderedReplica {
 
             // Only a backup handles these messages.
             Body::Append { .. }
+            | Body::Commit { .. }
             | Body::History { .. }
             | Body::TakeOver { .. }
             | Body::Vote { .. }
@@ -127,6 +128,7 @@ impl OrderedReplica {
             | Body::Fetched { .. }
                 if self.is_primary() => {}
             Body::Append { .. } => self.backup.on_append(&mut self.local, now, from, &message, effects),
+            Body::Commit { through } => self.backup.on_commit_notice(&mut self.local, now, from, through, effects),
             Body::History { committed, epoch_starts } => {
                 self.backup.on_history(&mut self.local, from, committed, &epoch_starts, effects);
             }

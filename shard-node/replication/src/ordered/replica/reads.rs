@@ -1,15 +1,22 @@
 //! Decides whether this replica may serve a read, at which index, and which staleness it can prove.
 //!
 //! A primary proves freshness by its lease or by a confirming round. A backup proves it by the clock readings that the
-//! primary returns.
+//! primary returns. After its lease, a primary serves bounded reads like a backup, and counts from the lease's end.
 
 use super::OrderedReplica;
 use crate::contract::{Effect, ReadAnswer, ReadError, ReadId, ReadPermit, ReadWanted};
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Index, LogPosition, Mono, Now};
+use std::time::Duration;
 
 impl OrderedReplica {
     pub(super) fn on_read(&mut self, now: Now, id: ReadId, wanted: ReadWanted, effects: &mut Vec<Effect>) {
+        if let ReadWanted::Bounded(limit) = wanted
+            && let Some(permit) = self.permit_at_primary(now.mono, limit)
+        {
+            return effects.push(Effect::AnswerRead { id, answer: ReadAnswer::Permit(permit) });
+        }
+
         let local = &self.local;
         let answer = match (wanted, &mut self.primary) {
             // Every replica serves the weak levels.
@@ -19,12 +26,35 @@ impl OrderedReplica {
                 Err(error) => ReadAnswer::Rejected(error),
             },
 
-            // The primary serves all other levels as linearizable, possibly in a later step.
+            // The primary serves all other reads as linearizable, possibly in a later step.
             (_, Some(primary)) => return primary.read_linearizable(local, now, id, effects),
             (ReadWanted::Bounded(limit), None) => self.backup.staleness.read_bounded(local, now.mono, limit),
             (ReadWanted::Linearizable | ReadWanted::Session(None), None) => ReadAnswer::Rejected(ReadError::NotPrimary),
         };
         effects.push(Effect::AnswerRead { id, answer });
+    }
+
+    /// Turns a primary's lease into a staleness proof.
+    pub(super) fn record_lease(&mut self, now: Mono) {
+        if let Some(primary) = &self.primary
+            && primary.is_ready()
+            && let Some(fresh_as_of) = primary.last_leased(&self.local, now)
+        {
+            self.backup.staleness.prove(fresh_as_of, self.local.commit(), self.local.applied());
+        }
+    }
+
+    /// Permits a bounded read at a primary whose lease is valid, or has ended at most `limit` ago.
+    fn permit_at_primary(&mut self, now: Mono, limit: Duration) -> Option<ReadPermit> {
+        if let Some(permit) = self.primary.as_ref()?.permit_by_lease(&self.local, now) {
+            return Some(permit);
+        }
+
+        self.record_lease(now);
+        match self.backup.staleness.read_bounded(&self.local, now, limit) {
+            ReadAnswer::Permit(permit) => Some(permit),
+            ReadAnswer::Rejected(_) => None,
+        }
     }
 
     /// Permits a read at `at` or later, with the best staleness bound that this replica can prove.

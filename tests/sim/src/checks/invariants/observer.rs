@@ -1,12 +1,12 @@
 //! Passes the state of the nodes to the invariants.
 
 use super::durable;
-use crate::checks::disks::Inspection;
+use crate::checks::disks::{Inspection, has_pending_late_fork};
 use crate::plan::Profile;
 use crate::plan::features::Feature;
 use crate::world::World;
 use fulcrum_storage::MemoryDisk;
-use fulcrum_types::{Fsync, GroupId, Index, NodeId, Receipt};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, Fsync, GroupId, Index, Member, NodeId, Receipt};
 
 impl World {
     /// Checks the ordered replicas of a node at the end of an iteration.
@@ -104,17 +104,44 @@ impl World {
     }
 
     fn check_log_on_disk(&mut self, group: GroupId, node: NodeId) -> Result<(), String> {
+        if self.is_pending_late_fork(group, node)? {
+            // It counts as epoch 0, so a replica that has lost its hard state cannot pass as a fork.
+            return self.check_durable_epoch(group, Member::new(node, DataId::ZERO), Epoch::ZERO, ConfigVersion(0));
+        }
+
         let disk = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits())
             .map_err(|reason| format!("{node} cannot read {group}: {reason}"))?;
 
         if let Some(hard) = &disk.hard_state {
             // A change to `sync` discards the epochs of failed elections (rule "failed epochs").
             let epoch = if self.plan.has(Feature::ModeChanges) { hard.configuration.epoch } else { hard.epoch };
-            self.invariants.primaries.check_durable(group, node, epoch, hard.configuration.version)?;
+            self.check_durable_epoch(group, Member::new(node, hard.data), epoch, hard.configuration.version)?;
         }
         if self.plan.mode_of(group).may_lose_writes() {
             return Ok(());
         }
         self.invariants.agreement.check(group, node, &disk)
+    }
+
+    fn is_pending_late_fork(&self, group: GroupId, node: NodeId) -> Result<bool, String> {
+        let keyspace = self.plan.map.keyspace_of(group).filter(|found| found.scaling.parents.contains_key(&group));
+        let Some(keyspace) = keyspace else { return Ok(false) };
+        let ancestors = keyspace.scaling.lineage(group).skip(1);
+        has_pending_late_fork(&self.hosts[&node].disk, group, ancestors, self.plan.limits())
+            .map_err(|reason| format!("{node} cannot read the late fork of {group}: {reason}"))
+    }
+
+    fn check_durable_epoch(
+        &mut self,
+        group: GroupId,
+        member: Member,
+        epoch: Epoch,
+        version: ConfigVersion,
+    ) -> Result<(), String> {
+        // A group can return to a node that has deleted its replica. The new replica starts empty.
+        if self.former_replicas(group).contains(&member.node) {
+            self.invariants.primaries.forget_removed(group, member);
+        }
+        self.invariants.primaries.check_durable(group, member, epoch, version)
     }
 }

@@ -3,7 +3,7 @@
 //! The durable epoch and configuration version of a replica never decrease, also across restarts.
 
 use fulcrum_replication::Status;
-use fulcrum_types::{BootId, ConfigVersion, Epoch, GroupId, NodeId, Role};
+use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch, GroupId, Member, NodeId, Role};
 use std::collections::BTreeMap;
 
 /// Checks that each epoch has one primary and that durable epochs and configuration versions never decrease. Stores the
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 pub struct Primaries {
     /// The process that has led each epoch.
     leaders: BTreeMap<(GroupId, Epoch), (NodeId, BootId)>,
-    /// The newest durable epoch and configuration version of each replica.
-    newest: BTreeMap<(GroupId, NodeId), (Epoch, ConfigVersion)>,
+    /// The newest durable epoch and configuration version of each replica, and its data id at that time.
+    newest: BTreeMap<(GroupId, NodeId), (Epoch, ConfigVersion, DataId)>,
 }
 
 impl Primaries {
@@ -41,19 +41,24 @@ impl Primaries {
     pub fn check_durable(
         &mut self,
         group: GroupId,
-        node: NodeId,
+        Member { node, data }: Member,
         epoch: Epoch,
         version: ConfigVersion,
     ) -> Result<(), String> {
         let newest = self.newest.entry((group, node)).or_default();
-        let (old_epoch, old_version) = *newest;
+        let (old_epoch, old_version, _) = *newest;
         if epoch < old_epoch || version < old_version {
             return Err(format!(
                 "the replica of {group} on {node} went back from {old_epoch} {old_version} to {epoch} {version}"
             ));
         }
-        *newest = (epoch, version);
+        *newest = (epoch, version, data);
         Ok(())
+    }
+
+    /// Clears the record of a removed replica, if `successor` on the same node has another data id.
+    pub fn forget_removed(&mut self, group: GroupId, successor: Member) {
+        self.newest.retain(|replica, (_, _, data)| *replica != (group, successor.node) || *data == successor.data);
     }
 
     /// Clears the recorded epochs and configuration versions of a node that lost its disk, because the node may now

@@ -112,6 +112,18 @@ impl Voting {
         Ok(())
     }
 
+    /// Clears the votes of `node` for itself that an older disk has erased, unless it won with them. `kept` is the
+    /// epoch of the last vote on that disk. Only the crashed process could count such a vote, and possibly no peer
+    /// knows its epoch.
+    pub fn forget_failed_campaigns(&mut self, group: GroupId, node: NodeId, kept: Epoch) {
+        let configurations = &self.configurations;
+        self.votes.retain(|&(voted_in, epoch, voter), candidate| {
+            let is_erased = voted_in == group && voter.node == node && epoch > kept;
+            let winner = configurations.get(&(group, ConfigVersion::first_of(epoch))).and_then(|first| first.0);
+            !is_erased || *candidate != node || winner == Some(node)
+        });
+    }
+
     /// Checks the status of a replica after an iteration of its event loop. If the status shows a configuration not
     /// seen before, returns the situation that created the configuration: an election or a change of voters.
     ///
@@ -244,6 +256,25 @@ mod tests {
         assert_eq!(votes(2, 1, (3, 2)), Ok(()), "a late message of an earlier epoch");
         assert!(votes(2, 2, (2, 2)).is_err(), "a second candidate");
         assert!(votes(4, 1, (3, 2)).is_err(), "the vote is not on disk");
+    }
+
+    #[test]
+    fn an_older_disk_excuses_only_an_erased_campaign_that_failed() {
+        let vote = |invariant: &mut Voting, epoch: u64, candidate: u64| {
+            let (epoch, candidate) = (Epoch(epoch), NodeId(candidate));
+            invariant.check_vote(GROUP, epoch, (Member::new(3, 3), candidate), Some((epoch, candidate)))
+        };
+        let mut invariant = Voting::default();
+        for (epoch, candidate) in [(1, 3), (2, 1), (3, 3), (4, 3)] {
+            assert_eq!(vote(&mut invariant, epoch, candidate), Ok(()));
+        }
+        invariant.configurations.insert((GROUP, ConfigVersion::first_of(Epoch(3))), (Some(NodeId(3)), Vec::new()));
+
+        invariant.forget_failed_campaigns(GROUP, NodeId(3), Epoch(1));
+        assert!(vote(&mut invariant, 1, 2).is_err(), "the vote is still on disk");
+        assert!(vote(&mut invariant, 2, 2).is_err(), "another candidate can count the vote");
+        assert!(vote(&mut invariant, 3, 2).is_err(), "the node has won");
+        assert_eq!(vote(&mut invariant, 4, 2), Ok(()));
     }
 
     #[test]

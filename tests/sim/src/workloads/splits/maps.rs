@@ -77,7 +77,7 @@ impl World {
         } else {
             keyspace.group_of(self.sessions[number].key()?)
         };
-        self.sessions[number].route(group, map.version());
+        self.sessions[number].route(keyspace, group, map.version());
         Some(map.replicas(group).to_vec())
     }
 

@@ -100,7 +100,7 @@ impl World {
         let mut map = ClusterMap::clone(&self.plan.map);
         let PlannedSplit { parent, wiped, .. } = self.splits.planned[&child];
         let Some(keyspace) = map.keyspace_of(parent).map(|keyspace| keyspace.id) else { return };
-        if !map.decide_split(parent, child) {
+        if !map.decide_split(parent, child, configuration.epoch) {
             return self.record.count(Situation::DecisionTooLate);
         }
         self.record.count(Situation::SplitDecided);

@@ -5,13 +5,14 @@
 
 use super::SplitEvent;
 use super::stages::Stage;
+use crate::checks::disks::hard_state;
 use crate::environment::rng::Rng;
 use crate::environment::time::MS;
 use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::world::World;
 use fulcrum_node::event::Event;
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::{Epoch, GroupId, NodeId};
 use std::collections::BTreeMap;
 
 /// The running and the finished relocations.
@@ -41,6 +42,17 @@ impl World {
     /// Returns the nodes from which a replica of an ordered group was relocated.
     pub(crate) fn former_replicas(&self, group: GroupId) -> &[NodeId] {
         self.splits.relocations.removed.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether a removed `async` primary has yet to record its lost writes on disk.
+    pub(super) fn awaits_loss_report(&self) -> bool {
+        let must_report = |group: GroupId, node: &NodeId| {
+            let state = hard_state(&self.hosts[node].disk, group).ok().flatten();
+            !self.plan.map.replicas(group).contains(node) && state.is_some_and(|state| state.led > Epoch::ZERO)
+        };
+        self.splits.relocations.removed.iter().any(|(group, nodes)| {
+            self.plan.mode_of(*group).may_lose_writes() && nodes.iter().any(|node| must_report(*group, node))
+        })
     }
 
     /// Starts the turns of placement, and lets most disks keep their foreign keys.

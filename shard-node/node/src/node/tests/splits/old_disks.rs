@@ -6,6 +6,8 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{Fullness, GroupStore, MemoryDisk, Space, group_range};
 
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless];
+/// The child of the split in [`Copied::new`].
+const HOME: GroupId = GroupId(2);
 
 /// A group that has split once. Its keys had the value `old` when its disks were copied.
 struct Copied {
@@ -54,6 +56,56 @@ impl Scene {
         self.until("the node serves", |scene| scene.world.nodes[&node].readiness(at(scene.world.ms), true).is_ok());
     }
 
+    fn last(&self, node: NodeId, group: GroupId) -> LogPosition {
+        self.world.nodes[&node].group_status(group, at(self.world.ms)).unwrap().last
+    }
+
+    /// Commits a write of `key` in the first group, with the second group as its home. No coordinator resolves it.
+    /// Returns a key of the home group.
+    fn commit(&mut self, key: &str) -> String {
+        let [participant, home] = [PARENT, HOME].map(|group| Participant::new(KEYSPACE, group));
+        let home_key = self.key_in(self.world.keyspace().slots.set_of(HOME));
+        let id = TransactionId { begun_at_ms: at(self.world.ms).wall_ms, client: ClientId(1), sequence: Sequence(1) };
+        for (key, votes) in [(key, vec![]), (&home_key, vec![CommittedPart::new(participant, Version(1))])] {
+            let request = PrepareRequest {
+                id,
+                priority: Priority(id),
+                fingerprint: Fingerprint(1),
+                home,
+                participants: vec![participant, home],
+                seen: None,
+                votes,
+                part: Part { writes: vec![KeyWrite::new(key.to_owned(), Mutation::put("new"))], ..Part::default() },
+                is_limited: false,
+            };
+            self.ask(key, &Operation::Transaction(TransactionOperation::Prepare(Box::new(request))));
+        }
+        home_key
+    }
+
+    fn unresolved(&self, node: NodeId) -> usize {
+        self.world.nodes[&node].unfinished(HOME).unwrap().unwrap().unresolved.len()
+    }
+
+    /// Moves a group with one replica to the next node, and returns that node.
+    fn relocate(&mut self, group: GroupId) -> NodeId {
+        let old = self.world.map().replicas(group)[0];
+        let new = NodeId(old.0 % NODES + 1);
+        self.world.change_map(|map| map.set_replicas(group, vec![old, new]));
+        self.until("the new replica has the data", Scene::is_whole);
+        self.world.send(old, 0, Event::HandOver { group, to: Some(new) });
+        self.pass(1_000);
+        self.world.change_map(|map| map.set_replicas(group, vec![new]));
+        new
+    }
+
+    fn hide_commits_after(&mut self, last: Index) {
+        self.world.drops = Box::new(move |_, body| match body {
+            Body::Append { commit, .. } | Body::Commit { through: commit } => *commit > last,
+            _ => false,
+        });
+    }
+
     fn has_on_disk(&self, node: NodeId, group: GroupId) -> bool {
         GroupStore::hard_state(&self.world.nodes[&node].context.io.store, group).unwrap().is_some()
     }
@@ -88,8 +140,8 @@ fn a_late_fork_has_an_acknowledged_write_above_the_commit_index_of_its_disk() {
         let Copied { mut scene, keys, .. } = Copied::new(mode, 3);
         let GroupConfiguration { primary, replicas, .. } = scene.world.configurations[&PARENT].clone();
         let backup = *replicas.iter().find(|node| Some(**node) != primary).unwrap();
-        let last = scene.world.nodes[&backup].group_status(PARENT, at(scene.world.ms)).unwrap().last.index;
-        scene.world.drops = Box::new(move |_, body| matches!(body, Body::Append { commit, .. } if *commit > last));
+        let last = scene.last(backup, PARENT).index;
+        scene.hide_commits_after(last);
         scene.put(&keys[0], "new");
         let disk = scene.world.copy_disk(backup);
         let store = &scene.world.nodes[&backup].context.io.store;
@@ -154,23 +206,7 @@ fn a_disk_with_the_seal_and_without_the_state_of_the_fork_has_the_keys_of_the_ch
 fn a_commit_stays_unresolved_until_the_late_fork_of_its_participant_has_it() {
     let Copied { mut scene, keys, disks } = Copied::new(Mode::Sync, 1);
     let node = disks[0].0;
-    let [participant, home] = [PARENT, GroupId(2)].map(|group| Participant::new(KEYSPACE, group));
-    let home_key = scene.key_in(scene.world.keyspace().slots.set_of(home.group));
-    let id = TransactionId { begun_at_ms: at(scene.world.ms).wall_ms, client: ClientId(1), sequence: Sequence(1) };
-    for (key, votes) in [(&keys[0], vec![]), (&home_key, vec![CommittedPart::new(participant, Version(1))])] {
-        let request = PrepareRequest {
-            id,
-            priority: Priority(id),
-            fingerprint: Fingerprint(1),
-            home,
-            participants: vec![participant, home],
-            seen: None,
-            votes,
-            part: Part { writes: vec![KeyWrite::new(key.clone(), Mutation::put("new"))], ..Part::default() },
-            is_limited: false,
-        };
-        scene.ask(key, &Operation::Transaction(TransactionOperation::Prepare(Box::new(request))));
-    }
+    let home_key = scene.commit(&keys[0]);
     let disk = scene.world.copy_disk(node);
     scene.split(PARENT);
 
@@ -185,49 +221,223 @@ fn a_commit_stays_unresolved_until_the_late_fork_of_its_participant_has_it() {
 }
 
 #[test]
-fn an_ancestor_that_has_run_with_an_old_map_gives_no_new_epoch_to_its_late_fork() {
-    for mode in [Mode::Sync, Mode::Raft] {
+fn a_home_group_with_an_old_map_keeps_its_commit_for_the_late_fork_of_a_participant() {
+    let Copied { mut scene, keys, disks } = Copied::new(Mode::Sync, 1);
+    let (node, home) = (disks[0].0, scene.relocate(HOME));
+    scene.commit(&keys[0]);
+    let [disk, home_disk] = [node, home].map(|node| scene.world.copy_disk(node));
+    scene.split(PARENT);
+
+    scene.world.newest_map_after_ms = 15_000;
+    scene.world.restore(node, disk, 0);
+    scene.world.restore(home, home_disk, 2);
+    scene.pass(25_000);
+    assert_eq!(scene.unresolved(home), 1);
+    scene.force_all(node);
+    scene.until("the commit is resolved", |scene| scene.unresolved(home) == 0);
+}
+
+#[test]
+fn a_commit_after_a_forced_start_does_not_wait_for_descendants() {
+    let Copied { mut scene, keys, mut disks } = Copied::new(Mode::Sync, 1);
+    let (node, disk) = disks.remove(0);
+    scene.split(PARENT);
+    scene.world.restore(node, disk, 0);
+    scene.pass(6_000);
+
+    scene.commit(&keys[1]);
+    assert_eq!(scene.unresolved(node), 1);
+    scene.until("the commit is resolved", |scene| scene.unresolved(node) == 0);
+}
+
+#[test]
+fn a_late_fork_has_the_writes_but_not_the_epochs_of_an_ancestor_that_has_run_with_an_old_map() {
+    for (mode, restarts) in [Mode::Sync, Mode::Raft].into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
         let Copied { mut scene, keys, disks } = Copied::new(mode, 3);
         let nodes = Vec::from_iter(disks.iter().map(|(node, _)| *node));
         let child = scene.split(PARENT);
         let first_epoch = scene.world.configurations[&child].epoch;
-        let last_epoch = |scene: &Scene, group| {
-            scene.world.nodes[&nodes[0]].group_status(group, at(scene.world.ms)).unwrap().last.epoch
-        };
 
         scene.world.newest_map_after_ms = 8_000;
         disks.into_iter().for_each(|(node, disk)| scene.world.restore(node, disk, 2));
         scene.pass(7_900);
-        assert!(last_epoch(&scene, PARENT) >= first_epoch, "{mode}");
-        scene.pass(500);
-        assert!(last_epoch(&scene, child) < first_epoch, "{mode}");
+        let primary = scene.world.configurations[&PARENT].primary;
+        let backup = *nodes.iter().find(|node| Some(**node) != primary).unwrap();
+        let last = scene.last(backup, PARENT);
+        assert!(last.epoch >= first_epoch, "{mode}");
+        scene.hide_commits_after(last.index);
+        scene.ask_at(2, None, &keys[0], write(&keys[0], Mutation::put("new"), &Bytes::new())).unwrap();
 
-        scene.force_all(nodes[0]);
+        if restarts {
+            scene.world.crash(backup, false);
+            scene.world.start(backup, 0);
+        }
+        scene.pass(500);
+        scene.world.drops = Box::new(|_, _| false);
+        assert!(scene.last(backup, child).epoch < first_epoch, "{mode}");
+
+        scene.force_all(backup);
         scene.until("all replicas have caught up", Scene::is_whole);
-        keys.iter().for_each(|key| assert_eq!(scene.values(key), ["old"], "{mode}"));
+        assert_eq!([scene.values(&keys[0]), scene.values(&keys[2])], [["new"], ["old"]], "{mode}");
     }
 }
 
 #[test]
-fn a_relocated_child_starts_from_a_spare_that_becomes_its_replica() {
-    for mode in [Mode::Sync, Mode::Raft, Mode::Leaderless] {
+fn a_late_fork_with_other_writes_at_the_position_of_the_seal_takes_the_state_of_the_child() {
+    let Copied { mut scene, keys, mut disks } = Copied::new(Mode::Sync, 1);
+    let (node, disk) = disks.remove(0);
+    (0..5).for_each(|_| scene.put(&keys[0], "child"));
+    let child = scene.split(PARENT);
+    scene.pass(100);
+    let seal = scene.world.nodes[&node].service(child).unwrap().log().base().position;
+    let current = scene.world.copy_disk(node);
+
+    scene.world.newest_map_after_ms = 60_000;
+    scene.world.restore(node, disk, 2);
+    scene.pass(6_000);
+    while scene.last(node, PARENT).index < seal.index {
+        scene.ask_at(2, None, &keys[0], write(&keys[0], Mutation::put("ancestor"), &Bytes::new())).unwrap();
+    }
+
+    // The child returns with its whole log, and gets the other disk as a second replica.
+    let (other, diverged) = (NodeId(node.0 % NODES + 1), scene.world.copy_disk(node));
+    scene.world.restore(node, current, 0);
+    scene.world.change_map(|map| map.set_replicas(child, vec![node, other]));
+    scene.world.restore(other, diverged, 0);
+    scene.pass(200);
+    assert_eq!(scene.last(other, child), seal);
+
+    scene.until("the fork has caught up", |scene| scene.world.configurations[&child].is_in_sync(other));
+    let get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![keys[0].clone().into()])));
+    let answer = (0..300).find_map(|_| scene.ask_at(0, Some(other), &keys[0], get.clone()));
+    assert_eq!(Found::of(answer.unwrap()).values[0].0, "child");
+    assert!(scene.world.observations.iter().any(|seen| matches!(seen, Observation::Rebuilding { .. })));
+}
+
+#[test]
+fn a_relocated_child_starts_from_a_spare_that_replaces_its_replica() {
+    for mode in MODES {
         let Copied { mut scene, keys, mut disks } = Copied::new(mode, 1);
         let (old, disk) = disks.remove(0);
-        let (child, new) = (scene.split(PARENT), NodeId(old.0 % NODES + 1));
-        scene.world.change_map(|map| map.set_replicas(child, vec![old, new]));
-        scene.until("the new replica has the data", Scene::is_whole);
-        scene.world.send(old, 0, Event::HandOver { group: child, to: Some(new) });
-        scene.pass(1_000);
-        scene.world.change_map(|map| map.set_replicas(child, vec![new]));
+        let child = scene.split(PARENT);
+        let new = scene.relocate(child);
 
         scene.world.restore(new, MemoryDisk::new(), 0);
         scene.world.restore(old, disk, 0);
         scene.force_all(old);
+        assert_eq!(scene.world.nodes[&old].status().spares, [child].into());
+
+        // The router makes this change.
+        let replaced = GroupConfiguration { replicas: vec![old], ..scene.world.configurations[&child].clone() };
         scene.world.change_map(|map| map.set_replicas(child, vec![new, old]));
+        scene.world.store_configuration(child, replaced);
         scene.force_each(old);
-        scene.force_all(new);
-        assert_eq!(scene.values(&keys[0]), ["old"], "{mode}");
+        scene.force_each(new);
+        let answer = (0..300).find_map(|_| scene.ask_at(0, Some(old), &keys[0], get(&keys[0])));
+        let found = Found::of(answer.unwrap_or_else(|| panic!("{mode}: the child does not serve")));
+        assert_eq!(Vec::from_iter(found.values.iter().map(|(value, _)| value)), ["old"], "{mode}");
     }
+}
+
+#[test]
+fn a_relocated_parent_or_unsplit_group_starts_from_its_old_replica() {
+    let cases = [(false, false), (false, true), (true, false), (true, true)];
+    for (mode, (splits, restarts)) in MODES.into_iter().flat_map(|mode| cases.map(|case| (mode, case))) {
+        let case = format!("{mode}, splits: {splits}, restarts: {restarts}");
+        let Copied { mut scene, keys, mut disks } = Copied::new(mode, 1);
+        let (old, disk) = disks.remove(0);
+        let member = scene.world.configurations[&PARENT].in_sync[0];
+        if splits {
+            scene.split(PARENT);
+        }
+        let new = scene.relocate(PARENT);
+        scene.until("the old replica is deleted", |scene| !scene.has_on_disk(old, PARENT));
+
+        scene.world.restore(new, MemoryDisk::new(), 0);
+        scene.world.restore(old, disk, 0);
+        scene.pass(6_000);
+        if restarts {
+            scene.world.crash(old, false);
+            scene.world.start(old, 0);
+            scene.pass(6_000);
+        }
+        assert_eq!(scene.world.nodes[&old].status().spares, [PARENT].into(), "{case}");
+        assert_eq!(scene.world.nodes[&new].status().spares_elsewhere.get(&PARENT), Some(&old), "{case}");
+
+        // The router makes this change.
+        let replaced = GroupConfiguration { replicas: vec![old], ..scene.world.configurations[&PARENT].clone() };
+        scene.world.change_map(|map| map.set_replicas(PARENT, vec![new, old]));
+        scene.world.store_configuration(PARENT, replaced);
+        scene.force_each(old);
+        scene.force_each(new);
+        let answer = (0..300).find_map(|_| scene.ask_at(0, Some(old), &keys[1], get(&keys[1])));
+        let found = Found::of(answer.unwrap_or_else(|| panic!("{case}: the group does not serve")));
+        assert_eq!(Vec::from_iter(found.values.iter().map(|(value, _)| value)), ["old"], "{case}");
+        assert!(!scene.world.configurations[&PARENT].has_member(member), "{case}");
+        assert_eq!(scene.world.nodes[&old].certificates_of(PARENT).unwrap().is_empty(), !mode.is_ordered(), "{case}");
+    }
+}
+
+#[test]
+fn a_returned_replica_is_deleted_if_its_group_serves_elsewhere() {
+    for mode in MODES {
+        let Copied { mut scene, mut disks, .. } = Copied::new(mode, 1);
+        let (old, disk) = disks.remove(0);
+        scene.relocate(PARENT);
+        scene.until("the old replica is deleted", |scene| !scene.has_on_disk(old, PARENT));
+
+        scene.world.restore(old, disk, 0);
+        scene.pass(5_000);
+        assert!(!scene.has_on_disk(old, PARENT), "{mode}");
+        assert_eq!(scene.world.nodes[&old].status().spares, [].into(), "{mode}");
+    }
+}
+
+#[test]
+fn an_ancestor_resumes_without_waiting_for_the_late_forks_of_another() {
+    let Copied { mut scene, mut disks, .. } = Copied::new(Mode::Sync, 1);
+    let (id, disk) = disks.remove(0);
+    let [only, first, second] = [HOME, PARENT, PARENT].map(|parent| scene.split(parent));
+    scene.world.restore(id, disk.clone(), 0);
+    scene.world.iterate(id, Event::Map(scene.world.map()));
+
+    // The second fork of an ancestor needs one more batch than the first.
+    let mut states = Vec::new();
+    while let Some(done) = disk.complete() {
+        let node = &scene.world.nodes[&id];
+        let paused = [HOME, PARENT].map(|group| node.late_forks.pauses(group));
+        assert_eq!(paused, [HOME, PARENT].map(|group| node.context.forks.is_late_source(group)));
+        states.push((paused, [only, first, second].map(|child| node.replicas.contains_key(&child))));
+        scene.world.iterate(id, Event::BatchDone(done));
+        scene.world.iterate(id, Event::Tick { disk_healthy: true });
+    }
+    states.dedup();
+    assert_eq!(states, [([true; 2], [false; 3]), ([false, true], [true, false, false]), ([false; 2], [true; 3])]);
+}
+
+#[test]
+fn a_late_fork_lists_the_write_that_a_forced_start_from_a_shorter_one_has_lost() {
+    let Copied { mut scene, keys, disks } = Copied::new(Mode::Sync, 3);
+    let primary = scene.world.configurations[&PARENT].primary.unwrap();
+    let backup = disks.iter().map(|(node, _)| *node).find(|node| *node != primary).unwrap();
+    let common = scene.last(backup, PARENT);
+    scene.hide_commits_after(common.index);
+    scene.put(&keys[0], "lost");
+    let longer = scene.world.copy_disk(backup);
+    scene.world.drops = Box::new(|_, _| false);
+    let child = scene.split(PARENT);
+
+    disks.into_iter().for_each(|(node, disk)| scene.world.restore(node, disk, 0));
+    scene.world.restore(backup, longer, 0);
+    scene.force_all(primary);
+    scene.until("all replicas have caught up", Scene::is_whole);
+    assert_eq!(scene.values(&keys[0]), ["old"]);
+
+    let [opened, listed] = [primary, backup].map(|node| scene.world.nodes[&node].certificates_of(child).unwrap());
+    assert_eq!(opened[0].opening.unwrap().promotion, common);
+    assert_eq!(listed[0].new_epoch, opened[0].new_epoch);
+    let lost = &listed[0].diverged[0];
+    assert_eq!((lost.common, lost.entries.len(), lost.acknowledged_lost()), (common, 1, 1));
 }
 
 #[test]

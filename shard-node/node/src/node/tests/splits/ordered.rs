@@ -56,3 +56,58 @@ fn the_children_of_one_group_get_different_primaries() {
     let primaries = children.map(|child| node.group_status(child, at(scene.world.ms)).unwrap().primary.unwrap());
     assert_eq!(std::collections::BTreeSet::from(primaries).len(), 3);
 }
+
+/// Sends the request of a session that has seen a position of the first group, as a router would.
+fn ask_in_session(
+    scene: &mut Scene,
+    key: &str,
+    seen: LogPosition,
+    mut operation: Operation,
+) -> Result<LogPosition, RequestError> {
+    let keyspace = scene.world.keyspace();
+    let group = keyspace.group_of(key.as_bytes());
+    let seen = keyspace.scaling.session_position(group, &[(PARENT, seen)].into());
+    match &mut operation {
+        Operation::Read(read) => read.seen = seen,
+        Operation::Write(writes) => writes[0].seen = seen,
+        _ => unreachable!(),
+    }
+
+    let primary = scene.world.configurations[&group].primary.unwrap();
+    let id = scene.world.request(&scene.world.map(), group, primary, operation);
+    scene.until("the node responds", |scene| scene.world.replies.contains_key(&id));
+    scene.world.replies.remove(&id).unwrap().map(|answered| answered.receipt.position())
+}
+
+#[test]
+fn descendants_report_lost_history_only_to_sessions_whose_writes_the_parent_has_lost() {
+    let put = |key: &str| write(key, Mutation::put("1"), &Bytes::new());
+    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Async, 3), 0);
+    let key = scene.key_in(SlotSet::ALL - scene.half_of(PARENT));
+    let kept = ask_in_session(&mut scene, &key, LogPosition::default(), put(&key)).unwrap();
+    scene.pass(100);
+
+    let primary = scene.world.configurations[&PARENT].primary.unwrap();
+    scene.world.drops = Box::new(|_, _| true);
+    let lost = ask_in_session(&mut scene, &key, kept, put(&key)).unwrap();
+    scene.world.crash(primary, true);
+    scene.world.drops = Box::new(|_, _| false);
+    scene.until("the failover", |scene| scene.world.configurations[&PARENT].epoch > lost.epoch);
+    scene.world.start(primary, 0);
+    scene.pass(2_000);
+
+    let child = scene.split(PARENT);
+    let grandchild = scene.split(child);
+    scene.pass(500);
+    let after_seal = ask_in_session(&mut scene, &key, kept, put(&key)).unwrap();
+
+    for group in [PARENT, child, grandchild] {
+        let key = scene.key_in(scene.half_of(group));
+        let get = |level| Operation::Read(ReadRequest::new(level, Query::get(vec![key.clone().into()])));
+        for operation in [get(Level::Session), get(Level::Eventual), put(&key)] {
+            let mut error_after = |seen| ask_in_session(&mut scene, &key, seen, operation.clone()).err();
+            assert_eq!(error_after(lost), Some(RequestError::HistoryLost { group: PARENT, seen: lost }), "{group}");
+            assert_eq!([kept, after_seal].map(error_after), [None, None], "{group}");
+        }
+    }
+}

@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    fn store_configuration(&mut self, group: GroupId, proposal: GroupConfiguration) {
+    pub(super) fn store_configuration(&mut self, group: GroupId, proposal: GroupConfiguration) {
         self.revision += 1;
         let configuration = proposal.stored_in(ConfigVersion(self.revision));
         self.configurations.insert(group, configuration.clone());
@@ -315,8 +315,9 @@ impl World {
         }
         match configuration {
             Some(configuration) => {
+                let epoch = configuration.epoch;
                 self.configurations.insert(child, configuration.stored_in(ConfigVersion(self.revision + 1)));
-                self.change_map(|map| map.decide_split(parent, child))
+                self.change_map(|map| map.decide_split(parent, child, epoch))
             }
             None => self.change_map(|map| map.abort_split(parent, child)),
         };
