@@ -226,6 +226,12 @@ pub enum Command {
     /// Create, list, show, alter, scale and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
+    /// Predict what each mode and primary zone would cost a keyspace's recent traffic
+    ///
+    /// The command uses the round trips, fsync times and requests that the cluster has measured. It changes nothing,
+    /// and sends no load.
+    #[command(after_help = "Example:\n  fulcrum advise orders --within 50ms")]
+    Advise(AdviseArgs),
     /// Create and change keyspaces to match a file
     ///
     /// The options in the file are the flags of `fulcrum keyspace create`, with _ for -. The command shows the

@@ -1,6 +1,7 @@
 //! The commands of `fulcrum`, one module for each.
 
 // Running and operating a cluster.
+pub mod advise;
 pub mod apply;
 pub mod bench;
 pub mod cert;

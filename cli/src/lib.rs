@@ -136,6 +136,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
 
         // Operating a cluster.
         Command::Keyspace(command) => commands::keyspace::run(&context, &command).await,
+        Command::Advise(args) => commands::advise::run(&context, &args).await,
         Command::Apply(args) => commands::apply::run(&context, &args).await,
         Command::Status(args) => commands::status::run(&context, &args).await,
         Command::Node(command) => commands::node::run(&context, &command).await,

@@ -20,7 +20,12 @@ const SERVICES: &[&str] = &[TransactionsServer::<TransactionsService>::NAME];
 pub async fn start(config: ServerConfig, store: ClusterStore, clock: Arc<dyn Clock>) -> Result<Server<()>, StartError> {
     let create = move |context: ServerContext| {
         context.follow_metadata(|_| {});
-        let transactions = TransactionsService::start(&context, config.transactions_max, config.default_deadline);
+        let transactions = TransactionsService::start(
+            &context,
+            context.groups.clone(),
+            config.transactions_max,
+            config.default_deadline,
+        );
         (Routes::new(AuthenticationCheck::for_clients(&context.guard, transactions.into_server())), ())
     };
     Server::start("coordinator", Port::Services, SERVICES, config, store, clock, create).await

@@ -17,7 +17,7 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::NodeContact;
+use fulcrum_server::routing::{GroupClient, NodeContact};
 use fulcrum_server::server::ServerContext;
 use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
 use futures::stream::BoxStream;
@@ -52,9 +52,14 @@ impl TransactionsService {
     /// stops. Serve it behind an [`AuthenticationCheck`](fulcrum_server::auth::AuthenticationCheck), which
     /// authenticates the callers.
     #[must_use]
-    pub fn start(context: &ServerContext, transactions_max: u32, default_deadline: Duration) -> Self {
+    pub fn start(
+        context: &ServerContext,
+        groups: Arc<dyn GroupClient>,
+        transactions_max: u32,
+        default_deadline: Duration,
+    ) -> Self {
         let coordinator = Coordinator::start(
-            context.groups.clone(),
+            groups,
             context.table.clone(),
             context.cluster_clock.clone(),
             transactions_max as usize,

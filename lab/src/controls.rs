@@ -206,7 +206,7 @@ impl Controls {
             lab.stop().await;
             matrix
         };
-        let table = measured.await.map(|matrix| matrix.table_json());
+        let table = measured.await.map(|matrix| json!(matrix.table()));
         self.lab.set_load(clients);
 
         // As in `play`, free the controls and publish the result under one lock.

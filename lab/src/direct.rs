@@ -80,12 +80,18 @@ impl Lab {
         response(client.get(request(get, timeout)).await)
     }
 
-    async fn node_client(&self, node: NodeId) -> Result<KvClient<Channel>, Error> {
+    pub(crate) async fn node_client(&self, node: NodeId) -> Result<KvClient<Channel>, Error> {
         let down = || Error::Unreachable { reason: format!("{node} is down") };
         let address = self.cluster().await.ok().and_then(|cluster| cluster.node_address(node));
         let address = address.ok_or_else(down)?;
         KvClient::connect(format!("http://{address}")).await.map_err(|_| down())
     }
+}
+
+/// Returns whether an eventual read finds a key. It uses an open connection, so that it begins at once.
+pub(crate) async fn has_key(replica: &mut KvClient<Channel>, keyspace: &str, key: &str) -> Result<bool, Error> {
+    let got = response(replica.get(get_request(keyspace, key, Level::Eventual, None)).await)?;
+    Ok(!siblings_from_wire(got.value, got.siblings, got.context).values.is_empty())
 }
 
 fn get_request(keyspace: &str, key: &str, level: Level, session: Option<&Session>) -> v1::GetRequest {

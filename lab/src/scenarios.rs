@@ -42,7 +42,7 @@ mod stale_read;
 mod wait_die;
 mod write_skew;
 
-pub use report::{Outcome, Report, StepReport, Verdict};
+pub use report::{Curve, Outcome, Point, Report, StepReport, Verdict};
 
 use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};

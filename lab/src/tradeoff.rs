@@ -9,7 +9,7 @@
 //!
 //! | step | what it measures |
 //! | --- | --- |
-//! | no fault | latencies, stale reads, transactions |
+//! | no fault | latencies, stale reads, transactions, and the prediction of `fulcrum advise` |
 //! | zone a is partitioned | which client can write, lost writes, conflicting values |
 //! | the primaries and the metadata store fail | the same, which shows the modes that elect without the store |
 //!
@@ -19,14 +19,16 @@ mod figures;
 mod probes;
 mod table;
 
-pub use figures::{FaultFigures, Latency, Matrix, ModeFigures, ReadFigures, Writes};
+pub use figures::{Latency, Matrix, ModeFigures, ReadFigures};
+pub use table::render;
 
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
 use crate::local_cluster::{Topology, Zone, ZoneFault};
 use crate::timers::FAILOVER_WAIT_MAX;
 use crate::timers::FAILOVER_WAIT_MIN;
 use crate::workload::{Sample, Workload, levels};
-use figures::acknowledged;
+use figures::{acknowledged, writes_during_fault};
+use fulcrum_advice::{CutOff, Writes};
 use fulcrum_client::Client;
 use fulcrum_types::Mode;
 use futures::future::{join_all, try_join_all};
@@ -69,9 +71,9 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
 
     let mut modes = measurement.measure_without_fault(duration).await?;
     progress(1);
-    let partition = measurement.measure_fault(Fault::Partition).await?;
+    let partition = measurement.measure_fault(Fault::Partition, &modes).await?;
     progress(2);
-    let crash = measurement.measure_fault(Fault::CrashWithoutMetadata).await?;
+    let crash = measurement.measure_fault(Fault::CrashWithoutMetadata, &modes).await?;
     progress(STEPS);
 
     for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
@@ -149,18 +151,23 @@ impl Measurement<'_> {
         let far = probes::level_within_target(&self.far, keyspace, mode).await?;
 
         sleep_until(began + duration).await;
-        Ok(ModeFigures::of(mode, &self.samples(mode, began), &stale, transactions, [near, far]))
+        let samples = self.samples(mode, began);
+        let predicted = probes::prediction(&self.near, keyspace).await?;
+        Ok(ModeFigures::of(predicted, &samples, &stale, transactions, [near, far]))
     }
 
     /// Causes a fault and heals it. Returns its effects on each mode.
-    async fn measure_fault(&self, fault: Fault) -> Result<Vec<FaultFigures>, LabError> {
+    async fn measure_fault(&self, fault: Fault, modes: &[ModeFigures]) -> Result<Vec<CutOff>, LabError> {
         let began = Instant::now();
         self.prepare().await?;
         self.inject(fault).await;
 
         // Provoke a conflict: the near client writes a key before the failovers, and the far client after them.
         let conflict_key = format!("item/conflict/{}", fault as u8);
-        tokio::join!(probes::write_in_all_modes(&self.near, &conflict_key, "near"), self.until_failed_over(fault));
+        tokio::join!(
+            probes::write_in_all_modes(&self.near, &conflict_key, "near"),
+            self.until_failed_over(fault, modes)
+        );
 
         // Observe the clients while the fault is still in effect.
         let failed_over = Instant::now();
@@ -188,31 +195,34 @@ impl Measurement<'_> {
         }
     }
 
-    /// Waits until the far client writes again in all modes that can elect a primary during `fault`.
-    async fn until_failed_over(&self, fault: Fault) {
+    /// Waits for the time of a failover, and longer while a mode has not recovered as predicted.
+    async fn until_failed_over(&self, fault: Fault, modes: &[ModeFigures]) {
         let began = Instant::now();
-        let awaits_failover = |(_, mode): (&str, Mode)| {
-            let [_, far] = self.samples(mode, began);
-            let can_recover = fault == Fault::Partition || mode.is_voting();
-            can_recover && acknowledged(&far).next().is_none()
+        let awaits_failover = |figures: &ModeFigures| {
+            let [_, far] = self.samples(figures.mode, began);
+            let predicted = match fault {
+                Fault::Partition => figures.predicted_partition().outside,
+                Fault::CrashWithoutMetadata => figures.predicted.without_etcd,
+            };
+            predicted != Writes::Stop && acknowledged(&far).next().is_none()
         };
 
         sleep(FAILOVER_WAIT_MIN).await;
-        while began.elapsed() < FAILOVER_WAIT_MAX && KEYSPACES.into_iter().any(awaits_failover) {
+        while began.elapsed() < FAILOVER_WAIT_MAX && modes.iter().any(awaits_failover) {
             sleep(POLL_EVERY).await;
         }
     }
 
     /// Reads back what the clients wrote before and during a fault.
-    async fn effects(&self, keyspace: &str, mode: Mode, run: &FaultRun) -> Result<FaultFigures, LabError> {
+    async fn effects(&self, keyspace: &str, mode: Mode, run: &FaultRun) -> Result<CutOff, LabError> {
         let [near, far] = self.samples(mode, run.began);
         let keys: Vec<String> =
             acknowledged(&near).chain(acknowledged(&far)).map(|write| write.key.to_owned()).collect();
-        Ok(FaultFigures {
-            near_writes: Writes::of(&near, run.failed_over),
-            far_writes: Writes::of(&far, run.failed_over),
-            lost_writes: !self.lab.missing(keyspace, &keys).await?.is_empty(),
-            siblings: probes::has_siblings(&self.near, keyspace, mode, &run.conflict_key).await?,
+        Ok(CutOff {
+            inside: writes_during_fault(&near, run.failed_over),
+            outside: writes_during_fault(&far, run.failed_over),
+            loses_writes: !self.lab.missing(keyspace, &keys).await?.is_empty(),
+            conflicts: probes::has_siblings(&self.near, keyspace, mode, &run.conflict_key).await?,
         })
     }
 }
@@ -225,9 +235,9 @@ mod tests {
     fn effects(matrix: &Matrix) -> Vec<String> {
         let describe = |one: &ModeFigures| {
             let stale: Vec<_> = one.reads.iter().map(|read| read.stale).collect();
-            let FaultFigures { near_writes, far_writes, lost_writes, siblings } = one.partition;
-            let (mode, transactions, crash) = (one.mode, one.transactions, one.crash_without_metadata.far_writes);
-            format!("{mode} {stale:?} {transactions} {near_writes:?} {far_writes:?} {lost_writes} {siblings} {crash:?}")
+            let CutOff { inside, outside, loses_writes, conflicts } = one.partition;
+            let (mode, transactions, crash) = (one.mode, one.transactions, one.crash_without_metadata.outside);
+            format!("{mode} {stale:?} {transactions} {inside:?} {outside:?} {loses_writes} {conflicts} {crash:?}")
         };
         matrix.modes.iter().map(describe).collect()
     }
@@ -259,6 +269,10 @@ mod tests {
         };
         for (figures, (near, far)) in matrix.modes.iter().zip(write_floors) {
             assert!(figures.write.near_ms >= Some(near) && figures.write.far_ms >= Some(far), "{figures:?}");
+        }
+        for figures in &matrix.modes {
+            assert_eq!(figures.predicted_partition(), figures.partition, "{}", figures.mode);
+            assert_eq!(figures.predicted.without_etcd, figures.crash_without_metadata.outside, "{}", figures.mode);
         }
         let text = matrix.render(fulcrum_terminal::Paint::plain());
         assert!(text.lines().all(|line| fulcrum_terminal::width(line) <= 80), "{text}");

@@ -1,6 +1,6 @@
 //! The API for operators. [`methods`] receives each gRPC call, checks the caller's rights and writes the audit log.
 //!
-//! - Keyspaces: [`alters`] and [`drops`] continue their changes.
+//! - Keyspaces: [`alters`] and [`drops`] continue their changes. [`advice`] gathers the input of predictions.
 //! - Nodes and groups: [`cluster_status`], [`placement`], [`primary_change`] and [`spares`].
 //! - Lost writes: [`loss_reports`] asks the nodes, [`certificates`] combines their reports, and [`losses`] keeps them.
 //! - Access: [`tokens`] manages tokens, and [`visible`] hides what a caller may not see.
@@ -16,6 +16,7 @@ pub(crate) mod drops;
 pub(crate) mod losses;
 pub(crate) mod placement;
 
+mod advice;
 mod certificates;
 mod loss_reports;
 mod methods;

@@ -18,6 +18,7 @@ mod requester;
 pub(crate) use fulcrum_server::routing::{RoutedRequest, find_keyspace, validate_bound};
 
 use crate::metrics::{CompletedRequest, Metrics};
+use crate::staleness::Sampler;
 use admission::{Admission, Permit};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
@@ -43,6 +44,7 @@ pub(crate) struct Dispatch {
     pub(crate) backends: Backends,
     pub(crate) key_issuer: Arc<KeyIssuer>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) sampler: Arc<Sampler>,
     /// Makes the attempts, with `table` and `backends`.
     groups: StreamedGroupClient,
     admission: Admission,
@@ -83,6 +85,7 @@ impl Dispatch {
             backends,
             key_issuer,
             metrics: Arc::new(metrics),
+            sampler: Arc::default(),
             rotation: AtomicU64::new(0),
             read_history: Mutex::default(),
             started: Instant::now(),
@@ -110,7 +113,7 @@ impl Dispatch {
             }
         };
 
-        let mut requester = Requester::new(permit, &mut request, trace, callback);
+        let mut requester = Requester::new(permit, now, &mut request, trace, callback);
         let has_started = self.admission.start(requester.permit_mut());
         if has_started {
             requester.send(request, self, view, now);

@@ -3,9 +3,11 @@
 //! - `kv` serves the key-value API. It turns each call into requests to single groups.
 //! - `dispatch` sends such a request to a replica, retries it, and checks the receipt of the response. It uses the
 //!   streams of [`fulcrum_server::routing`].
+//! - `staleness` samples requests, and measures visibility delay and stale reads.
 //! - `admin` serves operators, and continues their changes in the background.
 //! - [`console`] serves the read-only web page.
 //! - [`server`] starts the services with a [`RouterConfig`].
+//! - `usage` records the recent traffic of each keyspace, for `fulcrum advise`.
 //! - `timers` has the timers that depend on each other.
 //!
 //! The router updates its view of the cluster from the metadata store in the background, so no request waits for that
@@ -19,7 +21,9 @@ mod admin;
 mod dispatch;
 mod kv;
 mod metrics;
+mod staleness;
 mod timers;
+mod usage;
 
 pub use admin::cluster_status::NodeAnswers;
 pub use config::RouterConfig;

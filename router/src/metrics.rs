@@ -1,6 +1,7 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
 use crate::dispatch::proof::ViolationReason;
+use crate::usage::Usage;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
@@ -42,6 +43,7 @@ fulcrum_server::declare_metrics! {
     with(registry, requests: Arc<RequestMetrics>) {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
         requests: Arc<RequestMetrics> = requests,
+        usage: Usage = Usage::default(),
     }
 }
 
@@ -82,6 +84,11 @@ impl Metrics {
     #[cfg(test)]
     pub(crate) fn for_test(registry: &Registry) -> Self {
         Self::new(registry, Arc::new(RequestMetrics::new(registry)))
+    }
+
+    /// The recent traffic of each keyspace.
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
     }
 
     /// Updates the round-trip times, forever.

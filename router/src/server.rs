@@ -10,6 +10,7 @@ use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
 use crate::kv::KvService;
 use crate::metrics::Metrics;
+use crate::staleness::{Measurement, SampledGroups};
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
 use fulcrum_api::wire::v1::kv_server::KvServer;
@@ -58,8 +59,9 @@ impl Router {
 
 /// Creates the gRPC services, and starts their background tasks.
 fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Inspector) {
-    let transactions = TransactionsService::start(&context, config.transactions_max, config.default_deadline);
     let dispatch = start_dispatch(config, &context);
+    let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
+    let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline);
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch);
     let kv = KvService::new(dispatch, context.cluster_clock, config.default_deadline, context.lifecycle);
@@ -87,6 +89,7 @@ fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatc
 
     let metrics = dispatch.metrics.clone();
     tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));
+    tokio::spawn(Measurement::new(context, dispatch.metrics.clone()).run(dispatch.sampler.clone()));
     context.follow_metadata(move |map| metrics.follow(map));
     dispatch
 }
@@ -123,5 +126,7 @@ fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Di
     tokio::spawn(admin.drops.clone().follow());
     tokio::spawn(alters::follow(table.clone(), store.clone()));
     tokio::spawn(admin.clone().follow_losses());
+
+    tokio::spawn(admin.clone().report_usage(config.zone.clone(), context.requests.clone()));
     admin
 }

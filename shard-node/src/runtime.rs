@@ -3,7 +3,7 @@
 //! [`startup`] opens the data and starts all tasks. They put events into the [`inbox`]. The [`event_loop`] passes the
 //! events to the node, and [`effects`] runs its outputs. [`shutdown`] gives up the node's roles before it stops.
 
-mod disk_watch;
+pub(crate) mod disk_watch;
 mod effects;
 mod event_loop;
 mod failpoints;

@@ -10,11 +10,13 @@ mod exchange;
 mod force;
 mod kv;
 pub(crate) mod listen;
+mod measurements;
 mod shard;
 mod status;
 mod submit;
 
 pub(crate) use kv::KvService;
+pub(crate) use measurements::Measurements;
 pub(crate) use shard::ShardService;
 pub(crate) use submit::RequestBudgets;
 
@@ -39,6 +41,7 @@ pub(crate) struct ServiceContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,
     pub(crate) budgets: RequestBudgets,
+    pub(crate) measurements: Arc<Measurements>,
 }
 
 impl ServiceContext {

@@ -3,10 +3,12 @@
 //! - [`metrics`] are for Prometheus, and [`traces`] are for OpenTelemetry.
 //! - [`observations`] writes the events of the replicas to the log.
 //! - [`failover_history`] is for `fulcrum status`.
+//! - [`staleness`] is for the routers' measurement of stale reads.
 //! - [`tap`] is for the lab.
 
 pub(crate) mod failover_history;
 pub(crate) mod metrics;
 pub(crate) mod observations;
+pub(crate) mod staleness;
 pub(crate) mod tap;
 pub(crate) mod traces;

@@ -116,6 +116,7 @@ enum Command {
         cargo xtask bench --only scale-out --enforce   grow from 3 to 12 nodes, and fail if a bound is missed\n  \
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
         cargo xtask bench --only levels                the levels of reads with a latency target, across three zones\n  \
+        cargo xtask bench --only advice --enforce      the advice and the staleness metrics, against clients\n  \
         cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),

@@ -1,4 +1,4 @@
-//! Arguments of the operator commands `keyspace`, `apply`, `metadata`, `status` and `failover`.
+//! Arguments of the operator commands `keyspace`, `advise`, `apply`, `metadata`, `status` and `failover`.
 
 use super::positive;
 use clap::{Args, Subcommand};
@@ -232,6 +232,16 @@ pub struct KeyspaceScaleArgs {
     /// Do not wait for the scale to end. `fulcrum status` shows the progress
     #[arg(long)]
     pub no_wait: bool,
+}
+
+/// Arguments of `fulcrum advise`.
+#[derive(Debug, Args)]
+pub struct AdviseArgs {
+    /// Name of the keyspace
+    pub keyspace: String,
+    /// Also list the strongest choices that keep the median of every kind of request within this time
+    #[arg(long, value_parser = positive, value_name = "TIME")]
+    pub within: Option<Duration>,
 }
 
 /// Arguments of `fulcrum status`.

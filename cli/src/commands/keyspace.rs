@@ -4,7 +4,7 @@
 //! clients can rely on, and `KeyspaceInfo::becoming` the requested options. `fulcrum apply` and `fulcrum backup` share
 //! the descriptions of options at the end of this file.
 
-use super::scale;
+use super::{advise, scale};
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
@@ -91,6 +91,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let admin = context.admin().await?;
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await.or_fail(&what)?.options;
+    advise::show_prediction(&admin, args).await;
     let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
     for weakening in weakenings(&before, target_of(&keyspace)) {
         note(format!("warning: {weakening}"));

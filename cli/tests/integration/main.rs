@@ -1,5 +1,6 @@
 //! Tests of the `fulcrum` command. They form one test binary, because each additional binary adds build time.
 
+mod advise;
 mod apply;
 mod backup;
 mod backup_trouble;

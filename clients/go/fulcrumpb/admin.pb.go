@@ -2787,6 +2787,104 @@ func (x *RevokeTokenResponse) GetId() string {
 	return ""
 }
 
+type AdviseRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// A target for the median latency of every kind of request.
+	WithinUs      *uint64 `protobuf:"varint,2,opt,name=within_us,json=withinUs,proto3,oneof" json:"within_us,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdviseRequest) Reset() {
+	*x = AdviseRequest{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdviseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdviseRequest) ProtoMessage() {}
+
+func (x *AdviseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdviseRequest.ProtoReflect.Descriptor instead.
+func (*AdviseRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *AdviseRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *AdviseRequest) GetWithinUs() uint64 {
+	if x != nil && x.WithinUs != nil {
+		return *x.WithinUs
+	}
+	return 0
+}
+
+type AdviseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The document that `fulcrum advise -o json` prints.
+	Json          string `protobuf:"bytes,1,opt,name=json,proto3" json:"json,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdviseResponse) Reset() {
+	*x = AdviseResponse{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdviseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdviseResponse) ProtoMessage() {}
+
+func (x *AdviseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdviseResponse.ProtoReflect.Descriptor instead.
+func (*AdviseResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *AdviseResponse) GetJson() string {
+	if x != nil {
+		return x.Json
+	}
+	return ""
+}
+
 type StatusResponse_MetadataMember struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2799,7 +2897,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2811,7 +2909,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2859,7 +2957,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +2969,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +3010,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2924,7 +3022,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3085,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3097,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3147,7 +3245,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3159,7 +3257,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3433,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3347,7 +3445,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3599,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3513,7 +3611,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3655,7 +3753,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3667,7 +3765,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3721,7 +3819,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3733,7 +3831,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3775,7 +3873,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3885,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3835,7 +3933,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3847,7 +3945,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3895,7 +3993,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3907,7 +4005,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3957,7 +4055,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3969,7 +4067,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4027,7 +4125,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4039,7 +4137,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4123,7 +4221,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4135,7 +4233,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4264,7 +4362,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4276,7 +4374,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4716,7 +4814,14 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\"%\n" +
 	"\x13RevokeTokenResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id2\xdb\f\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"[\n" +
+	"\rAdviseRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12 \n" +
+	"\twithin_us\x18\x02 \x01(\x04H\x00R\bwithinUs\x88\x01\x01B\f\n" +
+	"\n" +
+	"_within_us\"$\n" +
+	"\x0eAdviseResponse\x12\x12\n" +
+	"\x04json\x18\x01 \x01(\tR\x04json2\x9c\r\n" +
 	"\x05Admin\x12I\n" +
 	"\x0eCreateKeyspace\x12!.fulcrum.v1.CreateKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12T\n" +
 	"\rListKeyspaces\x12 .fulcrum.v1.ListKeyspacesRequest\x1a!.fulcrum.v1.ListKeyspacesResponse\x12C\n" +
@@ -4724,7 +4829,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\rAlterKeyspace\x12 .fulcrum.v1.AlterKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12G\n" +
 	"\rScaleKeyspace\x12 .fulcrum.v1.ScaleKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12Q\n" +
 	"\fDropKeyspace\x12\x1f.fulcrum.v1.DropKeyspaceRequest\x1a .fulcrum.v1.DropKeyspaceResponse\x12?\n" +
-	"\x06Status\x12\x19.fulcrum.v1.StatusRequest\x1a\x1a.fulcrum.v1.StatusResponse\x12A\n" +
+	"\x06Status\x12\x19.fulcrum.v1.StatusRequest\x1a\x1a.fulcrum.v1.StatusResponse\x12?\n" +
+	"\x06Advise\x12\x19.fulcrum.v1.AdviseRequest\x1a\x1a.fulcrum.v1.AdviseResponse\x12A\n" +
 	"\bWatchMap\x12\x1b.fulcrum.v1.WatchMapRequest\x1a\x16.fulcrum.v1.ClusterMap0\x01\x12W\n" +
 	"\x0eFailoverReport\x12!.fulcrum.v1.FailoverReportRequest\x1a\".fulcrum.v1.FailoverReportResponse\x12N\n" +
 	"\vCloseLosses\x12\x1e.fulcrum.v1.CloseLossesRequest\x1a\x1f.fulcrum.v1.CloseLossesResponse\x12B\n" +
@@ -4756,7 +4862,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_admin_proto_rawDescData
 }
 
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*KeyspaceOptions)(nil),                    // 0: fulcrum.v1.KeyspaceOptions
 	(*KeyspaceSpec)(nil),                       // 1: fulcrum.v1.KeyspaceSpec
@@ -4802,78 +4908,80 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*SetTokenRightsRequest)(nil),              // 41: fulcrum.v1.SetTokenRightsRequest
 	(*RevokeTokenRequest)(nil),                 // 42: fulcrum.v1.RevokeTokenRequest
 	(*RevokeTokenResponse)(nil),                // 43: fulcrum.v1.RevokeTokenResponse
-	(*StatusResponse_MetadataMember)(nil),      // 44: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 45: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 46: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 47: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_Node)(nil),                // 48: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 49: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 50: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_Placement_Scale)(nil),     // 51: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 52: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 53: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 54: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 55: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 56: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 57: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 58: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 59: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 60: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 61: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 62: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 63: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 64: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 65: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 66: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 67: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 68: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 69: fulcrum.v1.IdempotencyKey
+	(*AdviseRequest)(nil),                      // 44: fulcrum.v1.AdviseRequest
+	(*AdviseResponse)(nil),                     // 45: fulcrum.v1.AdviseResponse
+	(*StatusResponse_MetadataMember)(nil),      // 46: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 47: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 48: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 49: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_Node)(nil),                // 50: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 51: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 52: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_Placement_Scale)(nil),     // 53: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 54: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 55: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 56: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 57: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 58: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 59: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 60: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 61: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 62: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 63: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 64: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 65: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 66: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 67: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 68: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 69: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 70: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 71: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	60, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	61, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	62, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	63, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	62, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	63, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	64, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	65, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	0,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	0,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	1,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	48, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	49, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	47, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	64, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	46, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	45, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	65, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	44, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	54, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	55, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	56, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	57, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	58, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	50, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	51, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	49, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	66, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	48, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	47, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	67, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	46, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	56, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	57, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	58, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	59, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	60, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
 	36, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
 	36, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
 	35, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
 	35, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
 	36, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
 	22, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	52, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	53, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	51, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	65, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	54, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	55, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	53, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	67, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
 	22, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	60, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	50, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	66, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	62, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	52, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	68, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
 	13, // 36: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
 	0,  // 37: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	67, // 38: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	59, // 39: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	67, // 40: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	67, // 41: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	68, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	69, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	69, // 38: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	61, // 39: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	69, // 40: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	69, // 41: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	70, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
 	4,  // 44: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
 	6,  // 45: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
 	8,  // 46: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
@@ -4881,43 +4989,45 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	3,  // 48: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
 	9,  // 49: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
 	11, // 50: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	25, // 51: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	27, // 52: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	29, // 53: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	31, // 54: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	33, // 55: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	14, // 56: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	16, // 57: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	18, // 58: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	20, // 59: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	23, // 60: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	37, // 61: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	39, // 62: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	41, // 63: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	42, // 64: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	2,  // 65: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	7,  // 66: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	2,  // 67: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 68: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 69: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	10, // 70: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	12, // 71: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	26, // 72: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	28, // 73: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	30, // 74: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	32, // 75: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	34, // 76: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	15, // 77: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	17, // 78: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	19, // 79: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	21, // 80: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	24, // 81: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	38, // 82: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	40, // 83: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	35, // 84: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	43, // 85: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	65, // [65:86] is the sub-list for method output_type
-	44, // [44:65] is the sub-list for method input_type
+	44, // 51: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	25, // 52: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	27, // 53: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	29, // 54: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	31, // 55: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	33, // 56: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	14, // 57: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	16, // 58: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	18, // 59: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	20, // 60: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	23, // 61: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	37, // 62: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	39, // 63: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	41, // 64: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	42, // 65: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	2,  // 66: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	7,  // 67: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	2,  // 68: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 69: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 70: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	10, // 71: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	12, // 72: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	45, // 73: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	26, // 74: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	28, // 75: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	30, // 76: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	32, // 77: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	34, // 78: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	15, // 79: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	17, // 80: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	19, // 81: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	21, // 82: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	24, // 83: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	38, // 84: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	40, // 85: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	35, // 86: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	43, // 87: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	66, // [66:88] is the sub-list for method output_type
+	44, // [44:66] is the sub-list for method input_type
 	44, // [44:44] is the sub-list for extension type_name
 	44, // [44:44] is the sub-list for extension extendee
 	0,  // [0:44] is the sub-list for field type_name
@@ -4936,18 +5046,19 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   60,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,7 @@ pub mod leaderless;
 pub mod map;
 pub mod placement;
 pub mod shard;
+pub mod staleness;
 pub mod status;
 pub mod timeout;
 pub mod trace;

@@ -16,6 +16,7 @@ pub(super) const ASSETS: &[Asset] = fulcrum_router::page_assets![
     "lab/faults.js",
     "lab/main.js",
     "lab/messages.js",
+    "lab/plot.js",
     "lab/recording.js",
     "lab/ring.js",
     "lab/scenarios.js",

@@ -60,11 +60,20 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.mark(participant, "in doubt: B stays locked");
 
     stage.next_step();
-    match lab.read_at(participant, KEYSPACE, &accounts.keys[B], Level::Linearizable, None, READ_WITHIN).await {
+    let asked = Instant::now();
+    let read = lab.read_at(participant, KEYSPACE, &accounts.keys[B], Level::Linearizable, None, READ_WITHIN).await;
+    let error = match read {
         Ok(got) => return Err(Failure::broken(format!("without the decision, a {}", words::read(&got)))),
-        Err(error) if error.code() != "LOCKED" => return Err(error.into()),
-        Err(error) => stage.note(format!("the read at {participant} fails with {}", words::error(&error))),
+        Err(error) => error,
+    };
+    // The node sends `LOCKED` just before the deadline, so the call can time out first on a busy machine. The
+    // participant must then report the transaction that holds the lock.
+    let timed_out = asked.elapsed() >= READ_WITHIN;
+    let is_locked = error.code() == "LOCKED" || (timed_out && accounts.is_in_doubt(B).await?);
+    if !is_locked {
+        return Err(error.into());
     }
+    stage.note(format!("the read at {participant} fails with {}", words::error(&error)));
     let blocked = span(prepared.elapsed());
     stage.conclude(participant, format!("blocked for {blocked}"));
 

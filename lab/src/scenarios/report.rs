@@ -24,6 +24,28 @@ pub struct StepReport {
     pub at_ms: u64,
     /// Measured values, responses and receipts.
     pub notes: Vec<String>,
+    /// The plot with which the step ends. Empty in most steps.
+    pub curves: Vec<Curve>,
+}
+
+/// The share of current reads in one mode, against the time since the acknowledgement of a write.
+#[derive(Clone, Debug, Serialize)]
+pub struct Curve {
+    /// The name of the mode.
+    pub mode: &'static str,
+    /// Ascending in time. All curves of a plot have the same times.
+    pub points: Vec<Point>,
+}
+
+/// The reads that began at about the same time after their write.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Point {
+    /// Time since the acknowledgement.
+    pub after_ms: u32,
+    /// Number of reads. It can be 0 on a busy machine.
+    pub reads: usize,
+    /// Number of reads that returned the write.
+    pub current: usize,
 }
 
 /// The result of a run.

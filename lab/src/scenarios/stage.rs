@@ -6,7 +6,7 @@
 //! - The space-time diagrams of the page, with one line per node or router. `draw` selects their groups, `mark` and
 //!   `conclude` label a line, and `open_diagram_here` selects the time that the page shows first.
 
-use super::{Outcome, Report, Scenario, StepReport, Verdict};
+use super::{Curve, Outcome, Report, Scenario, StepReport, Verdict};
 use crate::recorder::{Message, Party};
 use crate::{Lab, LabError, Zone, lock};
 use fulcrum_client::{Client, KeyspaceSpec};
@@ -138,7 +138,7 @@ impl Stage<'_> {
         self.update_report(|report| {
             let text = self.scenario.steps[report.steps.len()];
             self.lab.recorder().mark_step(text);
-            report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new() });
+            report.steps.push(StepReport { text, at_ms: report.took_ms, notes: Vec::new(), curves: Vec::new() });
         });
     }
 
@@ -147,6 +147,15 @@ impl Stage<'_> {
         self.update_report(|report| {
             if let Some(step) = report.steps.last_mut() {
                 step.notes.push(text);
+            }
+        });
+    }
+
+    /// Ends the current step with a plot. No note may follow in this step, because the terminal only appends text.
+    pub(super) fn plot(&self, curves: Vec<Curve>) {
+        self.update_report(|report| {
+            if let Some(step) = report.steps.last_mut() {
+                step.curves = curves;
             }
         });
     }

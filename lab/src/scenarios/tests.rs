@@ -78,6 +78,19 @@ async fn play(lab: &Lab, case: Case) {
         assert_eq!(report.steps.len(), case.scenario.steps.len(), "{id}");
         assert_eq!(moments(lab), 1, "{id} must select one moment of its diagram");
     }
+    if id == eventually::SCENARIO.id {
+        check_curves(&report.steps[0].curves);
+    }
+}
+
+/// Checks only what holds at any speed of the machine. One of the 3 replicas has acknowledged the write, and serves it.
+fn check_curves(curves: &[Curve]) {
+    let modes: Vec<_> = curves.iter().map(|curve| curve.mode).collect();
+    assert_eq!(modes, ["sync", "async", "raft", "paxos", "leaderless"]);
+    for curve in curves {
+        assert!(curve.points.iter().all(|point| 3 * point.current >= point.reads), "{curve:?}");
+        assert!(curve.points.iter().any(|point| point.current < point.reads), "{curve:?}");
+    }
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 //!
 //! The *near* client is in zone a, beside the primaries. The *far* client is in zone c.
 
+use crate::local_cluster::Zone;
 use crate::workload::Sample;
+use fulcrum_advice::{Choice, CutOff, Request, Writes};
 use fulcrum_types::{Level, Mode, Receipt};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -22,8 +24,8 @@ impl Matrix {
     #[must_use]
     pub fn breaks_a_guarantee(&self) -> bool {
         self.modes.iter().any(|figures| {
-            let lost = figures.partition.lost_writes || figures.crash_without_metadata.lost_writes;
-            let stale = figures.reads.iter().any(|read| read.stale && read.level == Level::Linearizable.name());
+            let lost = figures.partition.loses_writes || figures.crash_without_metadata.loses_writes;
+            let stale = figures.reads.iter().any(|read| read.stale && read.level == Request::Linearizable);
             stale || (lost && !figures.mode.may_lose_writes())
         })
     }
@@ -45,9 +47,11 @@ pub struct ModeFigures {
     /// Whether the mode committed a transaction.
     pub transactions: bool,
     /// Effects of a partition between zone a and the other zones.
-    pub partition: FaultFigures,
+    pub partition: CutOff,
     /// Effects of killing the primary while the metadata store is down.
-    pub crash_without_metadata: FaultFigures,
+    pub crash_without_metadata: CutOff,
+    /// What the cluster has predicted for this mode before the faults.
+    pub predicted: Choice,
 }
 
 /// Median latencies of the successful requests of one kind. `None` if there was none.
@@ -62,8 +66,8 @@ pub struct Latency {
 /// The reads at one level.
 #[derive(Clone, Debug, Serialize)]
 pub struct ReadFigures {
-    /// Name of the level.
-    pub level: &'static str,
+    /// The level.
+    pub level: Request,
     /// Latency of a read.
     #[serde(flatten)]
     pub latency: Latency,
@@ -71,48 +75,20 @@ pub struct ReadFigures {
     pub stale: bool,
 }
 
-/// The effects of a fault on one mode.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct FaultFigures {
-    /// The writes of the client in zone a.
-    pub near_writes: Writes,
-    /// The writes of the client in zone c.
-    pub far_writes: Writes,
-    /// Whether an acknowledged write was missing afterwards.
-    pub lost_writes: bool,
-    /// Whether a key that both clients wrote had two values afterwards.
-    pub siblings: bool,
-}
-
-/// What happens to the writes of a client during a fault.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Writes {
-    /// They need no failover.
-    #[default]
-    Continue,
-    /// They pause until another replica is the primary.
-    FailOver,
-    /// They fail until the fault ends.
-    Stop,
-}
-
-impl Writes {
-    /// Compares the epochs of two acknowledged writes: one from before the fault, and the first after `failed_over`.
-    pub(super) fn of(samples: &[Sample], failed_over: Instant) -> Self {
-        let old_epoch = acknowledged(samples).next().map(|write| write.receipt.epoch);
-        match acknowledged(samples).find(|write| write.began >= failed_over) {
-            None => Self::Stop,
-            Some(write) if Some(write.receipt.epoch) == old_epoch => Self::Continue,
-            Some(_) => Self::FailOver,
-        }
+/// Compares the epochs of two acknowledged writes: one from before a fault, and the first after `failed_over`.
+pub(super) fn writes_during_fault(samples: &[Sample], failed_over: Instant) -> Writes {
+    let old_epoch = acknowledged(samples).next().map(|write| write.receipt.epoch);
+    match acknowledged(samples).find(|write| write.began >= failed_over) {
+        None => Writes::Stop,
+        Some(write) if Some(write.receipt.epoch) == old_epoch => Writes::Continue,
+        Some(_) => Writes::FailOver,
     }
 }
 
 impl ModeFigures {
     /// Evaluates the requests of the near and of the far client. `stale` says for each level whether it missed a write.
     pub(super) fn of(
-        mode: Mode,
+        predicted: Choice,
         [near, far]: &[Vec<Sample>; 2],
         stale: &[(Level, bool)],
         transactions: bool,
@@ -120,20 +96,33 @@ impl ModeFigures {
     ) -> Self {
         let latency = |level| Latency { near_ms: median_ms(near, level), far_ms: median_ms(far, level) };
         let reads = stale.iter().map(|&(level, stale)| ReadFigures {
-            level: level.name(),
+            level: Request::at(Some(level)),
             latency: latency(Some(level)),
             stale,
         });
         Self {
-            mode,
+            mode: predicted.mode,
             write: latency(None),
             reads: reads.collect(),
             levels_within_target: within_target.map(Level::name),
             copies: median(acknowledged(near).map(|write| write.receipt.acknowledged_by.len())),
             transactions,
-            partition: FaultFigures::default(),
-            crash_without_metadata: FaultFigures::default(),
+            partition: CutOff::default(),
+            crash_without_metadata: CutOff::default(),
+            predicted,
         }
+    }
+
+    /// The measured latency of a request. `None` if the mode does not offer it.
+    pub(super) fn latency(&self, request: Request) -> Option<Latency> {
+        if request == Request::Write {
+            return Some(self.write);
+        }
+        self.reads.iter().find(|read| read.level == request).map(|read| read.latency)
+    }
+
+    pub(super) fn predicted_partition(&self) -> CutOff {
+        self.predicted.cut_off.get(&Zone::A.to_string()).copied().unwrap_or_default()
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! The `near` client is beside the primary. The `far` client is a round trip of 80 ms away from it.
 
-use crate::lab::KEYSPACES;
+use crate::lab::{KEYSPACES, LabError};
 use crate::workload::{DEADLINE, levels, with_fresh_reads};
+use fulcrum_advice::{Advice, Choice};
 use fulcrum_client::{Client, Error, Session};
 use fulcrum_types::{ErrorAction, Level, Mode};
 use futures::future::join_all;
@@ -14,6 +15,25 @@ const READS_WITH_TARGET: usize = 9;
 
 /// Number of attempts to provoke a stale read. An attempt fails if the machine stalls for 40 ms.
 const ATTEMPTS: u32 = 4;
+
+/// The routers need a few seconds to count and report enough requests for an advice.
+const ADVICE_ATTEMPTS: u32 = 40;
+const ADVICE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Returns the cluster's prediction for the present choice of a keyspace, once it covers both clients.
+pub(super) async fn prediction(client: &Client, keyspace: &str) -> Result<Choice, LabError> {
+    let mut obstacle = None;
+    for _ in 0..ADVICE_ATTEMPTS {
+        let advice: Advice = serde_json::from_str(&client.admin().advise(keyspace, None).await?)
+            .map_err(|error| LabError(format!("cannot decode the advice: {error}")))?;
+        if let Some(present) = advice.present().filter(|present| present.latency_ms.len() >= 2) {
+            return Ok(present.clone());
+        }
+        obstacle = advice.obstacle;
+        tokio::time::sleep(ADVICE_PAUSE).await;
+    }
+    Err(LabError(format!("no advice for '{keyspace}': {}", obstacle.as_deref().unwrap_or("a router is silent"))))
+}
 
 /// Whether the keyspace accepts a transaction.
 pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Result<bool, Error> {

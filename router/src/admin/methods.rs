@@ -183,6 +183,11 @@ impl v1::admin_server::Admin for AdminService {
         Ok(Response::new(response))
     }
 
+    async fn advise(&self, request: Request<v1::AdviseRequest>) -> Result<Response<v1::AdviseResponse>, Status> {
+        let advice = self.advice(&Caller::of(&request)?, request.get_ref()).await?;
+        Ok(Response::new(v1::AdviseResponse { json: json!(advice).to_string() }))
+    }
+
     type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
 
     async fn watch_map(&self, request: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
@@ -405,7 +410,7 @@ fn unfinished_drop_error(name: &str, why: &DropError) -> Status {
 }
 
 /// Waits for the memory of a call that asks all nodes. The memory budget thus limits the number of such calls.
-async fn reserve_reports() -> Result<Charge, Status> {
+pub(super) async fn reserve_reports() -> Result<Charge, Status> {
     let reserved = Account::current().reserve_response(REPORT_BYTES).await;
     reserved.map_err(|error| status::error_to_status(&error))
 }

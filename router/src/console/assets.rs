@@ -32,6 +32,7 @@ pub(crate) const ASSETS: &[Asset] = page_assets![
     "index.html",
     "base.css",
     "cards.css",
+    "advice.js",
     "api.js",
     "app.js",
     "dom.js",
@@ -43,8 +44,10 @@ pub(crate) const ASSETS: &[Asset] = page_assets![
     "history.js",
     "keys.js",
     "main.js",
+    "matrix.js",
     "operations.js",
     "replicas.js",
+    "staleness.js",
     "tables.js",
     "timeline.js",
     "view.js"

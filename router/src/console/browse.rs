@@ -1,5 +1,5 @@
-//! The reads that a page requests: keys, one value, and the lost entries of a group. The router checks the caller's
-//! rights for each of them.
+//! The reads that a page requests: keys, one value, the lost entries of a group, and advice. The router checks the
+//! caller's rights for each of them.
 
 use crate::Inspector;
 use crate::console::json;
@@ -64,6 +64,13 @@ impl Parameters {
 
 fn invalid(reason: String) -> RequestError {
     RequestError::Invalid { reason }
+}
+
+/// Returns the advice for a keyspace, as figures and in words.
+pub(crate) async fn advice(inspector: &Inspector, caller: Caller, query: &Parameters) -> Result<Value, RequestError> {
+    let within_us = query.number("within_ms")?.map(|ms| ms.saturating_mul(1000));
+    let advice = inspector.advice(caller, v1::AdviseRequest { keyspace: query.keyspace()?, within_us }).await?;
+    Ok(json!({ "report": advice.report(), "advice": advice }))
 }
 
 /// Lists keys in order, each with the beginning of its value.

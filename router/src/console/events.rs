@@ -85,7 +85,7 @@ struct PageState {
     /// The fields that every event has.
     always: [(&'static str, String); 2],
     /// The fields that a `change` replaces.
-    replaced: [(&'static str, String); 9],
+    replaced: [(&'static str, String); 11],
     /// The fields whose elements a `change` replaces by id.
     merged: [(&'static str, BTreeMap<u64, String>); 2],
     /// The elements that have their own event.
@@ -121,6 +121,8 @@ impl PageState {
                 ("problems", json(&problems)),
                 ("keyspaces", json(&view.keyspaces)),
                 ("costs", json(&view.costs)),
+                ("visibility", json(&view.visibility)),
+                ("weak_reads", json(&view.weak_reads)),
                 ("failovers", json(failovers)),
                 ("certificates", json(certificates)),
                 ("in_doubt", json(first(&view.in_doubt, IN_DOUBT_SHOWN))),
@@ -239,7 +241,7 @@ mod tests {
         let before = page(&recording.snapshot(), 1);
         let events = before.events_after(None);
         let (name, state) = parse(&events).remove(0);
-        assert_eq!((name, state.as_object().unwrap().len()), ("state", 13));
+        assert_eq!((name, state.as_object().unwrap().len()), ("state", 15));
         assert_eq!(state["headline"]["text"], "All 2 groups accept writes");
 
         recording.status.groups[1].replicas[2].lag_entries = 4;

@@ -9,6 +9,7 @@ use crate::admin::cluster_status::{NodeAnswers, status_response};
 use crate::kv::KvService;
 use crate::timers::CONSOLE_DEADLINE;
 use bytes::Bytes;
+use fulcrum_advice::Advice;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1::admin_server::Admin;
 use fulcrum_api::wire::v1::kv_server::Kv;
@@ -107,6 +108,15 @@ impl Inspector {
         let admin = self.admin.clone();
         let request = request_from(caller, request, CONSOLE_DEADLINE);
         self.run(async move { admin.failover_report(request).await }).await
+    }
+
+    /// Returns the advice of `Admin.Advise`.
+    ///
+    /// # Errors
+    /// The error of that call.
+    pub async fn advice(&self, caller: Caller, request: v1::AdviseRequest) -> Result<Advice, RequestError> {
+        let admin = self.admin.clone();
+        self.run(async move { admin.advice(&caller, &request).await.map(Response::new) }).await
     }
 
     /// Calls `Transactions.ListInDoubt` for all keyspaces.

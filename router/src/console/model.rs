@@ -184,6 +184,8 @@ pub(crate) struct Traffic {
     /// Rates since the previous poll, by keyspace.
     pub(crate) rates: BTreeMap<String, Rates>,
     pub(crate) costs: Vec<Cost>,
+    pub(crate) visibility: Vec<Visibility>,
+    pub(crate) weak_reads: Vec<WeakReads>,
     /// Latencies of the writes and commits of the last 5 s, by keyspace.
     pub(crate) write_latencies: BTreeMap<String, Buckets>,
     /// The node that commits waited for in the last 5 s, if it was nearly always the same one.
@@ -244,6 +246,34 @@ pub(crate) struct Cost {
     pub(crate) answered: Option<f64>,
     /// -1 if a read proved no bound of 10 s or less.
     pub(crate) stale_ms: Option<f64>,
+}
+
+/// The visibility delay of a keyspace at the replicas of one zone, in the last 60 s.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Visibility {
+    pub(crate) keyspace: String,
+    pub(crate) zone: String,
+    pub(crate) samples: u64,
+    /// 10,000 stands for 10 s or more.
+    pub(crate) p99_ms: f64,
+}
+
+/// The weak reads of a keyspace that achieved one level, in the last 60 s.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct WeakReads {
+    pub(crate) keyspace: String,
+    pub(crate) level: String,
+    #[serde(flatten)]
+    pub(crate) counts: ReadCounts,
+}
+
+/// Numbers of weak reads, and the number of samples from which the router has estimated them.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct ReadCounts {
+    pub(crate) samples: u64,
+    pub(crate) current: u64,
+    pub(crate) stale: u64,
+    pub(crate) unknown: u64,
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -99,6 +99,7 @@ fn api_routes(inspector: Inspector, options: &ConsoleOptions, feed: Arc<Feed>) -
     let path = |name: &str| format!("{}/api/{name}", options.prefix);
     Router::new()
         .route(&path("events"), get(page_events))
+        .route(&path("advice"), get(advice))
         .route(&path("keys"), get(keys))
         .route(&path("value"), get(value))
         .route(&path("certificates/{group}"), get(lost_entries))
@@ -129,6 +130,15 @@ async fn page_events(
 
     // Without this header, nginx holds events back until its buffer is full.
     Ok(([("x-accel-buffering", "no")], Sse::new(events)).into_response())
+}
+
+async fn advice(
+    State(api): State<Arc<Api>>,
+    Extension(caller): Extension<Caller>,
+    query: Query<Parameters>,
+) -> JsonResult {
+    let _permit = api.reads.acquire().await;
+    Ok(Json(browse::advice(&api.inspector, caller, &query).await?))
 }
 
 async fn keys(

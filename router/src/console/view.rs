@@ -3,7 +3,9 @@
 //! The rules are those of the gRPC API: everything about a keyspace needs the read right for that keyspace, and nodes
 //! are visible to every reader. Problems and sums are computed from the view, so they reveal nothing else.
 
-use crate::console::model::{Buckets, Certificate, Cost, Failover, Group, InDoubt, Keyspace, Outcomes, Snapshot};
+use crate::console::model::{
+    Buckets, Certificate, Cost, Failover, Group, InDoubt, Keyspace, Outcomes, Snapshot, Visibility, WeakReads,
+};
 use fulcrum_cluster::rights::Scope;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +18,8 @@ pub(crate) struct View<'a> {
     pub(crate) unreadable: Vec<&'a String>,
     pub(crate) groups: Vec<&'a Group>,
     pub(crate) costs: Vec<&'a Cost>,
+    pub(crate) visibility: Vec<&'a Visibility>,
+    pub(crate) weak_reads: Vec<&'a WeakReads>,
     pub(crate) outcomes: Vec<(&'a String, &'a Outcomes)>,
     pub(crate) failovers: Vec<&'a Failover>,
     pub(crate) certificates: Vec<&'a Certificate>,
@@ -61,6 +65,8 @@ impl<'a> View<'a> {
             unreadable: snapshot.unreadable.iter().filter(|name| sees(name)).collect(),
             groups,
             costs: snapshot.traffic.costs.iter().filter(|cost| sees(&cost.keyspace)).collect(),
+            visibility: snapshot.traffic.visibility.iter().filter(|delay| sees(&delay.keyspace)).collect(),
+            weak_reads: snapshot.traffic.weak_reads.iter().filter(|reads| sees(&reads.keyspace)).collect(),
             outcomes: snapshot.traffic.outcomes.iter().filter(|(name, _)| sees(name)).collect(),
             failovers: snapshot.failovers.iter().filter(|failover| sees(&failover.keyspace)).collect(),
             certificates: snapshot.certificates.iter().filter(|certificate| sees(&certificate.keyspace)).collect(),

@@ -35,6 +35,8 @@ pub(super) struct Requester<D> {
     span: Span,
     /// The idempotency key that the router issued if the write had none. It counts as in flight until this is dropped.
     _key_guard: Option<Box<IdempotencyKeyGuard>>,
+    /// When the router received the request.
+    arrived: Instant,
     /// Time spent in the fair queue, and at the groups that have returned a result.
     time_spent: Duration,
     /// Number of attempts at the groups that have returned a result.
@@ -49,7 +51,13 @@ pub(super) struct Requester<D> {
 
 impl<D: RequestCallback> Requester<D> {
     /// Starts the span of the request, and gives a write an idempotency key if it has none.
-    pub(super) fn new(permit: Permit, request: &mut RoutedRequest, parent: Option<TraceContext>, callback: D) -> Self {
+    pub(super) fn new(
+        permit: Permit,
+        arrived: Instant,
+        request: &mut RoutedRequest,
+        parent: Option<TraceContext>,
+        callback: D,
+    ) -> Self {
         let key_guard = permit.dispatch.key_issuer.add_missing_key(&mut request.operation);
         let span = trace::follow(trace::SpanSide::Client, "forward", parent);
         request.trace = span.context();
@@ -59,6 +67,7 @@ impl<D: RequestCallback> Requester<D> {
             account: Account::current(),
             span,
             _key_guard: key_guard.map(Box::new),
+            arrived,
             time_spent: Duration::ZERO,
             attempts_made: 0,
             first_node: None,
@@ -151,6 +160,12 @@ impl<D: RequestCallback> Requester<D> {
             ..CompletedRequest::of(&request, self.time_spent, self.attempts_made)
         };
         dispatch.metrics.request(&sample, &result);
+        if result.is_ok() {
+            dispatch.metrics.usage().request(&request, (!self.is_lowered).then_some(self.time_spent));
+        }
+        if let Ok(reply) = &result {
+            dispatch.sampler.offer(&request, reply, self.arrived, self.is_lowered);
+        }
 
         self.return_to_caller(request, result, attempts);
     }

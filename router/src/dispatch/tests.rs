@@ -25,7 +25,7 @@ pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
 }
 
 fn admitted<D: RequestCallback>(dispatch: &Arc<Dispatch>, request: &mut RoutedRequest, done: D) -> Requester<D> {
-    Requester::new(Permit::acquire(dispatch, Instant::now(), request).unwrap(), request, None, done)
+    Requester::new(Permit::acquire(dispatch, Instant::now(), request).unwrap(), Instant::now(), request, None, done)
 }
 
 fn write(ops: Vec<WriteOp>) -> Operation {

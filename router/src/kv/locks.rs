@@ -19,6 +19,7 @@ use crate::dispatch::RoutedRequest;
 use crate::kv::{KvService, charge_call, unexpected_answer, write_outcomes};
 use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_AFTER, LOCK_TURN};
 use bytes::Bytes;
+use fulcrum_advice::UsedFeature;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
@@ -64,6 +65,7 @@ pub(crate) fn open(
     let queue = QueueId { keyspace: keyspace.id, prefix };
     let head = service.locks.join(&queue, peer);
     service.dispatch.metrics.lock_waiters.inc();
+    service.dispatch.metrics.usage().feature(&keyspace, UsedFeature::Locks);
     let waiter = Waiter {
         service: service.clone(),
         keyspace,

@@ -17,6 +17,7 @@ use fulcrum_storage::{
 use fulcrum_storage::{Generation, IncomingTables, StoredState};
 use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -29,6 +30,8 @@ const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// Interval between measurements of the free space.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 const PROBE_FILE: &str = "probe";
+/// Number of fsyncs that [`DiskWatch::recent_fsyncs`] evaluates.
+const FSYNCS_KEPT: usize = 128;
 
 /// Device numbers are unique only within one running kernel. Without its id, no other process counts as sharing a disk.
 static BOOT_ID: LazyLock<String> = LazyLock::new(|| boot_id().unwrap_or_else(|_| random_u64().to_string()));
@@ -55,6 +58,8 @@ struct DiskActivity {
     probe_began: Option<Mono>,
     /// When the last write or probe ended.
     idle_since: Mono,
+    /// The end and the duration of the last batches with an fsync, newest first.
+    fsyncs: VecDeque<(Mono, Duration)>,
 }
 
 /// Measures how long disk writes take. The event loop and the storage writer share it.
@@ -104,6 +109,25 @@ impl DiskWatch {
         let mut activity = self.activity.lock();
         activity.write_began = None;
         activity.idle_since = self.clock.now().mono;
+    }
+
+    fn record_fsync(&self, took: Duration) {
+        let fsyncs = &mut self.activity.lock().fsyncs;
+        fsyncs.truncate(FSYNCS_KEPT - 1);
+        fsyncs.push_front((self.clock.now().mono, took));
+    }
+
+    /// Returns the median duration of the last batches with an fsync, and the share of the time that they took.
+    pub(crate) fn recent_fsyncs(&self) -> Option<(Duration, f64)> {
+        let fsyncs = self.activity.lock().fsyncs.clone();
+        let span = fsyncs.front()?.0.since(fsyncs.back()?.0);
+        let mut times: Vec<_> = fsyncs.iter().map(|(_, took)| *took).collect();
+
+        // The span begins at the end of the oldest batch.
+        let busy: Duration = times.iter().rev().skip(1).sum();
+        let utilization = if span.is_zero() { 0.0 } else { busy.div_duration_f64(span) };
+        times.sort_unstable();
+        Some((times[times.len() / 2], utilization))
     }
 
     /// Whether no write or probe is overdue and the last probe succeeded.
@@ -331,6 +355,9 @@ pub(crate) fn notifier(
 ) -> fulcrum_storage::Notifier {
     Arc::new(move |done| {
         watch.write_ended();
+        if let Some(sync) = done.sync {
+            watch.record_fsync(done.write + sync);
+        }
         notify(done);
     })
 }

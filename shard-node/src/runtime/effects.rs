@@ -8,6 +8,7 @@ use crate::runtime::inbox::{Completion, Inbox, Reply};
 use crate::telemetry::failover_history::FailoverHistory;
 use crate::telemetry::metrics::{NodeMetrics, RequestLabels, RequestMetrics};
 use crate::telemetry::observations;
+use crate::telemetry::staleness::{StalenessHistory, UnansweredWrite};
 use crate::telemetry::traces::Traces;
 use crate::transport::Transport;
 use foldhash::fast::RandomState;
@@ -29,6 +30,7 @@ struct ResponseWaiter {
     labels: RequestLabels,
     /// The scheduler's record of the request. It returns to the inbox when the request ends.
     ticket: Ticket,
+    write: Option<UnansweredWrite>,
 }
 
 /// Executes the node's outputs. Holds the handles to the transport, metadata store, clients, metrics and traces.
@@ -44,6 +46,7 @@ pub(crate) struct Effects {
     group_caller: GroupCaller,
     traces: Traces,
     failovers: FailoverHistory,
+    staleness: StalenessHistory,
 }
 
 /// Sends requests to other groups.
@@ -83,6 +86,7 @@ impl Effects {
             completed: Vec::new(),
             traces: Traces::default(),
             failovers: FailoverHistory::default(),
+            staleness: StalenessHistory::default(),
         }
     }
 
@@ -93,9 +97,10 @@ impl Effects {
         labels: RequestLabels,
         arrived: Mono,
         ticket: Ticket,
+        write: Option<UnansweredWrite>,
         reply: Reply,
     ) {
-        let waiter = ResponseWaiter { reply, arrived, labels, ticket };
+        let waiter = ResponseWaiter { reply, arrived, labels, ticket, write };
         self.waiters.insert(id, waiter);
     }
 
@@ -115,6 +120,7 @@ impl Effects {
     /// Updates the names of groups and keyspaces for metrics.
     pub(crate) fn set_map(&mut self, map: &ClusterMap) {
         self.request_metrics.set_map(map);
+        self.staleness.set_map(map);
     }
 
     /// Returns the transport, so that its queue lengths can be exported as metrics.
@@ -125,6 +131,11 @@ impl Effects {
     /// The traces of requests and log entries.
     pub(crate) fn traces(&mut self) -> &mut Traces {
         &mut self.traces
+    }
+
+    /// The history by which routers measure staleness.
+    pub(crate) fn staleness(&mut self) -> &mut StalenessHistory {
+        &mut self.staleness
     }
 
     /// The recent failovers to this node.
@@ -152,6 +163,7 @@ impl Effects {
             Output::RecordDiskVersion { version } => self.metadata.record_disk_version(version),
             Output::Observed(observation) => {
                 self.failovers.observe(now, &observation);
+                self.staleness.observe(&observation);
                 self.observe(&observation);
             }
             Output::Fatal { reason } => return Some(reason),
@@ -169,6 +181,9 @@ impl Effects {
         self.request_metrics.answered(waiter.labels, took, &result);
         let keyspace_of = |group| self.request_metrics.keyspace_of(group);
         self.traces.request_answered(id, keyspace_of, &result);
+        if let (Some(write), Ok(answered)) = (waiter.write, &result) {
+            self.staleness.write_answered(now, write, answered);
+        }
 
         let response_cost = result.as_ref().ok().map(|answered| answer_cost(&answered.answer));
         self.completed.push(Completion { ticket: waiter.ticket, response_cost });

@@ -12,6 +12,7 @@ use crate::runtime::effects::Effects;
 use crate::runtime::inbox::{Inbox, InboxBatch, Notice, Submission};
 use crate::runtime::inquiry::{Inquiry, NodeHealth};
 use crate::telemetry::metrics::{NodeMetrics, RequestLabels};
+use crate::telemetry::staleness::UnansweredWrite;
 use crate::telemetry::tap::Tap;
 use crate::transport::Network;
 use fulcrum_node::event::{Event, Output};
@@ -136,6 +137,7 @@ impl EventLoop {
         for peer in inbox_batch.peers.drain(..) {
             let traces = self.effects.traces();
             traces.message_received(peer.from, peer.group, &peer.message, &peer.traced, now.mono);
+            self.effects.staleness().message_received(peer.group, &peer.message);
             let event = Event::Peer { from: peer.from, group: peer.group, message: peer.message };
             self.pass_to_node(now, event);
         }
@@ -197,6 +199,7 @@ impl EventLoop {
         self.effects.traces().iteration_ended(&self.node, batch, now.mono);
 
         let exit = self.run_outputs();
+        self.effects.staleness().iteration_ended(&self.node, now.mono);
         self.inbox.complete(now.mono, self.effects.take_completed());
         exit
     }
@@ -238,12 +241,13 @@ impl EventLoop {
 
     fn handle_request(&mut self, now: Now, mut submission: Submission) {
         submission.deduct_queue_time(now.mono);
-        let Submission { id, request, trace, reply, arrived, ticket } = submission;
+        let Submission { id, request, trace, reply, arrived, one_way, ticket } = submission;
         if let Operation::Write(_) = request.operation {
             self.writes_since_sync += request.operation.requests() as u64;
         }
 
-        self.effects.add_waiter(id, RequestLabels::of(&request), arrived, ticket, reply);
+        let write = UnansweredWrite::of(&request.operation, arrived, one_way);
+        self.effects.add_waiter(id, RequestLabels::of(&request), arrived, ticket, write, reply);
         if let Some(trace) = trace {
             self.effects.traces().request_dequeued(id, *trace);
         }
@@ -271,6 +275,7 @@ impl EventLoop {
         if now.mono >= self.next_refresh {
             self.next_refresh = now.mono + REFRESH_EVERY;
             self.refresh_status(now, disk_healthy);
+            self.effects.staleness().expire(now.mono);
         }
     }
 
@@ -318,6 +323,9 @@ impl EventLoop {
             }
             Inquiry::GroupTimes(reply) => {
                 let _ = reply.send(self.node.group_times(now.mono));
+            }
+            Inquiry::Staleness(request, reply) => {
+                let _ = reply.send(self.effects.staleness().answer(&self.node, now, *request));
             }
 
             Inquiry::Certificates(group, reply) => {

@@ -1,4 +1,4 @@
-//! Faults that a node injects into itself, for tests: fsyncs that hang or fail, and wall clocks that jump.
+//! Faults that a node injects into itself, for tests: fsyncs that are slow, hang or fail, and wall clocks that jump.
 //!
 //! Failpoints are off unless the setting `failpoints` names a file. If it does, the node logs a warning, because such a
 //! node must not hold important data. The node reads the file every 10 ms. A fault lasts as long as its line is in the
@@ -6,6 +6,7 @@
 //!
 //! | line | fault |
 //! | --- | --- |
+//! | `sync delay N` | each fsync takes N milliseconds longer |
 //! | `sync stall` | an fsync does not return until the line is removed |
 //! | `sync error` | an fsync fails, which stops the node |
 //! | `clock N` | the wall clock is off by N seconds; N may be negative |
@@ -42,6 +43,7 @@ enum SyncFault {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct FailpointConfig {
     sync: SyncFault,
+    sync_delay_ms: u64,
     clock_seconds: i64,
 }
 
@@ -118,7 +120,8 @@ impl Failpoints {
             tracing::error!(
                 file = %self.file.display(),
                 lines = invalid_lines,
-                "ignored invalid lines in the failpoint file; use `sync stall`, `sync error` or `clock SECONDS`"
+                "ignored invalid lines in the failpoint file; use `sync delay MS`, `sync stall`, `sync error` or \
+                 `clock SECONDS`"
             );
         }
         config
@@ -150,6 +153,9 @@ impl Failpoints {
                 let _ = writeln!(text, "met {sync}");
             }
         }
+        if state.config.sync_delay_ms != 0 {
+            let _ = writeln!(text, "set sync delay {}", state.config.sync_delay_ms);
+        }
         if state.config.clock_seconds != 0 {
             let _ = writeln!(text, "set clock {}", state.config.clock_seconds);
         }
@@ -169,7 +175,7 @@ impl Failpoints {
         Arc::new(move |done: BatchDone| notify(failpoints.inject(done)))
     }
 
-    /// Applies the fsync fault to a batch that was synced successfully. Blocks while the fault is a stall.
+    /// Applies the fsync fault to a batch that was synced successfully. Blocks during a delay or a stall.
     fn inject(&self, mut done: BatchDone) -> BatchDone {
         if done.sync.is_none() || done.result.is_err() {
             return done;
@@ -181,6 +187,10 @@ impl Failpoints {
             self.write_seen_file(&state);
         }
 
+        let delay = Duration::from_millis(state.config.sync_delay_ms);
+        if !delay.is_zero() && self.changed.wait_for(&mut state, delay).timed_out() {
+            done.sync = done.sync.map(|sync| sync + delay);
+        }
         while state.config.sync == SyncFault::Stalls {
             self.changed.wait(&mut state);
         }
@@ -212,10 +222,11 @@ fn parse(text: &str) -> (FailpointConfig, u64) {
     let mut config = FailpointConfig::default();
     let mut invalid_lines = 0;
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        match (line, line.strip_prefix("clock ").map(str::parse)) {
-            ("sync stall", _) => config.sync = SyncFault::Stalls,
-            ("sync error", _) => config.sync = SyncFault::Fails,
-            (_, Some(Ok(seconds))) => config.clock_seconds = seconds,
+        match (line, line.strip_prefix("sync delay ").map(str::parse), line.strip_prefix("clock ").map(str::parse)) {
+            ("sync stall", ..) => config.sync = SyncFault::Stalls,
+            ("sync error", ..) => config.sync = SyncFault::Fails,
+            (_, Some(Ok(milliseconds)), _) => config.sync_delay_ms = milliseconds,
+            (.., Some(Ok(seconds))) => config.clock_seconds = seconds,
             _ => invalid_lines += 1,
         }
     }
@@ -288,6 +299,17 @@ mod tests {
         assert_eq!(completed.recv().unwrap().result, Ok(()));
         writer.join().unwrap();
         assert_eq!(seen(&file), "");
+    }
+
+    #[tokio::test]
+    async fn sync_delay_slows_an_fsync_and_counts_in_its_duration() {
+        let (_folder, file, failpoints, _watcher) = made();
+        set(&failpoints, "sync delay 20");
+        assert_eq!(seen(&file), "set sync delay 20\n");
+
+        let begun = tokio::time::Instant::now();
+        assert_eq!(failpoints.inject(done()).sync, Some(Duration::from_millis(20)));
+        assert!(begun.elapsed() >= Duration::from_millis(20));
     }
 
     #[tokio::test]

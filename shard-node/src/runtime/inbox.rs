@@ -47,6 +47,8 @@ pub(crate) struct Submission {
     pub(crate) trace: Option<Box<RequestTrace>>,
     pub(crate) reply: Reply,
     pub(crate) arrived: Mono,
+    /// How long a message takes between this node and the sender.
+    pub(crate) one_way: Duration,
     pub(crate) ticket: Ticket,
 }
 
@@ -202,6 +204,7 @@ impl Inbox {
         request: GroupRequest,
         trace: Option<TraceContext>,
         arrived: Mono,
+        one_way: Duration,
         reply: Reply,
     ) -> Result<RequestId, RequestError> {
         let mut queues = self.queues();
@@ -223,7 +226,7 @@ impl Inbox {
         let ticket = queues.requests.arrive(arrived, request.keyspace, &request.operation);
         let deadline = request.deadline;
         let trace = trace.and_then(|parent| self.tracer.begin(&request, parent));
-        let submission = Submission { id, request, trace, reply, arrived, ticket };
+        let submission = Submission { id, request, trace, reply, arrived, one_way, ticket };
         queues.requests.push(&ticket, deadline, submission);
         self.unlock_and_wake(queues);
         Ok(id)
@@ -376,7 +379,7 @@ mod tests {
     }
 
     fn submit(inbox: &Inbox) -> Result<RequestId, RequestError> {
-        inbox.submit(request(), None, Mono(0), Box::new(|_| {}))
+        inbox.submit(request(), None, Mono(0), Duration::ZERO, Box::new(|_| {}))
     }
 
     fn probe(epoch: u64) -> FromPeer {
@@ -431,7 +434,7 @@ mod tests {
             operation: Operation::Write(vec![WriteRequest::new(None, ops)]),
             ..request()
         };
-        inbox.submit(batch, None, Mono(0), Box::new(|_| {})).unwrap()
+        inbox.submit(batch, None, Mono(0), Duration::ZERO, Box::new(|_| {})).unwrap()
     }
 
     async fn next_ids(inbox: &Inbox, batch: &mut InboxBatch) -> Vec<RequestId> {

@@ -1,6 +1,7 @@
 //! Queries about the node itself, which the event loop answers.
 
 use crate::telemetry::failover_history::PastFailover;
+use fulcrum_api::wire::internal::{StalenessRequest, StalenessResponse};
 use fulcrum_node::state_machine::VersionBases;
 use fulcrum_node::{GroupStatus, NodeStatus};
 use fulcrum_storage::{Certificate, StorageError};
@@ -16,6 +17,8 @@ pub(crate) enum Inquiry {
     Health(oneshot::Sender<NodeHealth>),
     /// Lowest and highest replicated time among the node's groups, in milliseconds.
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
+    /// A router's questions about its sampled requests.
+    Staleness(Box<StalenessRequest>, oneshot::Sender<StalenessResponse>),
     /// Loss certificates stored on the node, of one group or of all groups.
     Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
     /// The node's incarnation, and the number of records that it has added to its loss certificates since its start.

@@ -15,7 +15,7 @@ use crate::runtime::failpoints::Failpoints;
 use crate::runtime::inbox::{Bounds, Inbox};
 use crate::server::StartFacts;
 use crate::service::listen::serve;
-use crate::service::{RequestBudgets, ServiceContext};
+use crate::service::{Measurements, RequestBudgets, ServiceContext};
 use crate::telemetry::metrics::{NodeMetrics, PlacementMetrics};
 use crate::timers::{TICK_MAX, TICKS_PER_HEARTBEAT};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
@@ -104,8 +104,8 @@ pub(crate) async fn start(
     let closing = CancellationToken::new();
     let port = parts.grpc_port(port).map_err(bind_error)?;
     let relay = Relay::new(parts.table.clone(), parts.backends());
-    let serving =
-        serve(port, parts.guard.clone(), parts.service_context(guarded), parts.peer_service(), relay, closing.clone());
+    let context = parts.service_context(guarded, disk.clone());
+    let serving = serve(port, parts.guard.clone(), context, parts.peer_service(), relay, closing.clone());
     let server = AbortOnDropHandle::new(tokio::spawn(serving));
 
     // The event loop, and the tasks that live as long as it does.
@@ -311,7 +311,7 @@ impl SharedParts {
         })
     }
 
-    fn service_context(&self, metadata: Option<GuardedMetadata>) -> ServiceContext {
+    fn service_context(&self, metadata: Option<GuardedMetadata>, disk: Arc<DiskWatch>) -> ServiceContext {
         ServiceContext {
             inbox: self.inbox.clone(),
             map: self.map.clone(),
@@ -319,6 +319,7 @@ impl SharedParts {
             clock: self.clock.clone(),
             default_deadline: self.config.times.default_deadline,
             budgets: RequestBudgets::new(self.memory.large_requests),
+            measurements: Arc::new(Measurements::new(disk, self.table.clone(), self.backends())),
         }
     }
 

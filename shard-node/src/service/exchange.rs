@@ -20,6 +20,7 @@ use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_types::{Answer, Answered, GroupRequest, Mono, RequestError, WriteOutcome};
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Streaming;
 
 /// Large read results are throttled while so many bytes wait to be sent to their router. Small ones queue behind them.
@@ -49,7 +50,7 @@ pub(super) fn open(
 /// If the stream has too many outstanding requests, the request fails at once with `Overloaded`. The node does not
 /// pause the stream, because that would also delay the router's requests to other groups.
 fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
-    let internal::Request { id, passthrough, allowance, .. } = wire;
+    let internal::Request { id, passthrough, allowance, one_way_us, .. } = wire;
     let reject = |error| outbox.deliver(&response_to_wire(id, Err(error)));
     let outstanding = outbox.begin_request();
     if outstanding >= OUTSTANDING_MAX {
@@ -69,7 +70,7 @@ fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: 
         let result = result.and_then(|answered| outbox.throttle_if_too_large(answered, allowance as usize));
         outbox.answer(id, passthrough, result);
     };
-    if let Err(error) = context.submit(request, trace, now, reply) {
+    if let Err(error) = context.submit(request, trace, now, Duration::from_micros(one_way_us.into()), reply) {
         reject(error);
     }
 }

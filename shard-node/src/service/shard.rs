@@ -14,6 +14,7 @@ use crate::runtime::inbox::Notice;
 use crate::runtime::inquiry::Inquiry;
 use fulcrum_api::wire::batch::RequestBatch;
 use fulcrum_api::wire::internal;
+use fulcrum_api::wire::staleness::QUESTIONS_MAX;
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_node::GroupStatus;
 use fulcrum_node::event::Event;
@@ -100,7 +101,25 @@ impl internal::shard_server::Shard for ShardService {
         let (oldest_ms, newest_ms) = self.context.inquire(Inquiry::GroupTimes).await?.unwrap_or_default();
         let now = self.context.clock.now().mono;
         let (keyspace, light_load) = self.context.inbox.light_keyspace(now).unwrap_or_default();
-        Ok(Response::new(internal::ProbeResponse { oldest_ms, newest_ms, light_keyspace: keyspace.0, light_load }))
+        Ok(Response::new(internal::ProbeResponse {
+            oldest_ms,
+            newest_ms,
+            clock_ns: now.0,
+            light_keyspace: keyspace.0,
+            light_load,
+        }))
+    }
+
+    async fn staleness(
+        &self,
+        request: Request<internal::StalenessRequest>,
+    ) -> Result<Response<internal::StalenessResponse>, Status> {
+        let request = request.into_inner();
+        if request.writes.len() + request.moments.len() + request.reads.len() > QUESTIONS_MAX {
+            let reason = format!("the call has more than {QUESTIONS_MAX} questions; split it");
+            return Err(error_to_status(&RequestError::Invalid { reason }));
+        }
+        Ok(Response::new(self.context.inquire(|to| Inquiry::Staleness(Box::new(request), to)).await?))
     }
 
     async fn certificates(
@@ -125,6 +144,21 @@ impl internal::shard_server::Shard for ShardService {
     ) -> Result<Response<internal::CertificatesVersionResponse>, Status> {
         let (boot, certificate_writes) = self.context.inquire(Inquiry::CertificatesVersion).await?;
         Ok(Response::new(internal::CertificatesVersionResponse { boot: boot.0, certificate_writes }))
+    }
+
+    async fn report_usage(
+        &self,
+        request: Request<internal::ReportUsageRequest>,
+    ) -> Result<Response<internal::ReportUsageResponse>, Status> {
+        self.context.measurements.store(request.into_inner())?;
+        Ok(Response::new(internal::ReportUsageResponse {}))
+    }
+
+    async fn measure(
+        &self,
+        request: Request<internal::MeasureRequest>,
+    ) -> Result<Response<internal::MeasureResponse>, Status> {
+        Ok(Response::new(self.context.measurements.measure(request.into_inner()).await))
     }
 
     async fn hand_over(

@@ -95,6 +95,7 @@ impl ServiceContext {
         request: GroupRequest,
         trace: Option<TraceContext>,
         now: Mono,
+        one_way: Duration,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<RequestId, RequestError> {
         let bytes = request.operation.bytes();
@@ -109,7 +110,7 @@ impl ServiceContext {
                 outcome => outcome,
             });
         };
-        self.inbox.submit(request, trace, now, Box::new(reply))
+        self.inbox.submit(request, trace, now, one_way, Box::new(reply))
     }
 
     /// Runs the request of a client until it has a result that is not `Throttled`. The current account pays for the
@@ -150,7 +151,7 @@ impl ServiceContext {
             // The send fails if the caller is gone.
             let _ = reply.send(charge_for(outcome, reserved, &account));
         };
-        let id = match self.submit(request, trace, self.clock.now().mono, deliver) {
+        let id = match self.submit(request, trace, self.clock.now().mono, Duration::ZERO, deliver) {
             Ok(id) => id,
             Err(error) => return (Err(error), Charge::default()),
         };

@@ -37,6 +37,31 @@ test("the table of costs compares modes whose primaries are in the same zone", a
   await shows(page, "#costs", /(primaries in b\d.*){4}differ only by their mode/);
 });
 
+test("the first screen and the costs show the measured staleness", async () => {
+  await shows(page, "#fact-visibility", /^[\d.]+ ms$/);
+  await shows(page, "#fact-stale", /^≤?[\d.]+ %$/);
+  await shows(page, "#costs", /visible in c: [\d.]+ ms.*stale: ≤?[\d.]+ %/);
+  await picture(page, "first-screen");
+});
+
+test("the advice marks the present choice, and has the command for a faster one", async () => {
+  await page.fill("#advice input", "50");
+  await eventually(async () => {
+    await button("Advise").click();
+    await page.waitForSelector("#advice .inputs");
+    assert.deepEqual(await page.locator("#advice .mode.present").allTextContents(), ["sync present"]);
+  });
+  await shows(page, "#advice .command", /^fulcrum keyspace alter orders .*--primary-zone a/);
+  await shows(page, "#advice .verdict", /50 ?ms/);
+  await picture(page.locator("#advice"), "advice");
+
+  await page.click('#advice .segments [aria-pressed="false"]');
+  assert.equal(await page.locator("#advice .present").count(), 0);
+  await page.selectOption("#advice-keyspace", "feed");
+  assert.equal(await page.locator("#advice table").count(), 0, "the advice was for another keyspace");
+  await page.evaluate(() => scrollTo(0, 0));
+});
+
 test("an open page keeps the browser's main thread under 5 % busy", async (t) => {
   const session = await page.context().newCDPSession(page);
   await session.send("Performance.enable", { timeDomain: "threadTicks" });

@@ -55,6 +55,31 @@ test("the page equals fulcrum status, and pages through the keys", async () => {
   await shows(page, "#receipt", /paid 21level askedeventual/);
 });
 
+test("with little traffic, stale reads are unknown, and the advice predicts nothing", async () => {
+  await shows(page, "#fact-stale", /^unknown$/);
+  await page.getByRole("button", { name: "Advise" }).click();
+  await shows(page, "#advice .inputs", /zone|traffic|requests/);
+  assert.equal(await page.locator("#advice table").count(), 0);
+});
+
+test("few samples, a cut-off replica and reads of unknown freshness do not look fresh", async () => {
+  const call = (...args) => page.evaluate(async ([name, all]) => (await import("./staleness.js"))[name](all), args);
+  const fast = { samples: 20, p99_ms: 12 };
+  assert.equal(await call("visibilityDelay", [fast]), "12 ms");
+  assert.equal(await call("visibilityDelay", [{ ...fast, samples: 19 }]), "unknown");
+  assert.equal(await call("visibilityDelay", [fast, { samples: 1, p99_ms: 10_000 }]), ">10 s");
+
+  for (const [samples, current, stale, unknown, expected] of [
+    [20, 100, 0, 0, "0 %"],
+    [19, 100, 0, 0, "unknown"],
+    [20, 99_999, 1, 0, "0.1 %"],
+    [20, 70, 10, 20, "≤30 %"],
+    [20, 0, 0, 100, "unknown"],
+  ]) {
+    assert.equal(await call("staleShare", [{ samples, current, stale, unknown }]), expected);
+  }
+});
+
 test("hostile keys and values appear as text", async () => {
   // An eventual read could miss a key that was just written.
   await page.selectOption("#keys-level", "linearizable");

@@ -56,6 +56,22 @@ function isInView(selector) {
   });
 }
 
+/** Checks that each mode has a curve of its own. On a busy machine, a curve can end before it rises. */
+async function checkPlot() {
+  const modes = await page.locator("#plot .legend li").allTextContents();
+  assert.deepEqual(modes, ["sync", "async", "raft", "paxos", "leaderless"]);
+  const lines = page.locator("#plot polyline");
+  const curves = await lines.evaluateAll((all) => all.map((line) => [...line.points].map(({ y }) => y)));
+  const rises = (curve) => curve.at(-1) < curve[0];
+  assert.ok(curves.some(rises), JSON.stringify(curves));
+  assert.equal(new Set(curves.map(String)).size, modes.length);
+
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    await picture(page.locator("#plot"), `eventually-${colorScheme}`);
+  }
+}
+
 test("Next leads to every other scenario, which shows its effect beside its diagram", async (t) => {
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
   assert.equal(ids.length, 22);
@@ -69,7 +85,9 @@ test("Next leads to every other scenario, which shows its effect beside its diag
       t.diagnostic(text);
       assert.equal(/loss certificate/.test(text), id === "lose-a-write");
       await page.waitForSelector("#diagram .message");
-      for (const selector of [".figure", ".replay", ".result"]) await isInView(selector);
+      const beside = id === "eventually" ? ["#plot"] : [".figure", ".replay"];
+      for (const selector of [...beside, ".result"]) await isInView(selector);
+      if (id === "eventually") await checkPlot();
       await picture(page, `scenario-${id}`);
       await page.selectOption("#filter", "");
       // Only a run that has lost writes itself may end with a warning about lost writes.

@@ -91,7 +91,11 @@ test("the table is green only for good values", async () => {
     ["requests", 100, "100 req/s"],
     ["p99", 0.002, "2 ms"],
     ["longest pause", 2, "2 s (orange)"],
-    ["staleness p99", 10, "no bound (orange)"],
+    ["proved bound", 10, "no bound (orange)"],
+    ["visibility p99", 10, "over 10 s (red)"],
+    ["visibility p99", -1, "unknown (orange)"],
+    ["stale reads", 0.025, "2.5%"],
+    ["stale reads", -1, "unknown (orange)"],
     ["lowered reads", 1, "100.000%"],
     ["lost writes", 5, "5 (red)"],
     ["lost writes", -1, "unknown (orange)"],
@@ -112,21 +116,40 @@ test("the table shows the trade-off of each mode and level, including transactio
     }
   }
 
-  assert.equal(byName["sync linearizable"]["staleness p99"], "0 s");
-  assert.match(byName["sync bounded"]["staleness p99"], /^[\d.]+ [mµ]?s$/);
+  assert.equal(byName["sync linearizable"]["proved bound"], "0 s");
+  assert.match(byName["sync bounded"]["proved bound"], /^[\d.]+ [mµ]?s$/);
   assert.equal(byName["sync linearizable"]["lowered reads"], "0.000%");
   assert.match(byName["async linearizable"]["lowered reads"], /^[1-9][\d.]+%$/);
-  assert.equal(byName["sync write"]["staleness p99"], "–");
+  assert.equal(byName["sync write"]["proved bound"], "–");
   assert.equal(byName["sync write"]["lost writes"], "0 (green)");
 });
 
-test("reads that are lowered by distance cause no warning", async () => {
-  const panel = titled("Reads lowered by lag or silence");
-  assert.match(await stat(panel, recording), /orange/);
+/** A copy of a panel, with a text replaced in all its queries. */
+function edited(panel, from, to) {
+  return { ...panel, targets: panel.targets.map((target) => ({ ...target, expr: target.expr.replaceAll(from, to) })) };
+}
 
-  // The recording has no far client. Its lowered reads all have the reason lag, which stands in for distance here.
-  const targets = panel.targets.map((target) => ({ ...target, expr: target.expr.replace('"distance"', '"lag"') }));
-  assert.equal(await stat({ ...panel, targets }, recording), "0.000% (green)");
+test("the table shows the measured staleness, unless it has too few samples", async () => {
+  const cells = async (panel) => {
+    const rows = await table(panel, recording);
+    const row = (level) => rows.find((one) => one.mode === "async" && one.level === level);
+    return `${row("write")["visibility p99"]}, ${row("eventual")["stale reads"]}`;
+  };
+  const panel = titled("Modes and levels");
+  assert.match(await cells(panel), /^(over 10 s \(red\)|[\d.]+ [mµ]?s), [\d.]+%$/);
+  // The replica on a killed node counts with any number of samples.
+  assert.match(await cells(edited(panel, ">= 20", ">= 1e9")), /^(over 10 s|unknown) .*, unknown/);
+});
+
+test("reads that are always lowered cause no warning", async () => {
+  // All lowered reads of the recording ask an async keyspace for the level linearizable, and have the reason lag.
+  const panel = titled("Reads lowered by lag or silence");
+  assert.equal(await stat(panel, recording), "0.000% (green)");
+
+  // They stand in for the reads of a strict mode, and then for those of a far client.
+  const strict = edited(panel, "async|", "");
+  assert.match(await stat(strict, recording), /orange/);
+  assert.equal(await stat(edited(strict, '"distance"', '"lag"'), recording), "0.000% (green)");
 });
 
 test("the first screen shows the lost writes and failed requests that the router counted", async () => {

@@ -27,6 +27,7 @@ mod scale_watch;
 mod scans;
 mod sessions;
 mod siblings;
+mod staleness;
 pub mod support;
 mod transactions;
 mod transactions_crash;

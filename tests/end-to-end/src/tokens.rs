@@ -280,6 +280,8 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
         assert_eq!(needs(transactions.commit(over_both).await).unwrap(), format!("{keyspace}:write"));
         let reads_other = commit(attempt(), &[keyspace], &["a"]);
         assert_eq!(needs(transactions.commit(reads_other).await).unwrap(), format!("{keyspace}:read"));
+        let advise = v1::AdviseRequest { keyspace: keyspace.into(), within_us: None };
+        assert_eq!(needs(calls.admin.clone().advise(advise).await).unwrap(), format!("{keyspace}:read"));
         let name = v1::GetKeyspaceRequest { name: keyspace.into() };
         assert_eq!(needs(calls.admin.clone().get_keyspace(name).await).unwrap(), format!("{keyspace}:read"));
         let only = v1::StatusRequest { keyspace: keyspace.into() };

@@ -11,8 +11,9 @@ use crate::process;
 use crate::workspace::root;
 
 /// The crates whose tests have no limits on real time, by folder.
-const COMPUTING: [&str; 8] = [
+const COMPUTING: [&str; 9] = [
     "common/types",
+    "common/advice",
     "common/cluster",
     "shard-node/replication",
     "shard-node/node",

@@ -6,7 +6,7 @@ use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Paint, wrap};
 use crate::stop_signals::StopSignals;
-use fulcrum_lab::scenarios::{self, Chapter, Report, Scenario, Verdict};
+use fulcrum_lab::scenarios::{self, Chapter, Curve, Point, Report, Scenario, Verdict};
 use fulcrum_lab::{Lab, LabOptions};
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -126,12 +126,32 @@ fn progress(paint: Paint, report: &Report) -> String {
             text += &wrap(&format!("{:MARGIN$}- {note}", ""), COLUMNS, MARGIN + 2);
             text.push('\n');
         }
+        text += &plot(paint, &step.curves);
     }
 
     if let Some(outcome) = &report.outcome {
         text += &format!("\n{}", labelled_line(&label(paint, outcome.verdict), &outcome.text));
     }
     text
+}
+
+/// Formats curves as a table, with one row per mode. A dash marks a time without reads.
+fn plot(paint: Paint, curves: &[Curve]) -> String {
+    let Some(first) = curves.first() else { return String::new() };
+    let time = |point: &Point| format!("{:>4}", point.after_ms);
+    let share = |point: &Point| match (100 * point.current).checked_div(point.reads) {
+        Some(100) => paint.green(" 100"),
+        Some(percent) => format!("{percent:>4}"),
+        None => paint.dim("   -"),
+    };
+    let row = |label: &str, cells: Vec<String>| format!("{:MARGIN$}{label:<10}{}\n", "", cells.concat());
+
+    let mut text = format!("\n{:MARGIN$}Current reads in %, by the time since the write was acknowledged\n", "");
+    text += &row("ms", first.points.iter().map(time).collect());
+    for curve in curves {
+        text += &row(curve.mode, curve.points.iter().map(share).collect());
+    }
+    text + "\n"
 }
 
 /// Formats text with a label in the margin.
@@ -178,7 +198,12 @@ mod tests {
     use fulcrum_lab::scenarios::{Outcome, StepReport};
 
     fn report(scenario: &Scenario, verdict: Verdict) -> Report {
-        let step = |text: &&'static str| StepReport { text, at_ms: 123_456, notes: vec![scenario.text.to_owned()] };
+        let step = |text: &&'static str| StepReport {
+            text,
+            at_ms: 123_456,
+            notes: vec![scenario.text.to_owned()],
+            curves: Vec::new(),
+        };
         let text = scenario.expected.to_owned();
         Report {
             id: scenario.id,
@@ -198,6 +223,15 @@ mod tests {
             text += &progress(paint, &report(scenario, Verdict::GuaranteeBroken));
         }
         assert_eq!(text.lines().find(|line| width(line) > 80), None);
+    }
+
+    #[test]
+    fn a_plot_rounds_down_and_has_no_figure_for_a_time_without_reads() {
+        let points = [(0, 3, 1), (5, 300, 299), (10, 0, 0)];
+        let points = points.map(|(after_ms, reads, current)| Point { after_ms, reads, current }).to_vec();
+        let text = plot(Paint::plain(), &[Curve { mode: "raft", points }]);
+        let rows: Vec<_> = text.trim().lines().skip(1).map(str::trim).collect();
+        assert_eq!(rows, ["ms           0   5  10", "raft        33  99   -"]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use fulcrum_types::{
     ResolveRequest, TransactionId, TransactionOutcome, WriteOp,
 };
 use serde::Serialize;
+use std::time::Duration;
 
 /// Operator requests. Obtained from [`Client::admin`].
 ///
@@ -190,6 +191,16 @@ impl Admin {
     pub async fn show_keyspace(&self, name: &str) -> Result<KeyspaceInfo, Error> {
         let request = v1::GetKeyspaceRequest { name: name.to_owned() };
         KeyspaceInfo::from_wire(self.call(request).await?)
+    }
+
+    /// Predicts what each mode and each primary zone would cost the recent traffic of a keyspace. `within` is a target
+    /// for the median latencies. Returns the document that `fulcrum advise -o json` prints.
+    ///
+    /// # Errors
+    /// No keyspace has this name.
+    pub async fn advise(&self, name: &str, within: Option<Duration>) -> Result<String, Error> {
+        let within_us = within.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        Ok(self.call(v1::AdviseRequest { keyspace: name.to_owned(), within_us }).await?.json)
     }
 
     /// Drops a keyspace with all its data, after its transactions have finished.

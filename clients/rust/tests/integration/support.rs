@@ -504,6 +504,7 @@ not_needed!(
     status(StatusRequest) -> StatusResponse,
     failover_report(FailoverReportRequest) -> FailoverReportResponse,
     promote(PromoteRequest) -> PromoteResponse,
+    advise(AdviseRequest) -> AdviseResponse,
     close_losses(CloseLossesRequest) -> CloseLossesResponse,
     force_start(ForceStartRequest) -> ForceStartResponse,
     drain_node(DrainNodeRequest) -> DrainNodeResponse,

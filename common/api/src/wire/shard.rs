@@ -19,11 +19,11 @@ pub fn push_request(
     request: &GroupRequest<&Operation>,
     passthrough: bool,
 ) {
-    push_traced_request(batch, id, request, passthrough, None, 0);
+    push_traced_request(batch, id, request, passthrough, None, 0, Duration::ZERO);
 }
 
 /// Like [`push_request`], with a trace. `allowance` is the size of the largest read result for which the sender has
-/// reserved memory, or 0 if it states none.
+/// reserved memory, or 0 if it states none. `one_way` is half of its round trip to the node.
 pub fn push_traced_request(
     batch: &mut BatchBuilder<internal::Request>,
     id: u64,
@@ -31,13 +31,16 @@ pub fn push_traced_request(
     passthrough: bool,
     trace: Option<TraceContext>,
     allowance: usize,
+    one_way: Duration,
 ) {
+    let is_read = matches!(request.operation, Operation::Read(_));
     let envelope = internal::Request {
         id,
         encoded: Bytes::new(),
         passthrough,
         trace: super::trace::to_wire(trace),
         allowance: u32::try_from(allowance).unwrap_or(u32::MAX),
+        one_way_us: if is_read { 0 } else { u32::try_from(one_way.as_micros()).unwrap_or(u32::MAX) },
     };
 
     // Round down to whole milliseconds. A node then rejects a write with less time left, instead of applying it late.

@@ -41,12 +41,15 @@ const READS: &[&str] = &[
     "/fulcrum.v1.Admin/ListKeyspaces",
     "/fulcrum.v1.Admin/GetKeyspace",
     "/fulcrum.v1.Admin/Status",
+    "/fulcrum.v1.Admin/Advise",
     "/fulcrum.v1.Admin/WatchMap",
     "/fulcrum.v1.Admin/FailoverReport",
     "/fulcrum.v1.Admin/ListTokens",
     "/fulcrum.v1.Backup/Read",
     "/fulcrum.internal.v1.Shard/NodeStatus",
     "/fulcrum.internal.v1.Shard/Probe",
+    "/fulcrum.internal.v1.Shard/Measure",
+    "/fulcrum.internal.v1.Shard/Staleness",
     "/fulcrum.internal.v1.Shard/Certificates",
 ];
 

@@ -6,6 +6,7 @@
 //! A node is **suspected** when a stream to it fails, or when it answers neither its requests nor a probe. Any response
 //! ends the suspicion.
 
+use super::node_clock::ClockReadings;
 use super::relay_choice::RelayChoice;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_types::{MapVersion, NodeId};
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// A round-trip time is the shortest of this many measurements. Longer ones include time in queues.
-const SAMPLES_KEPT: usize = 8;
+pub(super) const SAMPLES_KEPT: usize = 8;
 /// A round-trip time is unknown until it has this many measurements. The first one includes the time to connect.
 pub(super) const SAMPLES_NEEDED: usize = 4;
 /// Two round-trip times count as equal if they differ by at most this time, or by a fifth of the shorter one.
@@ -46,6 +47,7 @@ pub(super) struct NodeHealth {
     samples: Mutex<VecDeque<Duration>>,
     /// The shortest of `samples` plus 1 ns, or 0 while there are too few. Requests read it without a lock.
     round_trip_ns: AtomicU64,
+    pub(super) clock: Mutex<ClockReadings>,
 
     pub(super) relay_choice: Mutex<RelayChoice>,
     /// The chosen relay, which the connections of all threads follow.
@@ -79,6 +81,10 @@ impl NodeHealth {
             let shortest = samples.iter().copied().fold(sample, Duration::min);
             self.round_trip_ns.store(shortest.as_nanos() as u64 + 1, Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn round_trip(&self) -> Option<Duration> {
+        self.round_trip_ns.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_nanos)
     }
 
     /// Returns the shortest recent measurement, even if there are too few for [`NodeTable::round_trip`].
@@ -130,8 +136,7 @@ impl NodeTable {
     }
 
     pub(super) fn round_trip(&self, node: NodeId) -> Option<Duration> {
-        let nanos = self.get(node)?.round_trip_ns.load(Ordering::Relaxed);
-        nanos.checked_sub(1).map(Duration::from_nanos)
+        self.get(node)?.round_trip()
     }
 
     /// Whether this process has a zone, and the node is not in it.

@@ -15,7 +15,7 @@ use super::relay_choice::ProbeResults;
 use super::{Backends, ClusterClock, NodeClient, RoutingTable, RoutingView};
 use crate::timers::{CHECK_TIMEOUT, FIRST_PROBES_PAUSE, PROBE_ROUND, QUIET, REFRESH_TIMEOUT, STRAGGLER_TIMEOUT};
 use fulcrum_api::wire::internal::{ProbeRequest, ProbeResponse};
-use fulcrum_types::NodeId;
+use fulcrum_types::{Mono, NodeId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -215,7 +215,9 @@ impl Prober {
         if let Some(node) = node {
             node.responded();
             if let Some(clock) = &self.clock {
-                node.record_round_trip(sent_at.elapsed());
+                let round_trip = sent_at.elapsed();
+                node.record_round_trip(round_trip);
+                node.clock.lock().record(sent_at, round_trip, Mono(response.clock_ns));
                 clock.record(node.id, response.oldest_ms, response.newest_ms);
             }
         }

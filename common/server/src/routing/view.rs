@@ -73,6 +73,12 @@ impl RoutingView {
         self.nodes.round_trip(node)
     }
 
+    /// Returns the relation of a node's monotonic clock to that of this process, once the node has answered a probe.
+    #[must_use]
+    pub fn node_clock(&self, node: NodeId) -> Option<super::NodeClock> {
+        self.nodes.get(node)?.clock.lock().best()
+    }
+
     /// Has a node probed if its requests stay unanswered.
     pub fn check_soon(&self, node: NodeId) {
         if let Some(health) = self.nodes.get(node) {

@@ -65,6 +65,12 @@ export function printable({ text, base64, truncated }) {
   return truncated ? `${shown}…` : shown;
 }
 
+/** Shows the parts of a text between backticks as code, and keeps numbers on one line with their units. */
+export function withCode(text) {
+  const parts = text.replace(/(\d) (ms|s|h)\b/g, "$1\u00a0$2").split("`");
+  return parts.map((part, index) => (index % 2 ? el("code", null, part) : part));
+}
+
 const MODES = ["sync", "async", "raft", "paxos", "leaderless"];
 const HUES = MODES.length + 1;
 

@@ -99,6 +99,8 @@ const TERMS = [
   ["Router", "The server that clients connect to. It forwards requests to the nodes, and serves this page."],
   ["Metadata store", "The service, normally etcd, that records the members of the cluster and its groups."],
   ["Stale", "A read is stale if it misses an acknowledged write. The staleness is the age of that write."],
+  ["Weak read", "A read below the level linearizable. A near replica can serve it, and it can be stale."],
+  ["Visibility delay", "The time from the acknowledgement until a replica serves a write, for 99 % of the samples."],
   ["Lease", "A time in which no other replica can become the primary. The primary then answers reads alone."],
   ["Fenced", "A primary is fenced if it cannot prove that it is still the primary. It then rejects requests."],
   ["Coordinator", "The process that commits a transaction across groups, by two-phase commit (2PC)."],

@@ -1,8 +1,9 @@
-// The top of the page: the headline, the problems, and three figures.
+// The top of the page: the headline, the problems, and five figures.
 
 import { el } from "./dom.js";
 import { shortened } from "./expand.js";
 import { age, ago, duration, number, plural, sum } from "./format.js";
+import { isOverdue, staleShare, visibilityDelay } from "./staleness.js";
 import { view } from "./view.js";
 
 const CHECKED =
@@ -72,12 +73,13 @@ function problem({ id, severity, what, effect, command, runbook }, more) {
   );
 }
 
-/** The request rate, the write latency or the current pause, and the lost writes. */
+/** The request rate, the write latency or the current pause, the measured staleness, and the lost writes. */
 function facts(state, samples) {
   const paused = state.groups.filter((group) => group.paused_since_ms !== null);
   const pause = state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms));
   const p99Of = (level) => state.costs.find((row) => row.level === level)?.p99_ms;
   const p99 = view.keyspace ? (p99Of("write") ?? p99Of("transaction")) : state.sample.write_p99_ms;
+  const overdue = state.visibility.some(isOverdue);
 
   const lost = sum(state.keyspaces, (keyspace) => keyspace.lost);
   const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
@@ -85,6 +87,8 @@ function facts(state, samples) {
   return [
     fact("rate", number(rate(state, samples)), "requests per second"),
     paused.length ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true) : latency(p99),
+    fact("visibility", visibilityDelay(state.visibility), "visibility delay, slowest zone", overdue),
+    fact("stale", staleShare(state.weak_reads), "share of stale weak reads"),
     fact("lost", `${number(lost)}${unknown ? known : ""}`, "writes lost in all failovers", lost > 0),
   ];
 }
@@ -92,7 +96,7 @@ function facts(state, samples) {
 function latency(p99) {
   return p99 == null
     ? fact("latency", "–", "write latency")
-    : fact("latency", duration(p99), "or less for 99 % of writes");
+    : fact("latency", duration(p99), "or less for 99\u00a0% of writes");
 }
 
 /** Acknowledged requests per second, over the 2 s before the state. */
@@ -104,6 +108,7 @@ function rate({ time_ms, keyspaces }, samples) {
 
 function fact(id, text, name, bad) {
   const [value, ...unit] = text.split(" ");
-  const figure = el("dd", { id: `fact-${id}` }, value, unit.length > 0 && el("small", null, ` ${unit.join(" ")}`));
+  const attributes = { id: `fact-${id}`, class: text === "unknown" && "unknown" };
+  const figure = el("dd", attributes, value, unit.length > 0 && el("small", null, ` ${unit.join(" ")}`));
   return el("div", { class: bad && "bad" }, el("dt", null, name), figure);
 }

@@ -82,7 +82,7 @@ function ordered(state) {
 /** The part of a state that concerns the keyspaces with these names. An empty list selects everything. */
 export function filtered(state, names) {
   if (!names.length) return state;
-  const lists = ["groups", "costs", "failovers", "certificates", "in_doubt"];
+  const lists = ["groups", "costs", "visibility", "weak_reads", "failovers", "certificates", "in_doubt"];
   const isChosen = (name) => names.includes(name);
   return {
     ...state,

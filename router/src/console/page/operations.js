@@ -1,5 +1,6 @@
 // The layout of the operations page. The layout of an extension has the same members.
 
+import { advice } from "./advice.js";
 import { el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
 import { terms } from "./frame.js";
@@ -12,7 +13,7 @@ export const operations = {
   /** What follows the logo. */
   badge: (cluster) => el("span.cluster", null, `cluster ${cluster.id}`),
   /** The links in the bar at the top, by the ids of their cards. */
-  sections: { replicas: "Replicas", costs: "Costs", failovers: "Failovers" },
+  sections: { replicas: "Replicas", costs: "Costs", advice: "Advice", failovers: "Failovers" },
   footer: "This page cannot change the cluster.",
   /** Adjusts a state before the page shows it. */
   prepare: (state) => state,
@@ -21,7 +22,8 @@ export const operations = {
 
   /** Everything below the headline. `width` is the room inside a wide card, in pixels. */
   cards({ state, history, width }) {
-    const wide = [replicas(state, width), timeline(state, history, width), costs(state), keys(history.live)];
+    const { live } = history;
+    const wide = [replicas(state, width), timeline(state, history, width), costs(state), advice(live), keys(live)];
     const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)];
     return [el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail)), terms];
   },

@@ -15,9 +15,11 @@ import {
   sentence,
   size,
 } from "./format.js";
+import { isOverdue, staleShare, visibilityDelay } from "./staleness.js";
 
 const TITLES = { write: "Writes", transaction: "Transactions" };
 const PROMISES = {
+  write: "and visibility delay",
   transaction: "time to commit",
   linearizable: "see every write",
   bounded: "lag by a set limit",
@@ -60,7 +62,8 @@ export function costs(state, remark) {
   const rows = keyspaces.map((keyspace) => {
     const cells = columns.map((level) => {
       const measured = state.costs.find((entry) => entry.keyspace === keyspace.name && entry.level === level);
-      return el("td", { "data-label": title(level) }, cost(keyspace, level, measured));
+      const stale = measuredStaleness(state, keyspace.name, level, measured?.answered != null);
+      return el("td", { "data-label": title(level) }, cost(keyspace, level, measured), stale);
     });
     const zones = primaryZones(state, keyspace.name);
     const where = zones.length > 0 && el("small", null, `primaries in ${list(zones)}`);
@@ -93,13 +96,28 @@ function cost(keyspace, level, measured) {
     el("div", null, p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")]),
     p99_ms !== null && line(`99 % within ${duration(p99_ms)}`),
     line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
-    level === "write" ? losses : isRead && line(staleness(level === "linearizable" ? (stale_ms ?? 0) : stale_ms)),
+    level === "write" ? losses : isRead && line(provedBound(level === "linearizable" ? (stale_ms ?? 0) : stale_ms)),
   ];
 }
 
-function staleness(ms) {
-  if (ms === null || ms < 0) return "no staleness bound";
-  return ms === 0 ? "never stale" : `≤ ${limit(ms)} stale`;
+function provedBound(ms) {
+  if (ms === null || ms < 0) return "no proved bound";
+  return ms === 0 ? "never stale" : `proved ≤ ${limit(ms)}`;
+}
+
+/** The visibility delay of writes by zone, or the share of stale reads. A lowered read counts at its achieved level. */
+function measuredStaleness(state, name, level, hasRequests) {
+  const line = (label, text, bad) => el("small.measured", { class: bad && "bad" }, `${label}: ${text}`);
+  if (level === "write") {
+    const zones = state.visibility.filter(({ keyspace }) => keyspace === name);
+    if (!zones.length) return hasRequests && line("visible", "unknown");
+    const label = ({ zone }) => (zone ? `visible in ${zone}` : "visible");
+    return zones.map((entry) => line(label(entry), visibilityDelay([entry]), isOverdue(entry)));
+  }
+
+  if (level === "transaction" || level === "linearizable") return null;
+  const reads = state.weak_reads.filter((entry) => entry.keyspace === name && entry.level === level);
+  return (hasRequests || reads.length > 0) && line("stale", staleShare(reads));
 }
 
 export function inDoubt(state) {

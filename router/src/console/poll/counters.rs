@@ -1,6 +1,6 @@
 //! Reads the router's metrics, as totals since the router started.
 
-use crate::console::model::{Buckets, Rejections};
+use crate::console::model::{Buckets, ReadCounts, Rejections};
 use fulcrum_api::wire::v1::status_response::Node;
 use fulcrum_server::metrics::FAILED_OUTCOMES;
 use prometheus::proto::{Metric, MetricFamily};
@@ -17,6 +17,10 @@ pub(super) struct Counters {
     pub(super) requests: BTreeMap<(String, String), RequestCounters>,
     /// By keyspace and cause.
     pub(super) errors: BTreeMap<(String, String), u64>,
+    /// By keyspace and zone.
+    pub(super) visibility: BTreeMap<(String, String), Buckets>,
+    /// By keyspace and achieved level.
+    pub(super) weak_reads: BTreeMap<(String, String), ReadCounts>,
     /// By node.
     pub(super) commit_waits: BTreeMap<u64, u64>,
     pub(super) latency_goal: Duration,
@@ -71,6 +75,15 @@ impl Counters {
             }
             "fulcrum_router_request_duration_seconds" => self.requests_of(metric).latencies.add(&buckets()),
             "fulcrum_router_served_staleness_seconds" => self.requests_of(metric).staleness.add(&buckets()),
+            "fulcrum_router_visibility_delay_seconds" => {
+                self.visibility.entry(keyspace_and(metric, "zone")).or_default().add(&buckets());
+            }
+            "fulcrum_router_read_samples_total" => self.weak_reads_of(metric).samples += count,
+            "fulcrum_router_weak_reads_total" => match label(metric, "freshness") {
+                "current" => self.weak_reads_of(metric).current += count,
+                "stale" => self.weak_reads_of(metric).stale += count,
+                _ => self.weak_reads_of(metric).unknown += count,
+            },
             "fulcrum_router_errors_total" if !CLIENT_CAUSES.contains(&label(metric, "cause")) => {
                 *self.errors.entry(keyspace_and(metric, "cause")).or_default() += count;
             }
@@ -88,6 +101,22 @@ impl Counters {
 
     fn requests_of(&mut self, metric: &Metric) -> &mut RequestCounters {
         self.requests.entry(keyspace_and(metric, "level")).or_default()
+    }
+
+    fn weak_reads_of(&mut self, metric: &Metric) -> &mut ReadCounts {
+        self.weak_reads.entry(keyspace_and(metric, "level")).or_default()
+    }
+}
+
+impl ReadCounts {
+    /// The reads since an earlier reading.
+    pub(super) fn since(self, earlier: Self) -> Self {
+        Self {
+            samples: self.samples.saturating_sub(earlier.samples),
+            current: self.current.saturating_sub(earlier.current),
+            stale: self.stale.saturating_sub(earlier.stale),
+            unknown: self.unknown.saturating_sub(earlier.unknown),
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! for one keyspace and consistency level.
 
 use super::counters::{Counters, RequestCounters};
-use crate::console::model::{Cost, Rejections, Traffic};
+use crate::console::model::{Buckets, Cost, Rejections, Traffic, Visibility, WeakReads};
 use fulcrum_cluster::ClusterMap;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -122,11 +122,35 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         outcomes.errors.insert(cause.clone(), errors);
     }
 
+    add_staleness(&mut traffic, map, windows.long.start, now);
     traffic.costs.sort_by_cached_key(|cost| {
         let keyspace = map.keyspace_by_name(&cost.keyspace).map(|keyspace| keyspace.id);
         (keyspace, LEVELS.iter().position(|level| *level == cost.level))
     });
     traffic
+}
+
+/// Adds the visibility delays and the weak reads that have samples since the reading `start`.
+fn add_staleness(traffic: &mut Traffic, map: &ClusterMap, start: &Counters, now: &Counters) {
+    let exists = |name: &str| map.keyspace_by_name(name).is_some();
+
+    for (key, total) in &now.visibility {
+        let (keyspace, zone) = key.clone();
+        let delays = total.since(start.visibility.get(key).unwrap_or(&Buckets::default()));
+        if exists(&keyspace)
+            && let Some(p99_ms) = delays.quantile_ms(0.99)
+        {
+            traffic.visibility.push(Visibility { keyspace, zone, samples: delays.count(), p99_ms });
+        }
+    }
+
+    for (key, total) in &now.weak_reads {
+        let (keyspace, level) = key.clone();
+        let counts = total.since(start.weak_reads.get(key).copied().unwrap_or_default());
+        if exists(&keyspace) && counts.samples > 0 {
+            traffic.weak_reads.push(WeakReads { keyspace, level, counts });
+        }
+    }
 }
 
 /// A rate with one decimal. 0 for an empty window.
@@ -172,7 +196,7 @@ fn slowest_node(start: &Counters, now: &Counters) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::console::model::Rates;
+    use crate::console::model::{Rates, ReadCounts};
     use crate::console::testing::Recording;
     use fulcrum_server::metrics::{Metrics, RequestMetrics, RequestSample};
     use fulcrum_types::{AbortCause, GroupId, RequestError, TransactionId};
@@ -238,6 +262,28 @@ mod tests {
         let outcomes = &traffic.outcomes["orders"];
         assert_eq!((outcomes.requests, outcomes.within_goal, traffic.latency_goal), (5, 3, goal));
         assert_eq!((outcomes.errors["not_prepared"], outcomes.errors.values().sum::<u64>()), (1, 1));
+    }
+
+    #[test]
+    fn old_samples_do_not_make_a_cut_off_replica_look_fresh() {
+        let reading = |late: u64| {
+            let delays = Buckets(vec![(0.001, 9000), (10.0, 9000), (f64::INFINITY, 9000 + late)]);
+            let reads = ReadCounts { samples: 900 + late, current: 9000, stale: 2 * late, unknown: late };
+            Counters {
+                visibility: [(("orders".to_owned(), "c".to_owned()), delays)].into(),
+                weak_reads: [(("orders".to_owned(), "eventual".to_owned()), reads)].into(),
+                ..Counters::default()
+            }
+        };
+        let map = Recording::healthy().map;
+        let mut meter = TrafficMeter::default();
+        let first = meter.measure(&map, Instant::now(), reading(0));
+        assert!(first.visibility.is_empty() && first.weak_reads.is_empty());
+
+        let later = meter.measure(&map, Instant::now(), reading(30));
+        assert_eq!((later.visibility[0].samples, later.visibility[0].p99_ms), (30, 10_000.0));
+        let ReadCounts { samples, current, stale, unknown } = later.weak_reads[0].counts;
+        assert_eq!([samples, current, stale, unknown], [30, 0, 60, 30]);
     }
 
     #[test]

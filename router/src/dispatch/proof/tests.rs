@@ -430,6 +430,13 @@ impl Shard for FixedReceiptShard {
         Err(Status::unimplemented("not used in this test"))
     }
 
+    async fn staleness(
+        &self,
+        _: Request<internal::StalenessRequest>,
+    ) -> Result<Response<internal::StalenessResponse>, Status> {
+        Err(Status::unimplemented("not used in this test"))
+    }
+
     async fn certificates(
         &self,
         _: Request<internal::CertificatesRequest>,
@@ -441,6 +448,20 @@ impl Shard for FixedReceiptShard {
         &self,
         _: Request<internal::CertificatesVersionRequest>,
     ) -> Result<Response<internal::CertificatesVersionResponse>, Status> {
+        Err(Status::unimplemented("not used in this test"))
+    }
+
+    async fn report_usage(
+        &self,
+        _: Request<internal::ReportUsageRequest>,
+    ) -> Result<Response<internal::ReportUsageResponse>, Status> {
+        Err(Status::unimplemented("not used in this test"))
+    }
+
+    async fn measure(
+        &self,
+        _: Request<internal::MeasureRequest>,
+    ) -> Result<Response<internal::MeasureResponse>, Status> {
         Err(Status::unimplemented("not used in this test"))
     }
 

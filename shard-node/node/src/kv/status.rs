@@ -40,7 +40,7 @@ impl KeyValueService {
     }
 
     /// The status of the protocol core. The core knows only the log, and not that a halted replica serves no request.
-    fn core_status(&self, now: Now) -> Status {
+    pub(crate) fn core_status(&self, now: Now) -> Status {
         let status = self.replica.log.status(now);
         if self.replica.log.is_halted() { Status { ready: false, staleness: None, ..status } } else { status }
     }

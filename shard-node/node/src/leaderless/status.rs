@@ -8,9 +8,13 @@ use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Object, Table};
 use fulcrum_replication::{PeerStatus, Status};
 use fulcrum_storage::{Record, StorageError, Store};
-use fulcrum_types::{DataId, Direction, Epoch, Index, LogPosition, Mode, Now, Role};
+use fulcrum_types::{DataId, Direction, Epoch, Index, LogPosition, Mode, Now, Role, VersionVector};
 
 impl LeaderlessService {
+    pub(crate) fn clock_base(&self) -> VersionVector {
+        self.core.clock().base()
+    }
+
     pub(crate) fn status(&self, now: Now) -> GroupStatus {
         let status = self.core.status(now.mono);
         GroupStatus {

@@ -10,7 +10,8 @@ use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
 use fulcrum_storage::{Certificate, DiskSpace, Fullness, Space, StorageCounts, StorageError, certificates};
 use fulcrum_types::{
-    BootId, Direction, GroupId, Index, KeyRange, MapVersion, Mono, NodeId, Now, Participant, TransactionId, Verdict,
+    BootId, Direction, GroupId, Index, KeyRange, LogPosition, MapVersion, Mono, NodeId, Now, Participant, Role,
+    TransactionId, Verdict, VersionVector,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,6 +92,26 @@ impl Node {
             storage: self.context.io.store.counts(),
             fatal: self.fatal.clone(),
         }
+    }
+
+    /// The last entry that the replica of an ordered group has applied.
+    #[must_use]
+    pub fn applied_position(&self, group: GroupId) -> Option<LogPosition> {
+        Some(self.replicas.get(&group)?.ordered()?.machine().applied().position)
+    }
+
+    /// The writes that the replica of a leaderless group has, up to the first gap of each actor.
+    #[must_use]
+    pub fn clock_base(&self, group: GroupId) -> Option<VersionVector> {
+        Some(self.replicas.get(&group)?.leaderless()?.clock_base())
+    }
+
+    /// Whether this node is the group's primary, and has a lease or is quiescent. Silence of a peer ends quiescence.
+    #[must_use]
+    pub fn leads(&self, group: GroupId, now: Now) -> bool {
+        let Some(service) = self.replicas.get(&group).and_then(HostedReplica::ordered) else { return false };
+        let status = service.core_status(now);
+        status.role == Role::Primary && status.ready && (status.lease_left.is_some() || self.quiescence.contains(group))
     }
 
     /// The free space above the reserve, in bytes. 0 while the disk is full.

@@ -150,6 +150,7 @@ unary!(transactions.resolve(ResolveRequest) -> ResolveResponse, Write);
 
 unary!(admin.create_keyspace(CreateKeyspaceRequest) -> Keyspace, Write);
 unary!(admin.list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse, Read);
+unary!(admin.advise(AdviseRequest) -> AdviseResponse, Read);
 unary!(admin.get_keyspace(GetKeyspaceRequest) -> Keyspace, Read);
 unary!(admin.alter_keyspace(AlterKeyspaceRequest) -> Keyspace, Write);
 unary!(admin.scale_keyspace(ScaleKeyspaceRequest) -> Keyspace, Write);

@@ -19,6 +19,7 @@ use fulcrum_types::RequestError;
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -73,6 +74,7 @@ impl SendQueue {
         request: &RoutedRequest,
         attempt: &Attempt,
         allowance: Option<&Allowance>,
+        one_way: Duration,
     ) -> Result<u64, RequestError> {
         if self.unsent_count() >= QUEUE_REQUESTS {
             return Err(RequestError::Overloaded);
@@ -89,7 +91,8 @@ impl SendQueue {
         let id = self.last_id + 1;
         let allowed_bytes = allowance.map_or(0, Allowance::bytes);
         let message = attempt.message(request);
-        shard::push_traced_request(&mut self.unsent, id, &message, request.passthrough, request.trace, allowed_bytes);
+        let RoutedRequest { passthrough, trace, .. } = *request;
+        shard::push_traced_request(&mut self.unsent, id, &message, passthrough, trace, allowed_bytes, one_way);
         if let Some(error) = self.unsent.remove_oversized() {
             return Err(error.into());
         }
@@ -109,12 +112,15 @@ impl Outbox {
         let Attempt { give_up, on_silence, .. } = attempt;
         // A request to a node that is already suspected has no better replica.
         let may_leave = on_silence == OnSilence::Leave && !self.node.is_suspected();
+        let one_way = self.node.round_trip().unwrap_or_default() / 2;
 
         let mut queue = self.queue.lock();
         let pushed = match &queue.rejection {
             Some(failure) => Err(failure.clone()),
             None if queue.is_closed => Err(self.closing_error()),
-            None => queue.push(handler.request(), &attempt, allowance.as_ref()).map_err(AttemptError::Rejected),
+            None => {
+                queue.push(handler.request(), &attempt, allowance.as_ref(), one_way).map_err(AttemptError::Rejected)
+            }
         };
         let id = match pushed {
             Ok(id) => id,

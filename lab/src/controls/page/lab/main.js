@@ -2,6 +2,7 @@
 //
 // Imports from `..` are files of the console, in `router/src/console/page`. Its `operations.js` describes a layout.
 
+import { advice } from "../advice.js";
 import { start } from "../app.js";
 import { el } from "../dom.js";
 import { certificates, failovers } from "../failovers.js";
@@ -14,8 +15,9 @@ import { change, view } from "../view.js";
 import { hasLabKey, notices, post, takeLabKey } from "./controls.js";
 import { diagram, keepingDiagramInView } from "./diagram.js";
 import { faults, nodeColumn } from "./faults.js";
+import { plot } from "./plot.js";
 import { ring } from "./ring.js";
-import { catalogue, isAboutRing, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
+import { catalogue, hasPlot, isAboutRing, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
 import { tradeoff } from "./tradeoff.js";
 
 const NO_KEY = "The controls need the key of this lab. Open the whole address that fulcrum lab printed.";
@@ -32,6 +34,7 @@ function cards({ state, history, width, lost }) {
     isAboutRing(lab) && ring(live),
     replicas(state, width, nodeColumn(state.lab, locked)),
     timeline(state, history, width, lab.faults),
+    hasPlot(lab) && plot(lab.run, width),
     diagram(live, width, busy),
   ];
   const records = el("div.pair", null, failovers(state), certificates(state));
@@ -39,7 +42,7 @@ function cards({ state, history, width, lost }) {
     el("p.notice", { hidden: hasLabKey() }, NO_KEY),
     columns(stage, scenario(history, busy), view.focus && "followed"),
     columns(
-      [catalogue(lab, busy), costs(state, comparison(state)), records],
+      [catalogue(lab, busy), costs(state, comparison(state)), advice(live), records],
       [faults(state.lab, locked), inDoubt(state)],
     ),
     !isAboutRing(lab) && ring(live),

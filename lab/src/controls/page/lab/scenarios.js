@@ -1,10 +1,12 @@
 // The lab's scenarios: the chosen one with its steps and result, and the list of all.
 
 import { card, el, icon, remembered } from "../dom.js";
+import { withCode } from "../format.js";
 import { showMoment } from "../timeline.js";
 import { change, view } from "../view.js";
 import { control } from "./controls.js";
 import { showDiagram, showScenarioStep } from "./diagram.js";
+import { PLOTTED } from "./plot.js";
 import { LESSON, showRing } from "./ring.js";
 
 const PLAY = "M6 4l10 6-10 6z";
@@ -47,6 +49,9 @@ function chosenScenario(lab) {
 /** Whether the ring belongs beside the chosen scenario. */
 export const isAboutRing = (lab) => chosenScenario(lab).id === LESSON.id;
 
+/** Whether the plot belongs beside the chosen scenario. */
+export const hasPlot = (lab) => chosenScenario(lab).id === PLOTTED;
+
 function choose(id) {
   chosenId = id;
   change();
@@ -58,6 +63,7 @@ function play(id) {
   chosenId = id;
   change({ moment: null, chartEnd: null, keyspace: "", focus: FOCUS });
   if (id === LESSON.id) showRing();
+  else if (id === PLOTTED) document.getElementById("plot").scrollIntoView();
   else showDiagram();
   control(`scenarios/${id}`);
 }
@@ -96,7 +102,7 @@ export function scenario(history, busy) {
     el("div.start", null, start),
     el("div", { role: "status" }, status),
     el("ol.steps", null, items),
-    run && id === LESSON.id && el("a.link.more", { href: "#diagram" }, "See the messages"),
+    run && [LESSON.id, PLOTTED].includes(id) && el("a.link.more", { href: "#diagram" }, "See the messages"),
     run && notesButton(),
   );
 }
@@ -108,12 +114,6 @@ function result({ verdict, text }) {
 function notesButton() {
   const text = `${showsNotes() ? "Hide" : "Show"} measurements`;
   return el("button.link.more", { onclick: toggleNotes, "aria-expanded": String(showsNotes()) }, text);
-}
-
-/** Shows the parts of a text between backticks as code, and keeps numbers on one line with their units. */
-function withCode(text) {
-  const parts = text.replace(/(\d) (ms|s|h)\b/g, "$1\u00a0$2").split("`");
-  return parts.map((part, index) => (index % 2 ? el("code", null, part) : part));
 }
 
 function stepOf(text, index, run, history) {

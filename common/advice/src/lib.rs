@@ -1,0 +1,24 @@
+//! Predicts what each mode and each primary zone would cost a keyspace, and what it would give up. The crate is pure.
+//!
+//! - `observations`: the input, which a router gathers.
+//! - `latency` and `faults`: the model of one group.
+//! - `choices`: [`advise`] applies the model to all groups, and ranks the choices.
+//! - `report` puts the advice into words and into a [`table`], for the terminal and the console.
+//!
+//! All times are milliseconds. `docs/guides/advise.md` lists the assumptions.
+
+pub mod table;
+
+mod choices;
+mod faults;
+mod latency;
+mod observations;
+mod report;
+
+#[cfg(test)]
+mod tests;
+
+pub use choices::{Advice, Choice, advise};
+pub use faults::{CutOff, Writes};
+pub use observations::{ByZone, Clients, Demand, Disk, Layout, Observations, Request, UsedFeature, median};
+pub use report::{Report, Statement};

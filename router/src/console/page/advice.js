@@ -1,0 +1,90 @@
+// The advice for one keyspace, as `fulcrum advise` prints it. The router computes all figures and sentences.
+
+import { get } from "./api.js";
+import { card, el, segments, select } from "./dom.js";
+import { withCode } from "./format.js";
+import { matrix } from "./matrix.js";
+import { change, view } from "./view.js";
+
+const INTRODUCTION =
+  "Predicts what each mode and each zone of the primaries would cost, from the round trips, disks and traffic of " +
+  "this cluster. It changes nothing, and sends no load.";
+
+/** What the user has entered. */
+const form = { keyspace: null, within: "" };
+/** The newest request: its `keyspace`, later its `report` or `error`, and the chosen `tab`. */
+let asked = null;
+
+async function ask(keyspace) {
+  const request = { keyspace };
+  asked = request;
+  change();
+  try {
+    request.report = (await get("advice", { keyspace, within_ms: form.within })).report;
+  } catch (error) {
+    request.error = error.message;
+  }
+  change();
+}
+
+/** The card. It asks the router only after a click, because the router then asks every node. */
+export function advice({ keyspaces }) {
+  const header = { title: "Advice", note: "which mode suits this traffic" };
+  const names = keyspaces.map(({ name }) => name).filter((name) => !view.keyspace || name === view.keyspace);
+  if (!names.length) return card("advice", header, el("p.none", null, "No keyspace exists yet."));
+
+  const keyspace = names.includes(form.keyspace) ? form.keyspace : names[0];
+  return card("advice", { ...header, tools: question(names, keyspace) }, answer(keyspace));
+}
+
+function question(names, keyspace) {
+  const choose = (name) => {
+    form.keyspace = name;
+    change();
+  };
+  const onsubmit = (event) => {
+    event.preventDefault();
+    ask(keyspace);
+  };
+  const target = {
+    type: "number",
+    min: 1,
+    placeholder: "any",
+    value: form.within,
+    oninput: (event) => (form.within = event.target.value),
+  };
+
+  const options = names.map((name) => [name, name]);
+  return el(
+    "form.tools.fields",
+    { onsubmit },
+    select("advice-keyspace", "Keyspace of the advice", options, keyspace, choose),
+    el("label.note", null, "within ", el("input", target), " ms"),
+    el("button.quiet", { type: "submit" }, "Advise"),
+  );
+}
+
+function answer(keyspace) {
+  if (asked?.keyspace !== keyspace) return el("p.none", null, INTRODUCTION);
+  if (asked.error) return el("p.bad", { role: "alert" }, asked.error);
+  if (!asked.report) return el("p.none", null, "The router collects the measurements.");
+
+  const { facts, tables, verdict } = asked.report;
+  const finding = ({ text, command }) => el("li", null, text, " ", command && el("code.command", null, command));
+  return [
+    verdict.length > 0 && el("ul.verdict", null, verdict.map(finding)),
+    tables.length > 0 && choices(tables),
+    el("p.inputs", { class: tables.length > 0 && "note" }, withCode(facts.join(" "))),
+  ];
+}
+
+/** One tab per table. The one with the present choice is open at first. */
+function choices(tables) {
+  const open = asked.tab ?? tables.find(({ present }) => present) ?? tables[0];
+  const choose = (table) => {
+    asked.tab = table;
+    change();
+  };
+  const tabs = tables.map((table) => [table, table.caption]);
+  return [segments("Table of the advice", tabs, open, choose), matrix(open, tables)];
+}
