@@ -6,6 +6,7 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`processes`] runs Fulcrum, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod advice;
 pub(crate) mod day;
 pub(crate) mod failover;
 pub(crate) mod floors;

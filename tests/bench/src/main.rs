@@ -11,6 +11,7 @@
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
 //! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
+//! [`cluster::advice`] compares the predictions and the metrics of such a cluster with its clients' measurements.
 //!
 //! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB, and [`cluster::growth`] with many keys.
 //!
@@ -25,7 +26,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{day, failover, floors, growth, rebuild, scale_out, split, ycsb};
+use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, split, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -48,8 +49,9 @@ struct Options {
     #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
     #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
-    /// Duration of each measurement of a round, in milliseconds.
+    /// Duration of each measurement of a round, in milliseconds. `advice` has a default of 2,500.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
+    #[arg(default_value_if("only", "advice", "2500"))]
     round_ms: u64,
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
@@ -82,6 +84,8 @@ struct Options {
     day: day::DayOptions,
     #[command(flatten)]
     cost: cost::CostOptions,
+    #[command(flatten)]
+    advice: advice::AdviceOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -100,6 +104,8 @@ enum Scenario {
     Floors,
     /// Measures which level reads with a target of 20 ms get across three zones, also with a lost zone
     Levels,
+    /// Compares `fulcrum advise` and the metrics of staleness with what clients in three zones measure
+    Advice,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
     Failover,
     /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
@@ -138,6 +144,7 @@ fn main() -> Result<ExitCode> {
             verdict.rows
         }
         Scenario::Levels => cluster::levels::run(cluster)?,
+        Scenario::Advice => advice::run(plan, cluster, &options.advice)?,
         Scenario::Day => {
             let verdict = day::run(plan, cluster, &options.day)?;
             is_correct = verdict.is_correct;
