@@ -41,7 +41,7 @@ fn the_advice_names_a_faster_choice_whose_command_works() {
     fulcrum(router, &["txn", "run", "-e", "put orders k 1"], b"");
     let advice = advice_when(router, |advice| advice.features.contains(&UsedFeature::Transactions));
     assert!(text(&run(router, "advise idle").stdout).contains("too little traffic"));
-    assert!(advice.round_trips_ms["b-c"] >= 60.0, "{advice:?}");
+    assert!(advice.round_trips_ms["b to c"] >= 60.0, "{advice:?}");
     assert!(advice.traffic["a"][&Request::Write].measured_ms >= Some(80.0), "{advice:?}");
     assert!(advice.choice(Mode::Async, Some("a")).unwrap().lacks.contains(&UsedFeature::Transactions));
 

@@ -27,7 +27,7 @@ pub struct Advice {
     pub obstacle: Option<String>,
     /// What the advice lacks.
     pub warnings: Vec<String>,
-    /// The round trip between each pair of zones, such as `a-b`.
+    /// The round trip between each pair of zones, such as `a to b`.
     pub round_trips_ms: BTreeMap<String, f64>,
     /// The median time of an fsync.
     pub fsync_ms: ByZone<f64>,
@@ -168,7 +168,8 @@ fn measurements(keyspace: &Keyspace, observed: &Observations) -> Advice {
     for (zone, disk) in &observed.disks {
         advice.fsync_ms.insert(zone.clone(), disk.fsync_ms);
         for other in observed.disks.keys().filter(|other| zone < *other) {
-            advice.round_trips_ms.extend(observed.round_trip(zone, other).map(|ms| (format!("{zone}-{other}"), ms)));
+            let pair = format!("{zone} to {other}");
+            advice.round_trips_ms.extend(observed.round_trip(zone, other).map(|ms| (pair, ms)));
         }
 
         let delay = |clients: &Clients| Some((*clients.visibility_ms.get(zone)?, clients.per_second(Request::Write)));

@@ -100,14 +100,16 @@ impl GroupModel<'_> {
     /// The time that `server` needs to commit a write. It sends the write to its peers before its own fsync.
     fn commit(&self, server: usize) -> f64 {
         let stored = |replica| self.round_trip(server, replica) + self.disk(replica);
-        let quorum = self.nth_shortest(self.copies(), stored).max(stored(server));
+        let quorum = self.nth_shortest(self.copies(), stored);
         match self.options.mode {
             Mode::Sync => self.in_sync().into_iter().map(stored).fold(0.0, f64::max),
             // Without siblings, a replica first asks its peers whether the write is a retry.
             Mode::Leaderless if self.options.conflicts != Conflicts::Siblings => {
                 self.quorum_round_trip(server, self.copies()) + quorum
             }
-            Mode::Raft | Mode::Paxos | Mode::Async | Mode::Leaderless => quorum,
+            Mode::Leaderless => quorum,
+            // A primary also waits for its own disk.
+            Mode::Raft | Mode::Paxos | Mode::Async => quorum.max(stored(server)),
         }
     }
 

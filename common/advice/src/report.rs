@@ -69,8 +69,8 @@ impl Advice {
     }
 
     fn facts(&self, present: &Choice) -> Vec<String> {
-        let round_trips = list(self.round_trips_ms.iter().map(|(pair, ms)| format!("{pair} {}", time(*ms))));
-        let fsyncs = list(self.fsync_ms.iter().map(|(zone, ms)| format!("{zone} {ms:.1}")));
+        let round_trips = list(self.round_trips_ms.iter().map(|(pair, ms)| format!("{pair}: {}", time(*ms))));
+        let fsyncs = list(self.fsync_ms.iter().map(|(zone, ms)| format!("{zone}: {ms:.1}")));
         let mut facts = vec![
             format!("Keyspace '{}' is {}.", self.keyspace, name(present)),
             format!("Round trips in ms: {round_trips}. Fsyncs in ms: {fsyncs}."),

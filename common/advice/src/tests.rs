@@ -91,6 +91,7 @@ fn latencies_follow_the_path_of_a_request() {
         (Sync, "abc", |case| case.keyspace.options.fsync = Fsync::Never, Write, [80, 160]),
         (Raft, "abc", |case| case.disk("a", 20.0, 0.1), Write, [32, 112]),
         (Raft, "abc", |case| case.disk("a", 90.0, 0.1), Write, [90, 170]),
+        (Leaderless, "abc", |case| case.disk("a", 90.0, 0.1), Write, [82, 62]),
         (Raft, "abc", |case| case.disk("b", 20.0, 1.0), Write, [60, 140]),
         (Raft, "abc", |case| case.disk("b", 70.0, 0.1), Write, [82, 162]),
         (Sync, "abc", |case| case.disk("c", 200.0, 0.1), Write, [32, 112]),

@@ -160,10 +160,8 @@ impl<D: RequestCallback> Requester<D> {
             ..CompletedRequest::of(&request, self.time_spent, self.attempts_made)
         };
         dispatch.metrics.request(&sample, &result);
-        if result.is_ok() {
-            dispatch.metrics.usage().request(&request, (!self.is_lowered).then_some(self.time_spent));
-        }
         if let Ok(reply) = &result {
+            dispatch.metrics.usage().request(&request, (!self.is_lowered).then_some(self.time_spent));
             dispatch.sampler.offer(&request, reply, self.arrived, self.is_lowered);
         }
 

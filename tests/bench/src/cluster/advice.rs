@@ -24,7 +24,7 @@ use std::process::Command;
 use std::str::FromStr;
 
 /// The default topologies, in the form of `--topology`.
-const TOPOLOGIES: &[&str] = &["regions/30,80,60/b:10/a,c"];
+const TOPOLOGIES: &[&str] = &["regions/30,80,60/b:10/a,c", "city/2,4,4/c:15/a,b,c", "ocean/140,20,150/a:5/b,c"];
 /// The node and the router of a zone have the number of that zone.
 const ZONES: [Zone; 3] = [A, B, C];
 const REPLICAS: u32 = 3;

@@ -150,7 +150,8 @@ struct Delay {
     max_ms: f64,
 }
 
-/// Reads until the key has this number. The time of a read is the middle between its request and its response.
+/// Reads until the key has this number. A read counts when it is sent, because a `leaderless` replica holds back
+/// its response until the value is durable.
 async fn poll(keyspace: Keyspace, key: &str, number: u64, acknowledged: Instant) -> Result<Delay> {
     let mut ticks = interval(POLL_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -159,7 +160,7 @@ async fn poll(keyspace: Keyspace, key: &str, number: u64, acknowledged: Instant)
         let sent = acknowledged.elapsed();
         ensure!(sent < VISIBLE_WITHIN, "a write to {} is not visible after {VISIBLE_WITHIN:?}", keyspace.name());
         let (seen, _) = read(&keyspace, key, Level::Eventual).await?;
-        let read_ms = (sent + acknowledged.elapsed()).as_secs_f64() * 1e3 / 2.0;
+        let read_ms = sent.as_secs_f64() * 1e3;
         if seen == number {
             return Ok(Delay { min_ms, max_ms: read_ms });
         }
