@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          tools: actionlint cargo-deny=0.19 kubernetes-client=1.34 kubernetes-helm=4 lychee=0.23 mdbook=0.5
+          tools: actionlint cargo-deny=0.19 kubernetes-client=1.34 kubernetes-helm=4 lychee=0.23 mdbook=0.5 valkey-server
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"

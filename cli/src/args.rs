@@ -200,7 +200,7 @@ impl EncodingArgs {
 pub struct KeyArgs {
     /// Name of the keyspace
     pub keyspace: String,
-    /// The key: text, or a tuple such as `("order", {"alice"}, 7)`. Put `\` before text that resembles a tuple
+    /// The key: text, a tuple such as `("order", {"alice"}, 7)`, or any bytes as in `b"-a\n\xff"`
     #[arg(allow_negative_numbers = true)]
     pub key: String,
     /// The key is hexadecimal
@@ -297,8 +297,9 @@ pub enum Command {
     /// Look up the outcome of a write after its response was lost
     #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
     Outcome(OutcomeArgs),
-    /// Import records from a file in tab-separated or JSON Lines format, optionally compressed with gzip
-    #[command(after_help = "Example:\n  fulcrum import users users.tsv.gz")]
+    /// Import records from a file in tab-separated, JSON Lines or CSV format, optionally compressed with gzip
+    #[command(after_help = "Examples:\n  fulcrum import users users.tsv.gz\n  \
+                            fulcrum import users users.csv --key-column id")]
     Import(ImportArgs),
     /// Export all records to a file that `import` can read
     #[command(after_help = "Example:\n  fulcrum export users users.tsv.gz")]
@@ -425,7 +426,7 @@ mod tests {
             "fulcrum cas k x new",
             "fulcrum cas k x new --expect a --expect-absent",
             "fulcrum watch k key --prefix a",
-            "fulcrum watch k --from w1;0; --include-current",
+            "fulcrum watch k --from EgoIARIGCgQIARAF --include-current",
             "fulcrum watch k --from nonsense",
             "fulcrum put k x v --ttl 0s",
             "fulcrum touch k x --ttl 0s",

@@ -29,6 +29,7 @@ pub mod delete_range;
 pub mod get;
 pub mod lock;
 pub mod outcome;
+mod prefix_hint;
 pub mod scan;
 pub mod txn;
 pub mod watch;

@@ -4,10 +4,12 @@
 
 mod connection;
 mod requests;
+mod scan_source;
 mod session_file;
 mod terminal;
 
 pub use requests::{at_levels, key_from, prefix_range, scan_at_levels, value_from};
+pub use scan_source::ScanSource;
 pub use session_file::SessionFile;
 pub use terminal::{confirm, note, print, print_raw, show_plan};
 

@@ -1,7 +1,7 @@
 //! How a command ends: a stable exit code for scripts, and a message that says what failed, why, and what to do.
 
-use crate::key::resembles_tuple;
-use fulcrum_client::{Error, TupleKey};
+use crate::key::shell_word;
+use fulcrum_client::Error;
 use fulcrum_metadata::error::StartError;
 use fulcrum_types::{AbortCause, ErrorAction, RequestError};
 use serde_json::{Value, json};
@@ -301,26 +301,6 @@ fn remedy_of_abort(last: &RequestError) -> Option<String> {
     })
 }
 
-/// Quotes a key for a shell. Keys that are not printable text are given in hexadecimal.
-pub(crate) fn shell_word(key: &[u8]) -> String {
-    // First find the text that `fulcrum` would parse as this key. Text that looks like a tuple needs a backslash.
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._:+-{}@".contains(byte);
-    let written = match (TupleKey::decode(key), str::from_utf8(key)) {
-        (Some(tuple), _) => Ok(tuple.to_string()),
-        (None, Ok(text)) if resembles_tuple(text) => Ok(format!("\\{text}")),
-        (None, text) => text.map(str::to_owned),
-    };
-
-    // Then protect it from the shell. Quotes do not help with a leading dash, which would start a flag.
-    match written {
-        Ok(text) if !key.is_empty() && key.iter().all(plain) && !text.starts_with('-') => text,
-        Ok(text) if !text.chars().any(char::is_control) && !text.starts_with('-') => {
-            format!("'{}'", text.replace('\'', "'\\''"))
-        }
-        _ => format!("{} --hex-key", crate::value::Encoding::Hex.encode(key)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -381,15 +361,6 @@ mod tests {
         assert_eq!((failure.exit, failure.code.as_str()), (Exit::Unknown, "UNFINISHED"));
         let text = failure.to_string();
         assert!(text.contains("`fulcrum keyspace list`") && !text.contains("repeat"), "{text}");
-    }
-
-    #[test]
-    fn keys_are_quoted_for_a_shell() {
-        assert_eq!(shell_word(b"char/U+00BD"), "char/U+00BD");
-        assert_eq!(shell_word(b"it's"), r"'it'\''s'");
-        assert_eq!(shell_word(b"-o"), "2d6f --hex-key");
-        assert_eq!(shell_word(&[0xff]), "ff --hex-key");
-        assert_eq!(shell_word(b"a b"), "'a b'");
     }
 
     #[test]

@@ -1,19 +1,22 @@
 //! Files of records for `fulcrum import` and `fulcrum export`.
 //!
-//! There are two formats with one record per line:
+//! There are three formats:
 //!
 //! - Tab-separated: `key<TAB>value`. Backslashes and control characters are escaped, so any bytes are allowed.
 //! - JSON Lines: `{"key":"k","value":"v"}`, with `key_base64` and `value_base64` for bytes that are not text.
+//! - CSV with a header: either the columns of an export, or any columns of which the user names one as the key.
 //!
-//! In both formats, `expires_at_ms` marks values that expire. Input can be compressed with gzip, which the reader
+//! In all formats, `expires_at_ms` marks values that expire. Input can be compressed with gzip, which the reader
 //! detects from the first bytes. The reader reports a malformed line with its number and the reason, and continues with
 //! the next line. Written files read back byte for byte.
 
+mod csv_file;
 mod json_lines;
 mod reader;
 mod tsv;
 mod writer;
 
+pub use csv_file::CsvLayout;
 pub use reader::{ReadError, RecordReader};
 pub use writer::RecordWriter;
 
@@ -22,6 +25,13 @@ use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS}
 use std::path::Path;
 use std::str::FromStr;
 use thiserror::Error;
+
+/// Maximum length of a record in a file, in bytes. It allows six characters for each byte of the key and value, because
+/// a JSON escape sequence can be that long.
+const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
+
+/// A record, or the reason why it is malformed.
+type ParsedRecord = Result<KeyValueRecord, String>;
 
 /// A record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,12 +88,14 @@ pub struct LineError {
 }
 
 /// Format of a file of records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Format {
     /// Tab-separated: `key<TAB>value`.
     Tsv,
     /// One JSON object per line.
     JsonLines,
+    /// Comma-separated values with a header. Only the reader uses the layout.
+    Csv(CsvLayout),
 }
 
 impl Format {
@@ -95,21 +107,8 @@ impl Format {
         match name.rsplit_once('.')?.1 {
             "tsv" | "tab" => Some(Format::Tsv),
             "jsonl" | "ndjson" | "json" => Some(Format::JsonLines),
+            "csv" => Some(Format::Csv(CsvLayout::default())),
             _ => None,
-        }
-    }
-
-    fn parse(self, line: &[u8]) -> Result<KeyValueRecord, String> {
-        match self {
-            Format::Tsv => tsv::parse(line),
-            Format::JsonLines => json_lines::parse(line),
-        }
-    }
-
-    fn write(self, record: &KeyValueRecord, line: &mut Vec<u8>) {
-        match self {
-            Format::Tsv => tsv::write(record, line),
-            Format::JsonLines => json_lines::write(record, line),
         }
     }
 }
@@ -121,7 +120,8 @@ impl FromStr for Format {
         match text {
             "tsv" => Ok(Format::Tsv),
             "jsonl" => Ok(Format::JsonLines),
-            other => Err(format!("unknown format '{other}': use tsv or jsonl")),
+            "csv" => Ok(Format::Csv(CsvLayout::default())),
+            other => Err(format!("unknown format '{other}': use tsv, jsonl or csv")),
         }
     }
 }
@@ -137,25 +137,9 @@ mod tests {
         assert_eq!(of("data/characters.tsv.gz"), Some(Format::Tsv));
         assert_eq!(of("x.JSONL"), Some(Format::JsonLines));
         assert_eq!(of("x.ndjson.gz"), Some(Format::JsonLines));
-        assert_eq!(of("x.csv"), None);
+        assert_eq!(of("x.csv"), Some(Format::Csv(CsvLayout::default())));
         assert_eq!(of("tsv"), None);
         assert_eq!(of("-"), None);
-    }
-
-    #[test]
-    fn written_records_read_back_unchanged() {
-        let mut rng = Rng::with_seed(42);
-        for length in 1..300 {
-            let mut bytes = |length| -> Vec<u8> { (0..length).map(|_| rng.u8(..)).collect() };
-            let expires_at_ms = length as u64 % 3 * 1_766_000_000_123;
-            let record = KeyValueRecord::checked(bytes(length), bytes(length * 2), expires_at_ms).unwrap();
-            for format in [Format::Tsv, Format::JsonLines] {
-                let mut line = Vec::new();
-                format.write(&record, &mut line);
-                assert!(!line.contains(&b'\n'));
-                assert_eq!(format.parse(&line).as_ref(), Ok(&record));
-            }
-        }
     }
 
     #[test]
@@ -168,18 +152,16 @@ mod tests {
             for _ in 0..rng.u64(..12) {
                 line.extend_from_slice(PIECES[rng.usize(..12)]);
             }
-            for format in [Format::Tsv, Format::JsonLines] {
-                if let Ok(record) = format.parse(&line) {
-                    assert!(!record.key.is_empty());
-                }
+            for record in [tsv::parse(&line), json_lines::parse(&line)].into_iter().flatten() {
+                assert!(!record.key.is_empty());
             }
         }
     }
 
     #[test]
     fn an_expiry_in_seconds_is_malformed() {
-        let tsv = Format::Tsv.parse(b"k\tv\texpires_at_ms=1766000000");
-        let json = Format::JsonLines.parse(br#"{"key":"k","value":"v","expires_at_ms":1766000000}"#);
+        let tsv = tsv::parse(b"k\tv\texpires_at_ms=1766000000");
+        let json = json_lines::parse(br#"{"key":"k","value":"v","expires_at_ms":1766000000}"#);
         for parsed in [tsv, json] {
             assert!(parsed.unwrap_err().contains("use milliseconds"));
         }

@@ -217,6 +217,27 @@ func TestASessionPassesBetweenClients(t *testing.T) {
 	equal(t, reader.SendsSessionToken(), true)
 }
 
+func TestAWatchContinuesASnapshotAndReportsProgress(t *testing.T) {
+	t.Parallel()
+	keys := plain(db)
+	must(keys.Put(ctx, "continued", "before"))
+	snapshot := must(db.Snapshot(ctx, keys.Name()))
+	check(snapshot.Close())
+	check(db.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error {
+		return keys.In(tx).Put("continued", "after")
+	}))
+
+	watch := must(keys.Watch(within(t, patience), fulcrum.WatchOptions{Key: "continued", After: snapshot, Progress: true}))
+	defer watch.Close()
+	event := must(nextEvent(watch))
+	for event.Kind == fulcrum.EventProgress {
+		event = must(nextEvent(watch))
+	}
+	equal(t, event.Value, "after")
+	equal(t, event.Transaction != "" && event.EndsEntry, true)
+	equal(t, must(nextEvent(watch)).Kind, fulcrum.EventProgress)
+}
+
 func TestAWatchResumesAfterEachEvent(t *testing.T) {
 	t.Parallel()
 	options := fulcrum.WatchOptions{Prefix: "{token}"}
@@ -235,6 +256,28 @@ func TestAWatchResumesAfterEachEvent(t *testing.T) {
 	for range watch.Events() {
 		t.Fatal("a closed watch has yielded an item")
 	}
+}
+
+func TestBatchesSplitThemselves(t *testing.T) {
+	t.Parallel()
+	keys := plain(db)
+	var names []string
+	values := map[string]string{}
+	for number := range 1100 {
+		names = append(names, fmt.Sprint("split/", number))
+		values[names[number]] = fmt.Sprintf("%8300d", number)
+	}
+
+	check(keys.PutMany(ctx, values))
+	for index, entry := range must(keys.GetMany(ctx, names)) {
+		equal(t, entry.Value, values[names[index]])
+	}
+
+	// The oversized key is in the second request.
+	oversized := strings.Repeat("z", 5000)
+	failure := fails(t, keys.DeleteMany(ctx, append(names, oversized)), fulcrum.ErrIncomplete)
+	fails(t, failure.Failures[oversized], fulcrum.ErrInvalid)
+	fails(t, errOf(keys.Get(ctx, names[0])), fulcrum.ErrNotFound)
 }
 
 func TestABatchNamesItsFailedWrites(t *testing.T) {

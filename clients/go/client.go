@@ -39,12 +39,15 @@ type Client struct {
 
 	routers routerChoice
 	id      *cached[*clientID]
-	// keyspaces has a *keyspace for each name, and leases is the set of unreleased *lease.
+	// keyspaces has a *keyspace for each name, and leases is the set of each unreleased releaser.
 	keyspaces, leases sync.Map
 
 	lifetime context.Context
 	end      context.CancelFunc
 }
+
+// releaser is the lease of keys or of a snapshot.
+type releaser interface{ release(context.Context) error }
 
 // New returns a client. It needs no cluster, because the first call connects. It fails with [ErrInvalid] if a setting is
 // wrong, or if a file with credentials cannot be read.
@@ -84,12 +87,12 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
-// Close releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. It always
-// returns nil, because keys that it cannot delete expire by themselves.
+// Close releases the client's leases, locks and snapshots, and closes its connections. Unfinished calls and watches
+// fail. It always returns nil, because keys that it cannot delete expire by themselves.
 func (c *Client) Close() error {
 	var releases sync.WaitGroup
 	for each := range c.leases.Range {
-		releases.Go(func() { _ = each.(*lease).release(context.Background()) })
+		releases.Go(func() { _ = each.(releaser).release(context.Background()) })
 	}
 	releases.Wait()
 	c.end()

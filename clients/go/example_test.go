@@ -62,6 +62,29 @@ func ExampleClient_Transact() {
 	// Output: sold out
 }
 
+func ExampleClient_Snapshot() {
+	accounts := fulcrum.Typed(db.Keyspace("shop"), fulcrum.JSON[int]())
+	if err := accounts.PutMany(ctx, map[string]int{"account/alice": 70, "account/bob": 30}); err != nil {
+		log.Fatal(err)
+	}
+
+	snapshot, err := db.Snapshot(ctx, "shop") // any number of keyspaces
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer snapshot.Close()
+
+	total := 0
+	for entry, err := range accounts.At(snapshot).Scan(ctx, fulcrum.Range{Prefix: "account/"}) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		total += entry.Value
+	}
+	fmt.Println(total)
+	// Output: 100
+}
+
 func ExampleKeyspace_Watch() {
 	config := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
 	if _, err := config.Put(ctx, "app/colour", "green"); err != nil {

@@ -11,6 +11,8 @@ import (
 
 const (
 	batchMaxKeys = 1024
+	// batchMaxBytes lets a request pass nginx, which accepts 1 MiB.
+	batchMaxBytes = 900 << 10
 	// clockToleranceMs is how far the client's estimate of the cluster's time may be ahead.
 	clockToleranceMs = 1000
 )
@@ -261,7 +263,7 @@ func (q requests) rewrite(
 	}
 }
 
-// GetMany reads up to 1,024 keys in one request. The entries are in the order of the keys, and are not a snapshot. A key
+// GetMany reads any number of keys. The entries are in the order of the keys, and are not a snapshot. A key
 // without a value has a nil entry. It fails with [ErrConflict] if a key has siblings.
 func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Entry[V], error) {
 	parsed, err := k.readOptions(options)
@@ -278,7 +280,7 @@ func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...Rea
 	return k.codec.decodeMany(keys, values)
 }
 
-// PutMany sets up to 1,024 keys, with up to 8 MiB, in one request. Its option is [TTL]. It is not atomic: after
+// PutMany sets any number of keys, in as many requests as they need. Its option is [TTL]. It is not atomic: after
 // [ErrIncomplete], [Error.Failures] names the failed writes.
 func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options ...WriteOption) error {
 	parsed, err := parseOptions("PutMany", options, ttlOption)
@@ -300,7 +302,7 @@ func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options 
 	return k.writeMany(ctx, writes)
 }
 
-// DeleteMany deletes up to 1,024 keys in one request. It fails like [Keyspace.PutMany].
+// DeleteMany deletes any number of keys. It fails like [Keyspace.PutMany].
 func (k *Keyspace[V]) DeleteMany(ctx context.Context, keys []string) error {
 	var writes []*pb.Write
 	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {

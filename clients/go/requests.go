@@ -5,12 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/protobuf/proto"
 )
 
 // keyspace is what all handles of one keyspace share.
@@ -71,6 +73,9 @@ type requests struct {
 
 // readOptions adds the session token only if the level needs it.
 func (q requests) readOptions(given []ReadOption) (*pb.ReadOptions, error) {
+	if q.session.snapshot != nil {
+		return q.session.snapshot.readOptions()
+	}
 	if len(given) == 0 && q.session.level == nil && q.hasOtherDefault.Load() {
 		return nil, nil
 	}
@@ -181,8 +186,39 @@ func (q requests) getLatest(ctx context.Context, key string) (*pb.GetResponse, e
 	return found, err
 }
 
-// getMany reads keys in one request. Keys that fail in it, for example because the response is full, are read singly.
+// batches divides items into requests. An oversized item gets a request of its own.
+func batches[T any](items []T, sizeOf func(T) int) iter.Seq[[]T] {
+	return func(yield func([]T) bool) {
+		for rest := items; len(rest) > 0; {
+			count := 1
+			for bytes := sizeOf(rest[0]); count < min(len(rest), batchMaxKeys); count++ {
+				if bytes += sizeOf(rest[count]); bytes > batchMaxBytes {
+					break
+				}
+			}
+			if !yield(rest[:count]) {
+				return
+			}
+			rest = rest[count:]
+		}
+	}
+}
+
+// getMany reads keys in as many requests as they need.
 func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
+	values := make([][]*pb.Value, 0, len(keys))
+	for batch := range batches(keys, func(key string) int { return len(key) }) {
+		found, err := q.getBatch(ctx, batch, options)
+		if err != nil {
+			return nil, err
+		}
+		values = append(values, found...)
+	}
+	return values, nil
+}
+
+// getBatch reads keys in one request. Keys that fail in it, for example because the response is full, are read singly.
+func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
 	request := &pb.BatchGetRequest{Keyspace: q.name, Options: options}
 	for _, key := range keys {
 		request.Keys = append(request.Keys, []byte(key))
@@ -295,17 +331,27 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 	return written, nil
 }
 
-// writeMany applies unconditional puts or deletes of different keys.
+// writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
-	if len(writes) == 0 {
-		return nil
+	var failures []error
+	for batch := range batches(writes, func(write *pb.Write) int { return proto.Size(write) }) {
+		ofBatch, err := q.writeBatch(ctx, batch)
+		if err != nil {
+			if len(batch) == len(writes) || (len(failures) == 0 && asError(err).NothingApplied()) {
+				return err
+			}
+			ofBatch = slices.Repeat([]error{err}, len(batch))
+		}
+		failures = append(failures, ofBatch...)
 	}
-	if len(writes) > batchMaxKeys {
-		return invalid("the batch has %d keys, the limit is 1,024; split it", len(writes))
-	}
+	return batchError(writes, failures)
+}
+
+// writeBatch applies writes that fit one request. It returns the failure of each write, or that of the request.
+func (q requests) writeBatch(ctx context.Context, writes []*pb.Write) ([]error, error) {
 	mode, err := q.mode(ctx)
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	failures := make([]error, len(writes))
@@ -318,12 +364,12 @@ func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
 			writeSingly(index)
 		}
 		singles.Wait()
-		return batchError(writes, failures)
+		return failures, nil
 	}
 
 	items, r, err := q.batch(ctx, writes)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for index, item := range items {
 		if item.GetOutcome().GetStored() != nil {
@@ -344,7 +390,7 @@ func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
 		}
 	}
 	singles.Wait()
-	return batchError(writes, failures)
+	return failures, nil
 }
 
 // batchError has the kind of its first failure if nothing was applied.

@@ -24,7 +24,7 @@ type object = map[string]any
 // step has the fields of a step, after the references in them were resolved.
 type step struct {
 	Do, In, Name, Save, Key, Value, Add string
-	Prefix, Start, End                  string
+	Prefix, Start, End, Snapshot        string
 	Client, Limit, Count                int
 	Reverse, Blind, Eventually          bool
 	KeysOnly                            bool   `json:"keys_only"`
@@ -34,17 +34,18 @@ type step struct {
 	By                                  int64
 	If, Level                           any
 	Accept                              []any
-	Keys                                []string
+	Keys, Keyspaces                     []string
 	Values                              map[string]string
 	Steps, Meanwhile                    []object
 	Expect                              object
 }
 
 type scenario struct {
-	clients []*fulcrum.Client
-	saved   map[string]object
-	locks   map[string]*fulcrum.Lock
-	watches map[string]*fulcrum.Watch[string]
+	clients   []*fulcrum.Client
+	saved     map[string]object
+	locks     map[string]*fulcrum.Lock
+	watches   map[string]*fulcrum.Watch[string]
+	snapshots map[string]*fulcrum.Snapshot
 }
 
 func TestScenarios(t *testing.T) {
@@ -63,7 +64,10 @@ func TestScenarios(t *testing.T) {
 	for name, steps := range file.Scenarios {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := scenario{clients, map[string]object{}, map[string]*fulcrum.Lock{}, map[string]*fulcrum.Watch[string]{}}
+			s := scenario{
+				clients, map[string]object{}, map[string]*fulcrum.Lock{}, map[string]*fulcrum.Watch[string]{},
+				map[string]*fulcrum.Snapshot{},
+			}
 			if err := s.run(within(t, 2*patience), steps, nil); err != nil {
 				t.Fatal(err)
 			}
@@ -118,6 +122,8 @@ func (s scenario) step(ctx context.Context, current step, tx *fulcrum.Tx) error 
 	var err error
 	if tx != nil {
 		result, err = s.callInTransaction(ctx, current, keyspace.In(tx), tx)
+	} else if current.Snapshot != "" {
+		result, err = callInSnapshot(ctx, current, keyspace.At(s.snapshots[current.Snapshot]))
 	} else {
 		result, err = s.call(ctx, current, client, keyspace)
 	}
@@ -246,6 +252,16 @@ func rowsResult(entries []fulcrum.Entry[string], err error) (object, error) {
 	return object{"keys": keys, "values": values}, err
 }
 
+func valuesResult(entries []*fulcrum.Entry[string], err error) (object, error) {
+	values := make([]any, len(entries))
+	for index, entry := range entries {
+		if entry != nil {
+			values[index] = entry.Value
+		}
+	}
+	return object{"values": values}, err
+}
+
 func collect[V any](scan iter.Seq2[fulcrum.Entry[V], error]) (entries []fulcrum.Entry[V], _ error) {
 	for entry, err := range scan {
 		if err != nil {
@@ -254,6 +270,21 @@ func collect[V any](scan iter.Seq2[fulcrum.Entry[V], error]) (entries []fulcrum.
 		entries = append(entries, entry)
 	}
 	return entries, nil
+}
+
+func callInSnapshot(ctx context.Context, current step, keyspace fulcrum.SnapshotKeyspace[string]) (object, error) {
+	switch current.Do {
+	case "get":
+		return entryResult(keyspace.Get(ctx, current.Key))
+	case "get_many":
+		return valuesResult(keyspace.GetMany(ctx, current.Keys))
+	case "scan":
+		return rowsResult(collect(keyspace.Scan(ctx, current.keys())))
+	case "count":
+		count, err := keyspace.Count(ctx, current.keys())
+		return object{"count": count}, err
+	}
+	return nil, errors.New("unknown call")
 }
 
 func (s scenario) callInTransaction(
@@ -294,14 +325,7 @@ func (s scenario) call(
 		exists, err := keyspace.Touch(ctx, key, current.ttl())
 		return object{"exists": exists}, err
 	case "get_many":
-		entries, err := keyspace.GetMany(ctx, current.Keys)
-		values := make([]any, len(entries))
-		for index, entry := range entries {
-			if entry != nil {
-				values[index] = entry.Value
-			}
-		}
-		return object{"values": values}, err
+		return valuesResult(keyspace.GetMany(ctx, current.Keys))
 	case "put_many":
 		return nil, keyspace.PutMany(ctx, current.Values, current.writeOptions()...)
 	case "delete_many":
@@ -322,6 +346,12 @@ func (s scenario) call(
 		return writeResult(keyspace.Update(ctx, key, func(values []string) (string, error) {
 			return strings.Join(slices.Sorted(slices.Values(append(values, current.Add))), "+"), nil
 		}, current.writeOptions()...))
+	case "snapshot":
+		snapshot, err := client.Snapshot(ctx, current.Keyspaces...)
+		s.snapshots[current.Name] = snapshot
+		return nil, err
+	case "close":
+		return nil, s.snapshots[current.Name].Close()
 	case "transaction":
 		return s.transact(ctx, current, client)
 	}

@@ -79,6 +79,8 @@ func (c *Client) newTransactionID(ctx context.Context) (*pb.TransactionId, error
 
 // session is what a handle has seen of one keyspace. A read at the level Session returns nothing older.
 type session struct {
+	// snapshot serves all reads, unless it is nil. A running read thus keeps it reachable.
+	snapshot *Snapshot
 	// level is that of reads without a level of their own. Nil means the keyspace's default.
 	level *pb.Consistency
 

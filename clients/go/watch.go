@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"time"
 
@@ -23,26 +24,36 @@ type WatchOptions struct {
 	All bool
 	// IncludeCurrent reports the current values first, and then one [EventCurrentComplete].
 	IncludeCurrent bool
-	// ResumeToken continues an earlier watch of the same keys.
+	// After reports exactly the changes that this snapshot lacks.
+	After *Snapshot
+	// ResumeToken continues an earlier watch of the same keys. It overrides IncludeCurrent and After.
 	ResumeToken string
+	// Progress adds an [EventProgress] after each batch of changes, and at least every 10 s. Store the token then, or
+	// that of quiet keys becomes older than the history.
+	Progress bool
 }
 
 // EventKind says what an event reports.
 type EventKind string
 
-// The kinds of events. Only EventCurrent and EventPut have a value, and EventCurrentComplete has no key.
+// The kinds of events. Only EventCurrent and EventPut have a value. EventCurrentComplete and EventProgress have no key.
 const (
 	EventCurrent         EventKind = "current"
 	EventCurrentComplete EventKind = "current_complete"
 	EventPut             EventKind = "put"
 	EventDeleted         EventKind = "deleted"
 	EventExpired         EventKind = "expired"
+	EventProgress        EventKind = "progress"
 )
 
 // Event is one event of a watch. The changes of each key arrive in order.
 type Event[V any] struct {
 	Kind EventKind
 	Entry[V]
+	// Transaction is the id of the transaction that made the change, the same in all groups. A plain write has none.
+	Transaction string
+	// EndsEntry is set if this is the last change of its log entry that the watch reports.
+	EndsEntry bool
 }
 
 // Watch follows changes. A broken stream resumes, so each change arrives once. Only Close is safe for concurrent use.
@@ -60,7 +71,9 @@ type Watch[V any] struct {
 	// isLoading is set if message has had current values. Such a message advances the token only as a whole.
 	isLoading     bool
 	awaitsCurrent bool
-	err           error
+	// owesProgress is set from the arrival of a message until its EventProgress.
+	reportsProgress, owesProgress bool
+	err                           error
 }
 
 var errWatchClosed = errors.New("the watch is closed")
@@ -82,9 +95,12 @@ func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V
 		if !parseToken(options.ResumeToken, proto.UnmarshalOptions{}, request.From) {
 			return nil, invalid("the text is no resume token; pass the result of Watch.ResumeToken")
 		}
+	} else if options.After != nil {
+		request.AfterSnapshot = options.After.token
 	}
 
 	w := &Watch[V]{client: k.client, codec: k.codec, request: request, awaitsCurrent: options.IncludeCurrent}
+	w.reportsProgress = options.Progress
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	w.responses = resumable{lifetime: withoutDeadline{w.ctx}, method: "Kv/Watch", request: request}
 
@@ -138,8 +154,10 @@ func (w *Watch[V]) awaitProgress() error {
 
 	r := &retries{}
 	for {
+		followsGroup := w.message.Position != nil
 		err := w.receive(ctx, r)
-		if err != nil || w.message.Position != nil || (w.awaitsCurrent && w.message.CurrentComplete) {
+		hasEvent := (w.awaitsCurrent && w.message.CurrentComplete) || (w.owesProgress && followsGroup)
+		if err != nil || w.message.Position != nil || hasEvent {
 			return err
 		}
 	}
@@ -151,12 +169,13 @@ func (w *Watch[V]) receive(ctx context.Context, r *retries) error {
 		return err
 	}
 	if message.Start != nil {
-		w.request.From, w.request.IncludeCurrent = message.Start, false
+		w.request.From, w.request.IncludeCurrent, w.request.AfterSnapshot = message.Start, false, nil
 	}
 	if w.request.From == nil {
 		return malformedResponse()
 	}
 	w.message, w.isLoading = message, len(message.Current) > 0
+	w.owesProgress = w.reportsProgress
 	return nil
 }
 
@@ -181,6 +200,9 @@ func (w *Watch[V]) take() (event Event[V], err error) {
 	case w.awaitsCurrent && message.CurrentComplete:
 		w.awaitsCurrent = false
 		event.Kind = EventCurrentComplete
+	case w.owesProgress:
+		w.owesProgress = false
+		event.Kind = EventProgress
 	}
 
 	if message.Position != nil && len(message.Current)+len(message.Changes) == 0 {
@@ -198,15 +220,23 @@ func (w *Watch[V]) advance(position *pb.WatchPosition) {
 	token.MapVersion = max(token.MapVersion, w.message.MapVersion)
 }
 
-func (w *Watch[V]) eventOf(change *pb.Change) (Event[V], error) {
+func (w *Watch[V]) eventOf(change *pb.Change) (event Event[V], err error) {
+	event.EndsEntry = change.EndsEntry
+	if id := change.Transaction; id != nil {
+		event.Transaction = fmt.Sprintf("%d-%d-%d", id.BegunAtMs, id.Client, id.Sequence)
+	}
+
 	key := string(change.Key)
 	switch kind := change.Kind.(type) {
 	case *pb.Change_Put:
-		entry, err := w.codec.decode(key, kind.Put)
-		return Event[V]{EventPut, entry}, err
+		event.Kind = EventPut
+		event.Entry, err = w.codec.decode(key, kind.Put)
 	case *pb.Change_Expired:
-		return Event[V]{EventExpired, Entry[V]{Key: key, Version: kind.Expired}}, nil
+		event.Kind = EventExpired
+		event.Entry = Entry[V]{Key: key, Version: kind.Expired}
 	default:
-		return Event[V]{EventDeleted, Entry[V]{Key: key, Version: change.GetDeleted()}}, nil
+		event.Kind = EventDeleted
+		event.Entry = Entry[V]{Key: key, Version: change.GetDeleted()}
 	}
+	return event, err
 }

@@ -7,7 +7,7 @@
 use crate::contents::session_position;
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
-use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
@@ -24,6 +24,8 @@ use xxhash_rust::xxh3::Xxh3;
 /// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
     validate_range_count(request.ranges.len())?;
+    let operations = request.reads.len() + request.conditions.len() + request.writes.len();
+    check_limit(operations, MAX_TRANSACTION_OPS, "reads, conditions and writes")?;
 
     // The order of the items is part of the fingerprint.
     let mut builder = PlanBuilder::new(map);
@@ -99,8 +101,7 @@ struct PlanBuilder<'a> {
     /// Determines the home group. Without a write, `first_condition` does.
     first_written: Option<(Participant, Slot)>,
     first_condition: Option<(Participant, Slot)>,
-    /// This and `bytes` are the totals to which the limits apply.
-    keys: usize,
+    /// The total size of the keys and values.
     bytes: usize,
     hash: Xxh3,
 }
@@ -113,7 +114,6 @@ impl<'a> PlanBuilder<'a> {
             written: BTreeSet::new(),
             first_written: None,
             first_condition: None,
-            keys: 0,
             bytes: 0,
             hash: Xxh3::new(),
         }
@@ -234,11 +234,10 @@ impl<'a> PlanBuilder<'a> {
         Ok(keyspace)
     }
 
-    /// Finds the group of a key. Adds the key to the fingerprint and to the totals that the limits apply to.
+    /// Finds the group of a key. Adds the key to the fingerprint and to the total size.
     fn add_key(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
         let keyspace = self.begin_item(keyspace, tag)?;
         validate_key(key)?;
-        self.keys += 1;
         self.hash_and_count(key);
         Ok((keyspace, Participant::new(keyspace.id, keyspace.group_of(key))))
     }
@@ -255,9 +254,17 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn check_size(&self) -> Result<(), RequestError> {
-        check_limit(self.keys, MAX_TRANSACTION_KEYS, "keys")?;
+        check_limit(self.parts.values().map(distinct_keys).sum(), MAX_TRANSACTION_KEYS, "keys")?;
         check_limit(self.bytes, MAX_TRANSACTION_BYTES, "bytes of keys and values")
     }
+}
+
+/// Counts each key of a part once, even if the transaction reads, tests and writes it.
+fn distinct_keys(part: &Part) -> usize {
+    let read = part.reads.iter().map(|read| &read.key);
+    let tested = part.conditions.iter().map(|test| &test.key);
+    let written = part.writes.iter().map(|write| &write.key);
+    read.chain(tested).chain(written).collect::<BTreeSet<_>>().len()
 }
 
 fn check_limit(count: usize, limit: usize, unit: &str) -> Result<(), RequestError> {
@@ -334,6 +341,20 @@ mod tests {
         let read = fulcrum_types::TransactionRead { keys: keys.collect(), ..Default::default() };
         assert!(crate::contents::split_read(&map, &read).unwrap().0.len() > 512);
         assert!(plan(&map, writes(puts)).unwrap().parts.len() > 512);
+    }
+
+    #[test]
+    fn a_key_that_is_read_and_written_counts_once() {
+        let map = map();
+        let keys = || (0..MAX_TRANSACTION_KEYS).map(|number| number.to_string());
+        let mut request = writes(keys().map(|key| put("orders", &key)).collect());
+        request.reads = keys().map(|key| read("orders", &key)).collect();
+        plan(&map, request.clone()).unwrap();
+
+        request.reads.push(read("stock", "0"));
+        assert!(plan(&map, request.clone()).unwrap_err().to_string().contains("has 1025 keys"));
+        request.reads = vec![read("orders", "0"); MAX_TRANSACTION_OPS];
+        assert!(plan(&map, request).unwrap_err().to_string().contains("at most 4096"));
     }
 
     #[test]

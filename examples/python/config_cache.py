@@ -1,7 +1,8 @@
 """A configuration cache. It is complete before its first use, and then follows every change."""
 
-import contextlib
+import logging
 import threading
+import time
 
 import fulcrum
 
@@ -16,17 +17,24 @@ class Cache:
 
     def _follow(self, service: str) -> None:
         while True:
-            values: dict[str, object] = {}
-            # A watch resumes by itself. Only a long outage ends it, and the cache then loads all values again.
-            with contextlib.suppress(fulcrum.CompactedError, fulcrum.UnavailableError):
-                for change in config.watch((service,), include_current=True):
-                    if change.kind == "current_complete":
-                        self.values = values
-                        self._complete.set()
-                    elif change.kind in ("current", "put"):
-                        values[change.parts[1]] = change.value
-                    else:
-                        values.pop(change.parts[1], None)
+            try:
+                self._load_and_watch(service)
+            except fulcrum.FulcrumError as error:
+                # A watch resumes by itself. It ends after a long outage, or if the keyspace is dropped or replaced.
+                logging.warning("the configuration may be stale; loading it again: %s", error)
+                time.sleep(1)
+
+    def _load_and_watch(self, service: str) -> None:
+        values: dict[str, object] = {}
+        with config.watch((service,), include_current=True) as watch:
+            for change in watch:
+                if change.kind == "current_complete":
+                    self.values = values
+                    self._complete.set()
+                elif change.kind in ("current", "put"):
+                    values[change.parts[1]] = change.value
+                else:
+                    values.pop(change.parts[1], None)
 
 
 if __name__ == "__main__":

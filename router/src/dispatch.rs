@@ -183,7 +183,9 @@ impl Dispatch {
     /// Returns the retry state of a request before its first attempt.
     fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        let attempts = Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt);
+        let attempts = Attempts::new(request.group, request.kind, rotation)
+            .of_doubt(request.in_doubt)
+            .awaiting_all_replicas(request.awaits_all_replicas);
         if request.is_coalesced() { attempts.coalesced() } else { attempts }
     }
 

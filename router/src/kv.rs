@@ -3,6 +3,7 @@
 //! - [`pipeline`] serves many operations on one stream. The client libraries send most requests this way.
 //! - [`batch`] splits batches by group and merges the responses.
 //! - [`scan`] merges the groups' keys in order, and [`delete_range`] deletes them.
+//! - [`snapshot_gets`] reads keys from a snapshot.
 //! - [`watch`] follows the groups' logs.
 //! - [`locks`] wakes the clients that wait for a lock.
 //!
@@ -15,8 +16,10 @@ mod delete_range;
 mod locks;
 mod methods;
 mod pipeline;
+mod snapshot_gets;
 mod watch;
 
+use crate::cuts::{Cutter, Snapshots};
 use crate::dispatch::{Dispatch, find_keyspace};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::{timeout, v1};
@@ -43,6 +46,8 @@ pub(crate) struct KvService {
     clock: Arc<ClusterClock>,
     /// Deadline of requests that specify none.
     default_deadline: Duration,
+    /// The clients that wait for snapshots.
+    snapshots: Arc<Snapshots>,
     /// The open watches.
     watches: Arc<Watches>,
     /// The clients that wait for locks.
@@ -59,11 +64,21 @@ pub(crate) fn deadline_of<T>(request: &Request<T>, default: Duration) -> Instant
 impl KvService {
     pub(crate) fn new(
         dispatch: Arc<Dispatch>,
+        cutter: Cutter,
         clock: Arc<ClusterClock>,
         default_deadline: Duration,
         lifecycle: Lifecycle,
     ) -> Self {
-        Self { dispatch, clock, default_deadline, watches: Arc::default(), locks: LockQueues::new(), lifecycle }
+        let snapshots = Snapshots::new(cutter);
+        Self {
+            dispatch,
+            clock,
+            default_deadline,
+            snapshots,
+            watches: Arc::default(),
+            locks: LockQueues::new(),
+            lifecycle,
+        }
     }
 
     /// Returns the keyspace with this name in the current view.
@@ -122,7 +137,7 @@ pub(crate) fn unexpected_answer(answer: &Answer) -> RequestError {
         Answer::Written(_) => "write outcomes",
         Answer::Outcome(_) => "a stored outcome",
         Answer::Transaction(_) => "a transaction step",
-        Answer::Cut(_) => "a backup step",
+        Answer::Cut(_) => "a step of a cut",
     };
     RequestError::Unknown { reason: format!("the shard-node returned {kind}, which does not match the request") }
 }

@@ -64,7 +64,8 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
     let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline);
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch);
-    let kv = KvService::new(dispatch, context.cluster_clock, config.default_deadline, context.lifecycle);
+    let kv =
+        KvService::new(dispatch, backup.cutter(), context.cluster_clock, config.default_deadline, context.lifecycle);
 
     // Every service requires a client's token.
     let guard = context.guard;

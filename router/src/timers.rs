@@ -34,6 +34,8 @@ pub(crate) const WATCH_WAIT: Duration = Duration::from_millis(500);
 pub(crate) const WATCH_SHORT_WAIT: Duration = Duration::from_millis(20);
 /// Time limit for trying all replicas once.
 pub(crate) const WATCH_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a watch waits for an unavailable replica if the others lack its changes. It covers a restart.
+pub(crate) const WATCH_REPLICA_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a group may be unavailable before the watch ends.
 pub(crate) const WATCH_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,15 +45,21 @@ const _: () = {
     assert!(wait < ATTEMPT_TIMEOUT.as_millis(), "a waiting node must not seem to be silent");
     assert!(wait < WATCH_STALENESS_MAX.as_millis(), "the result of a poll must stay fresh until the next one");
     assert!(ATTEMPT_TIMEOUT.as_millis() + wait < WATCH_ROUND_TIMEOUT.as_millis(), "a round must survive a silent node");
-    assert!(WATCH_ROUND_TIMEOUT.as_millis() < WATCH_GROUP_TIMEOUT.as_millis());
+    assert!(WATCH_REPLICA_TIMEOUT.as_millis() + 2 * WATCH_ROUND_TIMEOUT.as_millis() < WATCH_GROUP_TIMEOUT.as_millis());
 };
 
-// ---- the cut of a backup ----
+// ---- consistent cuts ----
 
 /// Maximum time that a group stays paused. Transactions wait meanwhile.
 pub(crate) const CUT_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a group to answer while other groups are paused.
 pub(crate) const CUT_STEP_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The shortest time limit of a pause for snapshots.
+pub(crate) const SNAPSHOT_PAUSE_MIN: Duration = Duration::from_millis(400);
+/// A router collects readers for this time between two cuts of the same keyspaces, and between two releases.
+pub(crate) const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a client renews its snapshot. The replicas keep it for four times as long.
+pub(crate) const SNAPSHOT_KEEP_EVERY: Duration = Duration::from_secs(15);
 
 const _: () = {
     assert!(CUT_STEP_TIMEOUT.as_millis() < CUT_PAUSE_MAX.as_millis(), "the pauses must outlast a slow step");

@@ -112,6 +112,9 @@ impl KeyspaceUsage {
         if matches!(request.operation, Operation::Outcome { .. }) {
             return self.uses(UsedFeature::OutcomeLookups);
         }
+        if matches!(request.operation, Operation::Cut(_)) {
+            return self.uses(UsedFeature::Snapshots);
+        }
 
         let count = request.operation.requests() as u64;
         let level = request.kind.read_level();

@@ -116,7 +116,7 @@ impl Transport {
             }
         };
         let queue = match message.body {
-            Body::Snapshot { .. } => &link.queues.snapshots,
+            Body::Snapshot { .. } | Body::Backfill(_) => &link.queues.snapshots,
             _ => &link.queues.ordinary,
         };
         queue.push(PeerMessage { group: group.0, body: codec::encode_versioned(&message), traced });

@@ -3,6 +3,7 @@
 
 use clap::Parser;
 use fulcrum_sim::plan::PlanOptions;
+use fulcrum_sim::plan::features::{Feature, Features};
 use fulcrum_sim::run::kinds::Kind;
 use fulcrum_sim::run::{SeedReport, pool, quiet_panics};
 use fulcrum_types::planted::{self, Bug};
@@ -93,6 +94,8 @@ fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
     let options = PlanOptions {
         mode: bug.mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
         with: bug.with.unwrap_or_default().parse().expect("the features of a bug must exist"),
+        // Only the bugs that name these features need them, and they make each run longer.
+        without: Features::of(&[Feature::Snapshots, Feature::History]),
         ..PlanOptions::default()
     };
     let run = |seed: u64| {

@@ -76,7 +76,7 @@ enum Part {
     Typescript,
     /// The generated code, tests and examples of the Go package, and the tests of Porcupine
     Go,
-    /// The commands and the code of the README, the tutorial and the guide for other languages
+    /// The commands and the code of the README, the tutorial, and the guides for other languages and for moving data
     Documents,
     /// The style of the protocol buffers
     Protos,
@@ -116,6 +116,7 @@ impl Shell {
         command.args(["-exc", commands]).current_dir(root().join(folder));
         command.env("PATH", &self.path).env("OUT", &self.out).env("GOFLAGS", GO_FLAGS);
         command.env_remove("FULCRUM_ROUTER");
+        command.envs(fulcrum_test_support::etcd::find().map(|program| (etcd::VARIABLE, program)));
         command
     }
 
@@ -158,6 +159,10 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     }
     let has_go = without_go.is_none();
 
+    // The test of the SQLite copy starts etcd, and is skipped without it.
+    if args.has_any(&[Part::Python]) {
+        etcd::ensure(root())?;
+    }
     let programs = programs(args)?;
     let shell = Shell::new(out, &programs)?;
     let mut report = Report::new("clients");

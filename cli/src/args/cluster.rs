@@ -2,6 +2,8 @@
 
 use super::positive;
 use clap::{Args, Subcommand};
+use fulcrum_api::config::duration;
+use fulcrum_server::memory::ByteSize;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,8 +16,8 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
                             fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1")]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart, primary zone or max_groups
-    /// of a keyspace while it serves requests
+    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart, primary zone, max_groups
+    /// or history of a keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -137,6 +139,14 @@ pub struct KeyspaceOptionArgs {
     #[arg(long, value_parser = positive, value_name = "TIME")]
     #[serde(deserialize_with = "positive_time")]
     pub tombstone_retention: Option<Duration>,
+    /// Watches can resume from changes up to this age, for example 1d [default: 36 MiB for each watched group]
+    #[arg(long, value_parser = duration::parse, value_name = "TIME")]
+    #[serde(deserialize_with = "any_time")]
+    pub history: Option<Duration>,
+    /// Size of one copy of that history, for example 10GB. With both limits, the shorter history applies
+    #[arg(long, value_parser = size, value_name = "SIZE")]
+    #[serde(deserialize_with = "any_size")]
+    pub history_bytes: Option<u64>,
     /// Interval between heartbeats of a primary [default: 100ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     #[serde(deserialize_with = "positive_time")]
@@ -162,6 +172,24 @@ pub struct KeyspaceOptionArgs {
 /// Reads a duration of the file by the rules of its flag.
 fn positive_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     positive(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
+}
+
+fn any_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    duration::parse(&text_or_number(deserializer)?).map(Some).map_err(de::Error::custom)
+}
+
+fn any_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    size(&text_or_number(deserializer)?).map(Some).map_err(de::Error::custom)
+}
+
+fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let value = serde_json::Value::deserialize(deserializer)?;
+    Ok(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+}
+
+fn size(text: &str) -> Result<u64, String> {
+    let size = text.parse().map_err(|_| format!("'{text}' is not a size; use for example 500MiB or 10GB"));
+    size.map(|ByteSize(bytes)| bytes)
 }
 
 /// Arguments of `fulcrum apply`.
@@ -212,6 +240,12 @@ pub struct KeyspaceAlterArgs {
     /// Groups do not split beyond this number. At least the present number of groups, and at most 1024
     #[arg(long, group = "change", value_name = "N")]
     pub max_groups: Option<u32>,
+    /// Watches can resume from changes up to this age, for example 1d. 0 clears the option
+    #[arg(long, group = "change", value_parser = duration::parse, value_name = "TIME")]
+    pub history: Option<Duration>,
+    /// Size of one copy of that history, for example 10GB. 0 clears the option
+    #[arg(long, group = "change", value_parser = size, value_name = "SIZE")]
+    pub history_bytes: Option<u64>,
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,

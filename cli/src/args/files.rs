@@ -2,6 +2,7 @@
 
 use super::ReadArgs;
 use crate::records::Format;
+use crate::value::unescape;
 use clap::{Args, value_parser};
 use std::path::PathBuf;
 
@@ -12,9 +13,18 @@ pub struct ImportArgs {
     pub keyspace: String,
     /// File to import. `-` reads standard input
     pub file: PathBuf,
-    /// File format: tsv or jsonl [default: detected from the file name, else from the first bytes]
+    /// File format: tsv, jsonl or csv [default: detected from the file name, else from the first bytes]
     #[arg(long)]
     pub format: Option<Format>,
+    /// Read CSV with a header, and take the keys from this column
+    #[arg(long, value_name = "NAME")]
+    pub key_column: Option<String>,
+    /// CSV: take the values from this column [default: the whole row, as a JSON object of strings]
+    #[arg(long, value_name = "NAME", requires = "key_column")]
+    pub value_column: Option<String>,
+    /// CSV: the character between fields, such as `;` or `\t` [default: a comma]
+    #[arg(long, value_name = "CHARACTER", requires = "key_column", value_parser = parse_delimiter)]
+    pub delimiter: Option<u8>,
     /// Skip malformed and rejected records instead of stopping at the first one
     #[arg(long)]
     pub keep_going: bool,
@@ -29,6 +39,13 @@ pub struct ImportArgs {
     pub parallel: u64,
 }
 
+fn parse_delimiter(text: &str) -> Result<u8, String> {
+    match unescape(text.as_bytes())?[..] {
+        [byte] if byte.is_ascii() && !b"\"\r\n".contains(&byte) => Ok(byte),
+        _ => Err("must be one ASCII character other than a quote or a line break".to_owned()),
+    }
+}
+
 /// Arguments of `fulcrum export`.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
@@ -37,12 +54,15 @@ pub struct ExportArgs {
     /// File to write. `-` writes to standard output. A name that ends in .gz selects gzip compression
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    /// File format: tsv or jsonl [default: detected from the file name, else tsv]
+    /// File format: tsv, jsonl or csv [default: detected from the file name, else tsv]
     #[arg(long)]
     pub format: Option<Format>,
     /// Only keys with this prefix
     #[arg(long)]
     pub prefix: Option<String>,
+    /// Read all keys at one cut, which contains each transaction wholly or not at all
+    #[arg(long, conflicts_with_all = ["level", "accept", "read_quorum"])]
+    pub snapshot: bool,
     /// Consistency of the reads
     #[command(flatten)]
     pub read: ReadArgs,

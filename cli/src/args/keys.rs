@@ -5,7 +5,7 @@ use crate::value::Encoding;
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
-use fulcrum_types::WatchToken;
+use fulcrum_api::watch_token::WatchToken;
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -196,6 +196,9 @@ pub struct ScanArgs {
     /// Continue an earlier scan from the token that it printed
     #[arg(long, value_name = "TOKEN")]
     pub resume: Option<String>,
+    /// Read all keys at one cut, which contains each transaction wholly or not at all
+    #[arg(long, conflicts_with_all = ["resume", "level", "accept", "read_quorum"])]
+    pub snapshot: bool,
     /// Consistency of the reads
     #[command(flatten)]
     pub read: ReadArgs,

@@ -4,8 +4,9 @@
 //! A regular file is renamed to its final name only when it is complete. [`crate::output_file`] describes how devices,
 //! pipes and links are written.
 
+use super::prefix_hint::suggest_tuple;
 use crate::args::ExportArgs;
-use crate::context::{CommandResult, Context, note, prefix_range, scan_at_levels, show_plan};
+use crate::context::{CommandResult, Context, ScanSource, note, prefix_range, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
@@ -21,8 +22,9 @@ use std::path::Path;
 pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = prefix_range(args.prefix.as_deref())?;
-    let scan = scan_at_levels(keyspace.scan(range), &args.read);
-    let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
+    let source = ScanSource::open(context, &keyspace, args.snapshot).await?;
+    let scan = source.scan(range, &args.read);
+    let format = args.format.clone().or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
 
     // Copy the rows. After an error or a signal, dropping the writer removes its temporary file.
@@ -36,6 +38,8 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         )),
     };
     let took = progress.finish();
+    let watch_token = source.watch_token().map(|token| token.to_string());
+    source.close().await;
     let ExportCounts { records, siblings } = written?;
     writer.finish()?;
     session.save()?;
@@ -43,9 +47,15 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     // If the records went to standard output, JSON there would corrupt them.
     let to_file = args.file != Path::new("-");
     if context.json() && to_file {
-        context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64()}))?;
+        context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64(), "watch_token": watch_token}))?;
     } else {
         note(format!("exported {} in {}", number_of(records, "record"), span(took)));
+        if let Some(token) = watch_token {
+            note(format!("follow later changes with `fulcrum watch {} --from {token}`", args.keyspace));
+        }
+    }
+    if records == 0 {
+        suggest_tuple(context, &keyspace, args.prefix.as_deref(), &args.read).await;
     }
     if siblings > 0 {
         note(format!(

@@ -7,8 +7,8 @@
 
 use crate::args::GetArgs;
 use crate::context::{CommandResult, Context, at_levels, note, print, print_raw};
-use crate::exit::{Exit, OrFail, shell_word};
-use crate::key::key_fields;
+use crate::exit::{Exit, OrFail};
+use crate::key::{key_fields, shell_word};
 use crate::render::{bytes_field, receipt_json, visible_lines};
 use crate::value::Encoding;
 use fulcrum_client::{Sibling, SiblingsResult};

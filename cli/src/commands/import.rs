@@ -11,7 +11,7 @@ use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::outage::OUTAGE;
-use crate::records::{Format, LineError, ReadError, RecordReader};
+use crate::records::{CsvLayout, Format, LineError, ReadError, RecordReader};
 use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
 use fulcrum_client::{Client, Error, KeyspaceInfo};
 use fulcrum_os::{Clock, SystemClock};
@@ -46,7 +46,7 @@ struct InputErrors {
 /// Imports a file.
 pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let ImportInput { bytes, name, size } = open(&args.file)?;
-    let format = args.format.or_else(|| Format::of_name(&args.file));
+    let format = format_of(args)?;
 
     // The options of the keyspace determine how records are written.
     let (client, session) = context.client_in_session().await?;
@@ -85,6 +85,20 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     print_summary(context, &name, &errors, &loaded, took)?;
     let bad_total = errors.malformed_total + loaded.refused.len() as u64;
     exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+}
+
+/// Returns the format that the arguments select. `None` leaves the choice to the first bytes of the input.
+fn format_of(args: &ImportArgs) -> Result<Option<Format>, CliError> {
+    if args.key_column.is_none() {
+        return Ok(args.format.clone().or_else(|| Format::of_name(&args.file)));
+    }
+    if matches!(args.format, Some(Format::Tsv | Format::JsonLines)) {
+        return Err(CliError::usage("--key-column", "only CSV has named columns; omit --format"));
+    }
+
+    let key_column = args.key_column.clone();
+    let value_column = args.value_column.clone();
+    Ok(Some(Format::Csv(CsvLayout { key_column, value_column, delimiter: args.delimiter })))
 }
 
 /// Returns a clock that shows the cluster's time in milliseconds, by which values expire. It shows the local time if
@@ -232,7 +246,7 @@ fn read_records(
     report_bytes: impl Fn(u64),
 ) -> InputErrors {
     let mut errors = InputErrors::default();
-    let reader = match RecordReader::open(input, format) {
+    let mut reader = match RecordReader::open(input, format) {
         Ok(reader) => reader,
         Err(error) => {
             errors.failed = Some(error);
@@ -242,12 +256,12 @@ fn read_records(
 
     // The outer error of an item ends the input. The inner error concerns only one line.
     let consumed = reader.consumed();
-    for (line, item) in (1..).zip(reader) {
+    while let Some(item) = reader.next() {
         report_bytes(consumed.load(Ordering::Relaxed));
         match item {
             Ok(Ok(record)) if record.has_expired(now_ms()) => errors.expired += 1,
             Ok(Ok(record)) => {
-                if !sender.send(NumberedRecord { line, record }) {
+                if !sender.send(NumberedRecord { line: reader.line(), record }) {
                     break;
                 }
             }

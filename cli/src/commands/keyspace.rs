@@ -67,6 +67,8 @@ pub(super) fn spec(args: &KeyspaceOptionArgs) -> KeyspaceSpec {
         wait_after_restart: args.wait_after_restart,
         primary_zone: args.primary_zone.clone(),
         max_groups: args.max_groups,
+        history: args.history,
+        history_bytes: args.history_bytes,
         conflicts: args.conflicts.clone(),
         write_quorum: args.write_quorum,
         read_quorum: args.read_quorum,
@@ -83,6 +85,8 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         wait_after_restart: args.wait_after_restart,
         primary_zone: args.primary_zone.clone(),
         max_groups: args.max_groups,
+        history: args.history,
+        history_bytes: args.history_bytes,
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
@@ -250,12 +254,12 @@ fn changeable_options(options: &KeyspaceOptions) -> String {
         options.mode,
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
-        placement_suffix(options)
+        optional_suffix(options)
     )
 }
 
-/// The end of a summary that names the primary zone and the limit of groups, if they are set.
-fn placement_suffix(options: &KeyspaceOptions) -> String {
+/// The end of a summary that names the primary zone, the limit of groups and the history, if they are set.
+fn optional_suffix(options: &KeyspaceOptions) -> String {
     let mut text = String::new();
     if let Some(zone) = &options.primary_zone {
         text += &format!(", primaries in zone {}", visible(zone.as_bytes()));
@@ -263,7 +267,21 @@ fn placement_suffix(options: &KeyspaceOptions) -> String {
     if options.max_groups < MAX_GROUPS {
         text += &format!(", max_groups {}", options.max_groups);
     }
+    for (option, value) in history_limits(options) {
+        text.extend(value.map(|value| format!(", {option} {value}")));
+    }
     text
+}
+
+/// The limits of the history, if they are set. `fulcrum apply` compares the texts, so they are exact.
+fn history_limits(options: &KeyspaceOptions) -> [(&'static str, Option<String>); 2] {
+    let bytes = options.history_bytes;
+    let units = [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| bytes.is_multiple_of(*unit)).unwrap_or((1, "B"));
+    [
+        ("history", (!options.history.is_zero()).then(|| duration::format(options.history))),
+        ("history_bytes", (bytes > 0).then(|| format!("{}{name}", bytes / unit))),
+    ]
 }
 
 /// Formats the options that only a leaderless keyspace has.
@@ -284,7 +302,7 @@ pub(super) fn summary(options: &KeyspaceOptions) -> String {
         number_of(options.replication_factor.into(), "replica"),
         options.default_level,
         options.fsync,
-        placement_suffix(options)
+        optional_suffix(options)
     )
 }
 
@@ -322,5 +340,6 @@ pub(super) fn options_of(options: &KeyspaceOptions) -> Vec<(&'static str, String
         ("wait_after_restart", options.wait_after_restart.to_string()),
         ("primary_zone", visible(options.primary_zone.as_deref().unwrap_or("any").as_bytes())),
     ]);
+    rows.extend(history_limits(options).map(|(option, value)| (option, value.unwrap_or_else(|| "unset".into()))));
     rows
 }

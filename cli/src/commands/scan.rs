@@ -2,8 +2,9 @@
 //!
 //! A key with siblings has one row for each of them.
 
+use super::prefix_hint::suggest_tuple;
 use crate::args::ScanArgs;
-use crate::context::{CommandResult, Context, note, print, scan_at_levels};
+use crate::context::{CommandResult, Context, ScanSource, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
 use crate::render::{Table, bytes_field, number_of, receipt_json};
@@ -28,13 +29,19 @@ struct ScanResult {
 /// Scans a keyspace.
 pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
-    let mut scan = scan_at_levels(keyspace.scan(args.range.range()?), &args.read);
+    let range = args.range.range()?;
+    let source = ScanSource::open(context, &keyspace, args.snapshot).await?;
+    let mut scan = source.scan(range, &args.read);
     let what = format!("cannot scan '{}'", args.keyspace);
 
     // `--count` prints one number, and needs none of the options below.
     if args.count {
         let count = scan.count().await.or_fail(what)?;
+        source.close().await;
         session.save()?;
+        if count == 0 {
+            suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &args.read).await;
+        }
         return context.show(json!({"count": count}), format!("{count}\n"));
     }
 
@@ -49,13 +56,17 @@ pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
         scan = scan.after(resume_token(token)?);
     }
     let result = read(scan.limit(args.limit), &args.read.accept).await.or_fail(what)?;
+    source.close().await;
     session.save()?;
 
     let values = if args.keys_only { None } else { Some(args.encoding.encoding()) };
     if context.json() {
         context.print_json(&as_json(&result, values))?
     } else {
-        show(context, &result, values)?
+        show(context, args, &result, values)?
+    }
+    if result.rows.is_empty() && args.resume.is_none() {
+        suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &args.read).await;
     }
     Ok(Exit::Ok)
 }
@@ -129,8 +140,8 @@ fn row_json(row: &Row, values: Option<Encoding>) -> Value {
 }
 
 /// Prints the rows as a table. The summary goes to standard error, so that the output has only rows.
-fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
-    let mut table = Table::new(&["key"]).right(&["version"]);
+fn show(context: &Context, args: &ScanArgs, result: &ScanResult, values: Option<Encoding>) -> Result<(), CliError> {
+    let mut table = Table::new(&[]).whole("key").right(&["version"]);
     if values.is_some() {
         table = table.left(&["value"]);
     }
@@ -151,6 +162,8 @@ fn show(context: &Context, result: &ScanResult, values: Option<Encoding>) -> Res
 
     let rows = number_of(result.rows.len() as u64, "row");
     match &result.resume {
+        // The snapshot has ended, so a resumed scan would read another cut.
+        Some(_) if args.snapshot => note(format!("{rows}, there may be more: raise --limit, or use `fulcrum export`")),
         Some(token) => {
             note(format!("{rows}, there may be more: continue with --resume {}", Encoding::Hex.encode(token)))
         }

@@ -1,7 +1,10 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 //!
-//! The text has these sections, in order: problems of metadata and failovers, nodes, machines, keyspaces, groups, hot
-//! slots, placement, running scales, and releases. Red marks what needs an operator, and yellow what is degraded.
+//! The text has these sections, in order: problems of metadata and failovers, nodes, machines, keyspaces, groups, change
+//! histories, hot slots, placement, running scales, and releases. Red marks what needs an operator, and yellow what is
+//! degraded.
+
+mod history;
 
 use super::failover_risks::{self, Risk};
 use super::{hot_slots, node, scale, upgrade};
@@ -61,6 +64,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     text.push_str(&keyspace_table(status, paint));
     text.push('\n');
     text.push_str(&group_table(status, paint));
+    text.push_str(&history::render(status, paint));
     text.push_str(&hot_slots::render(status, paint));
     text.push_str(&placement_section(status, paint));
     text

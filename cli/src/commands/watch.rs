@@ -17,7 +17,7 @@ use futures::TryStreamExt;
 use serde_json::{Value, json};
 use std::fmt::Display;
 
-/// Minimum number of terminal columns for the key and value, even on a narrow terminal.
+/// Minimum number of terminal columns for the value, even on a narrow terminal.
 const VALUE_COLUMNS: usize = 16;
 
 /// Watches a keyspace.
@@ -122,6 +122,8 @@ fn as_json(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding) -
                 "epoch": change.position.epoch,
                 "index": change.position.index,
                 "ordinal": change.ordinal,
+                "ends_entry": change.ends_entry,
+                "transaction": change.transaction.map(|id| id.to_string()),
                 "time_ms": change.time.0,
             });
             key_fields(&mut object, &change.key);
@@ -157,18 +159,18 @@ fn name_of(kind: &ChangeKind) -> &'static str {
 fn line(event: &WatchEvent, token: Option<&WatchToken>, encoding: Encoding, paint: Paint) -> String {
     match event {
         WatchEvent::Current { group, row } => {
-            let content = format!("{} = {}", show_key(&row.key), encoding.visible(&row.value.value));
-            key_line(&line_start(*group, "", "current"), content, row.value.version, paint)
+            let start = format!("{}{} = ", line_start(*group, "", "current"), show_key(&row.key));
+            key_line(&start, encoding.visible(&row.value.value), row.value.version, paint)
         }
         WatchEvent::Change { group, change } => {
             let start = line_start(*group, change.position.index.0, name_of(&change.kind));
             let key = show_key(&change.key);
             match &change.kind {
                 ChangeKind::Put(put) => {
-                    key_line(&start, format!("{key} = {}", encoding.visible(&put.value)), put.version, paint)
+                    key_line(&format!("{start}{key} = "), encoding.visible(&put.value), put.version, paint)
                 }
                 ChangeKind::Delete { version } | ChangeKind::Expire { version } => {
-                    key_line(&start, key, *version, paint)
+                    key_line(&format!("{start}{key}"), String::new(), *version, paint)
                 }
             }
         }
@@ -182,14 +184,14 @@ fn line_start(group: GroupId, index: impl Display, kind: &str) -> String {
     format!("{:<6} {index:>12}  {kind:<8} ", group.to_string())
 }
 
-/// Formats the line of a key. Only `content`, the key with its value, is ever shortened.
-fn key_line(start: &str, mut content: String, version: Version, paint: Paint) -> String {
+/// Formats the line of a key. Only the value is ever shortened, so that the key in `start` can be copied.
+fn key_line(start: &str, mut value: String, version: Version, paint: Paint) -> String {
     let end = format!("  (version {})", version.0);
     if let Some(columns) = paint.columns() {
         let room = columns.saturating_sub(width(start) + width(&end));
-        content = shorten(&content, room.max(VALUE_COLUMNS));
+        value = shorten(&value, room.max(VALUE_COLUMNS));
     }
-    format!("{start}{content}{}\n", paint.dim(&end))
+    format!("{start}{value}{}\n", paint.dim(&end))
 }
 
 /// Formats how far the watch has read a group's log, and how old that state can be.
@@ -208,7 +210,7 @@ fn progress_line(progress: &WatchProgress, token: Option<&WatchToken>, paint: Pa
 mod tests {
     use super::*;
     use fulcrum_client::Change;
-    use fulcrum_types::{Epoch, Index, LogPosition, ReplicatedTime};
+    use fulcrum_types::{Epoch, Index, LogPosition, ReplicatedTime, TransactionId};
 
     fn event(kind: ChangeKind) -> WatchEvent {
         let change = Change {
@@ -217,8 +219,21 @@ mod tests {
             time: ReplicatedTime(99),
             key: "k\n".into(),
             kind,
+            transaction: Some(TransactionId::new(90, 7, 4)),
+            ends_entry: true,
         };
         WatchEvent::Change { group: GroupId(3), change }
+    }
+
+    #[test]
+    fn a_narrow_terminal_shortens_the_value_but_not_the_key() {
+        let value = VersionedValue { value: "v".repeat(99).into(), version: Version(17), expires_at_ms: 0 };
+        let mut put = event(ChangeKind::Put(value));
+        if let WatchEvent::Change { change, .. } = &mut put {
+            change.key = "k".repeat(99).into();
+        }
+        let shown = line(&put, None, Encoding::Text, Paint::plain().fitting(60));
+        assert!(shown.contains(&"k".repeat(99)) && shown.contains("v…"), "{shown}");
     }
 
     #[test]
@@ -226,16 +241,16 @@ mod tests {
         let put =
             event(ChangeKind::Put(VersionedValue { value: "v\tw".into(), version: Version(17), expires_at_ms: 0 }));
         let shown = line(&put, None, Encoding::Text, Paint::plain());
-        assert_eq!(shown, "g3               17  put      k\\n = v\\tw  (version 17)\n");
+        assert_eq!(shown, "g3               17  put      b\"k\\n\" = v\\tw  (version 17)\n");
         let narrow = line(&put, None, Encoding::Text, Paint::plain().fitting(60));
         assert!(width(narrow.trim_end()) <= 60, "{narrow}");
         let expired = event(ChangeKind::Expire { version: Version(5) });
         let shown = line(&expired, None, Encoding::Text, Paint::plain());
-        assert_eq!(shown, "g3               17  expire   k\\n  (version 5)\n");
+        assert_eq!(shown, "g3               17  expire   b\"k\\n\"  (version 5)\n");
         assert_eq!(
             as_json(&expired, None, Encoding::Text),
             json!({"event": "expire", "group": 3, "epoch": 2, "index": 17, "ordinal": 0, "time_ms": 99,
-                "key": "k\n", "version": 5})
+                "key": "k\n", "version": 5, "transaction": "90-7-4", "ends_entry": true})
         );
     }
 }

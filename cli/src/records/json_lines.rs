@@ -2,10 +2,13 @@
 //!
 //! The fields `key` and `value` hold text. The fields `key_base64` and `value_base64` hold binary data. A value that
 //! expires has `expires_at_ms`. If `value` is a number, an object or `null`, its JSON text is stored verbatim.
+//! A tuple key has its readable form in `key_tuple`.
 
 use super::KeyValueRecord;
+use crate::key::parse_tuple;
 use crate::render::bytes_field;
 use crate::value::Encoding;
+use fulcrum_client::TupleKey;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -16,6 +19,7 @@ use serde_json::value::RawValue;
 struct JsonRecord<'a> {
     key: Option<String>,
     key_base64: Option<String>,
+    key_tuple: Option<String>,
     #[serde(borrow, default, deserialize_with = "null_as_value")]
     value: Option<&'a RawValue>,
     value_base64: Option<String>,
@@ -36,7 +40,11 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     }
 
     let fields: JsonRecord = serde_json::from_str(text).map_err(|error| format!("invalid JSON record: {error}"))?;
-    let key = text_or_base64("key", fields.key, fields.key_base64)?;
+    let key = match (fields.key_tuple, fields.key, fields.key_base64) {
+        (None, plain, base64) => text_or_base64("key", plain, base64)?,
+        (Some(tuple), None, None) => parse_tuple(&tuple).map_err(|why| format!("\"key_tuple\": {why}"))?,
+        _ => return Err("both \"key_tuple\" and another form of the key are set; use only one of them".to_owned()),
+    };
     let plain_value = fields.value.map(value_text).transpose()?;
     let value = text_or_base64("value", plain_value, fields.value_base64)?;
     KeyValueRecord::checked(key, value, fields.expires_at_ms)
@@ -63,7 +71,10 @@ fn text_or_base64(name: &str, plain: Option<String>, base64: Option<String>) -> 
 
 pub(super) fn write(record: &KeyValueRecord, line: &mut Vec<u8>) {
     let mut fields = json!({});
-    bytes_field(&mut fields, "key", &record.key, Encoding::Text);
+    match TupleKey::decode(&record.key) {
+        Some(tuple) => fields["key_tuple"] = tuple.to_string().into(),
+        None => bytes_field(&mut fields, "key", &record.key, Encoding::Text),
+    }
     bytes_field(&mut fields, "value", &record.value, Encoding::Text);
     if record.expires_at_ms != 0 {
         fields["expires_at_ms"] = record.expires_at_ms.into();
@@ -90,6 +101,8 @@ mod tests {
         for (line, why) in [
             (&b""[..], "not a JSON object"),
             (b"[\"k\",null,\"v\"]", "not a JSON object"),
+            (br#"{"key":"k","key_tuple":"(7)","value":"v"}"#, "both"),
+            (br#"{"key_tuple":"k","value":"v"}"#, "not a tuple"),
             (b"{", "invalid JSON record"),
             (b"{\"key\":\"k\"}", "set \"value\" or \"value_base64\""),
             (b"{\"key\":1,\"value\":\"v\"}", "expected a string"),

@@ -3,18 +3,16 @@
 //! The input passes through these layers: a count of its bytes, a buffer, gzip if the first bytes show it, the split
 //! into lines, and the parser of the format. A malformed line is reported, and reading continues with the next one.
 
-use super::{Format, KeyValueRecord, LineError};
+use super::csv_file::{self, CsvLayout, CsvReader};
+use super::{Format, KeyValueRecord, LineError, MAX_LINE_BYTES, ParsedRecord, json_lines, tsv};
 use flate2::read::MultiGzDecoder;
-use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use memchr::memchr_iter;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use thiserror::Error;
 
-/// Maximum length of a line in bytes. It allows six characters for each byte of the key and value, because a JSON
-/// escape sequence can be that long.
-const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 const BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Byte order mark that some programs write before UTF-8 text. It is not part of the first key.
@@ -29,7 +27,7 @@ const NOT_UTF_8: &str = "the text is UTF-16 or UTF-32; convert it, for example w
 
 /// An error after which the input cannot be read any further.
 #[derive(Debug, Error)]
-#[error("cannot read the input after line {line}: {source}")]
+#[error("cannot read {}: {source}", unread_part(*line))]
 pub struct ReadError {
     /// Number of the last line that was read.
     pub line: u64,
@@ -37,16 +35,25 @@ pub struct ReadError {
     pub source: io::Error,
 }
 
+fn unread_part(line: u64) -> String {
+    if line == 0 { "the input".to_owned() } else { format!("the input after line {line}") }
+}
+
 /// Iterator over the lines of the input. It returns records and malformed lines, and ends after a [`ReadError`].
 pub struct RecordReader {
-    input: Box<dyn BufRead + Send>,
-    format: Format,
-    /// Number of the last line that was read.
+    parser: Parser,
+    /// Number of the line on which the last record began.
     line: u64,
     /// Number of bytes that were read from the source.
     consumed: Arc<AtomicU64>,
     /// Whether a read has failed. The iterator then ends.
     failed: bool,
+}
+
+enum Parser {
+    /// The input, and the function that parses one of its lines.
+    Lines(Box<dyn BufRead + Send>, fn(&[u8]) -> ParsedRecord),
+    Csv(Box<CsvReader>),
 }
 
 /// Counts the bytes that pass through it.
@@ -80,12 +87,25 @@ impl RecordReader {
         };
 
         // The first bytes of the uncompressed text show its encoding and format.
-        let (start, input) = peek(text, START_BYTES).map_err(read_error)?;
+        let (start, mut input) = peek(text, START_BYTES).map_err(read_error)?;
         if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) || has_wide_separator(&start) {
             return Err(read_error(io::Error::new(io::ErrorKind::InvalidData, NOT_UTF_8)));
         }
-        let format = format.unwrap_or_else(|| detect_format(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start)));
-        Ok(RecordReader { input, format, line: 0, consumed, failed: false })
+        let unmarked = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
+        input.read_exact(&mut vec![0; start.len() - unmarked.len()]).map_err(read_error)?;
+
+        let parser = match format.unwrap_or_else(|| detect_format(unmarked)) {
+            Format::Tsv => Parser::Lines(input, tsv::parse),
+            Format::JsonLines => Parser::Lines(input, json_lines::parse),
+            Format::Csv(layout) => Parser::Csv(Box::new(CsvReader::open(input, &layout).map_err(read_error)?)),
+        };
+        Ok(RecordReader { parser, line: 0, consumed, failed: false })
+    }
+
+    /// Returns the number of the line on which the last record began.
+    #[must_use]
+    pub fn line(&self) -> u64 {
+        self.line
     }
 
     /// Returns the number of input bytes consumed so far, for progress displays. For gzip, this counts compressed
@@ -95,52 +115,36 @@ impl RecordReader {
         Arc::clone(&self.consumed)
     }
 
-    /// Parses the current line, without its byte order mark and line break.
-    fn parse(&self, line: &[u8]) -> Result<KeyValueRecord, LineError> {
-        // Some shells append UTF-16 to a file in UTF-8.
-        if has_wide_separator(line) {
-            return Err(self.line_error(NOT_UTF_8.to_owned()));
+    /// Returns the next record and the number of its first line.
+    fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
+        match &mut self.parser {
+            Parser::Lines(input, parse) => Ok(next_line(input, *parse)?.map(|parsed| (self.line + 1, parsed))),
+            Parser::Csv(reader) => reader.next_record(),
         }
-
-        let line = match self.line {
-            1 => line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line),
-            _ => line,
-        };
-        let line = line.strip_suffix(b"\n").unwrap_or(line);
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        self.format.parse(line).map_err(|reason| self.line_error(reason))
-    }
-
-    fn line_error(&self, reason: String) -> LineError {
-        LineError { line: self.line, reason }
-    }
-
-    fn next_line(&mut self) -> io::Result<NextLine> {
-        // Read one byte more than the maximum, to detect a longer line without holding all of it.
-        let mut line = Vec::new();
-        let limit = MAX_LINE_BYTES as u64 + 1;
-        self.input.by_ref().take(limit).read_until(b'\n', &mut line)?;
-        if line.is_empty() {
-            return Ok(NextLine::EndOfInput);
-        }
-        if line.len() <= MAX_LINE_BYTES {
-            return Ok(NextLine::Complete(line));
-        }
-
-        // Discard the rest of the long line.
-        if !line.ends_with(b"\n") {
-            self.input.skip_until(b'\n')?;
-        }
-        Ok(NextLine::TooLong)
     }
 }
 
-enum NextLine {
-    /// A line, including its line break.
-    Complete(Vec<u8>),
-    /// The line was longer than any valid record, and has been skipped.
-    TooLong,
-    EndOfInput,
+/// Reads a line, and parses it without its line break.
+fn next_line(input: &mut impl BufRead, parse: fn(&[u8]) -> ParsedRecord) -> io::Result<Option<ParsedRecord>> {
+    // Read one byte more than the maximum, to detect a longer line without holding all of it.
+    let mut line = Vec::new();
+    input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+    if line.is_empty() {
+        return Ok(None);
+    }
+    if line.len() > MAX_LINE_BYTES {
+        if !line.ends_with(b"\n") {
+            input.skip_until(b'\n')?;
+        }
+        return Ok(Some(Err(format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record"))));
+    }
+
+    // Some shells append UTF-16 to a file in UTF-8.
+    if has_wide_separator(&line) {
+        return Ok(Some(Err(NOT_UTF_8.to_owned())));
+    }
+    let line = line.strip_suffix(b"\n").unwrap_or(&line);
+    Ok(Some(parse(line.strip_suffix(b"\r").unwrap_or(line))))
 }
 
 /// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
@@ -170,11 +174,12 @@ pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
 }
 
 /// Detects the format from the first two characters that are not white space. JSON Lines start with `{"` or `{}`, which
-/// is unlikely at the start of a tab-separated key.
+/// is unlikely at the start of a tab-separated key. An export in CSV starts with its header.
 fn detect_format(start: &[u8]) -> Format {
     let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
     match (visible.next(), visible.next()) {
         (Some(b'{'), Some(b'"' | b'}')) => Format::JsonLines,
+        _ if start.starts_with(csv_file::HEADER.as_bytes()) => Format::Csv(CsvLayout::default()),
         _ => Format::Tsv,
     }
 }
@@ -188,16 +193,10 @@ impl Iterator for RecordReader {
             return None;
         }
 
-        match self.next_line() {
-            Ok(NextLine::EndOfInput) => None,
-            Ok(NextLine::Complete(line)) => {
-                self.line += 1;
-                Some(Ok(self.parse(&line)))
-            }
-            Ok(NextLine::TooLong) => {
-                self.line += 1;
-                let reason = format!("the line is longer than {MAX_LINE_BYTES} bytes, the maximum for a record");
-                Some(Ok(Err(self.line_error(reason))))
+        match self.next_record().transpose()? {
+            Ok((line, parsed)) => {
+                self.line = line;
+                Some(Ok(parsed.map_err(|reason| LineError { line, reason })))
             }
             Err(source) => {
                 self.failed = true;

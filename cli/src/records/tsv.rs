@@ -2,9 +2,14 @@
 //!
 //! Bytes are stored unchanged, except that backslashes and control characters are escaped. A value that expires has a
 //! third field: `expires_at_ms=` and the time in milliseconds since the Unix epoch.
+//!
+//! A tuple key has its readable form, without further escapes. A plain key that resembles one begins with `\x28`.
 
 use super::KeyValueRecord;
-use memchr::{memchr, memchr_iter};
+use crate::key::{parse_tuple, resembles_tuple};
+use crate::value::unescape;
+use fulcrum_client::TupleKey;
+use memchr::memchr_iter;
 
 /// The start of the third field.
 const EXPIRY: &str = "expires_at_ms=";
@@ -23,7 +28,16 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
         return Err(too_many_tabs());
     }
 
-    KeyValueRecord::checked(unescape(key)?, unescape(value)?, expires_at_ms)
+    let key = match tuple_text(key) {
+        Some(text) => parse_tuple(text).map_err(|why| format!("the key is {why}; in a plain key, write ( as \\x28"))?,
+        None => unescape(key)?,
+    };
+    KeyValueRecord::checked(key, unescape(value)?, expires_at_ms)
+}
+
+/// Returns the field of a key as text, if it stands for a tuple.
+fn tuple_text(field: &[u8]) -> Option<&str> {
+    str::from_utf8(field).ok().filter(|text| resembles_tuple(text))
 }
 
 /// Splits a line at its tabs.
@@ -46,43 +60,17 @@ fn parse_expiry(field: &[u8]) -> Option<u64> {
     number.parse().ok()
 }
 
-/// Reverses [`escape`].
-fn unescape(mut field: &[u8]) -> Result<Vec<u8>, String> {
-    let mut plain = Vec::with_capacity(field.len());
-    while let Some(backslash) = memchr(b'\\', field) {
-        plain.extend_from_slice(&field[..backslash]);
-
-        let mut bytes = field[backslash + 1..].iter();
-        plain.push(match bytes.next() {
-            Some(b'\\') => b'\\',
-            Some(b't') => b'\t',
-            Some(b'n') => b'\n',
-            Some(b'r') => b'\r',
-            Some(b'x') => hexadecimal([bytes.next(), bytes.next()])?,
-            Some(other) => {
-                let found = other.escape_ascii();
-                return Err(format!("unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f"));
-            }
-            None => return Err("a backslash at the end of a field: write it as \\\\".to_owned()),
-        });
-        field = bytes.as_slice();
-    }
-    plain.extend_from_slice(field);
-    Ok(plain)
-}
-
-/// Decodes the two hexadecimal digits after `\x`.
-fn hexadecimal(digits: [Option<&u8>; 2]) -> Result<u8, String> {
-    let digit = |digit: Option<&u8>| char::from(*digit?).to_digit(16);
-    match digits.map(digit) {
-        [Some(high), Some(low)] => Ok((high * 16 + low) as u8),
-        _ => Err("\\x needs two hexadecimal digits, as in \\x7f".to_owned()),
-    }
-}
-
-/// Appends a record to `line`, without a line break.
+/// Writes a record into the empty `line`, without a line break.
 pub(super) fn write(record: &KeyValueRecord, line: &mut Vec<u8>) {
-    escape(&record.key, line);
+    if let Some(tuple) = TupleKey::decode(&record.key) {
+        line.extend_from_slice(tuple.to_string().as_bytes());
+    } else {
+        escape(&record.key, line);
+        if tuple_text(line).is_some() {
+            escape_first(line);
+        }
+    }
+
     line.push(b'\t');
     escape(&record.value, line);
     if record.expires_at_ms != 0 {
@@ -130,6 +118,7 @@ mod tests {
         for (line, why) in [
             (&b"key"[..], "no tab"),
             (b"", "no tab"),
+            (b"(\"order\", x)\tv", "not a tuple"),
             (b"\tvalue", "the key is empty"),
             (b"a\tb\tc", "more than one tab"),
             (b"a\tb\t42", "more than one tab"),

@@ -1,7 +1,7 @@
 //! Writes records to a file or to standard output, optionally compressed with gzip.
 
 use super::reader::is_plain_tsv;
-use super::{Format, KeyValueRecord, tsv};
+use super::{Format, KeyValueRecord, csv_file, json_lines, tsv};
 use flate2::{Compression, write::GzEncoder};
 use std::io::{self, BufWriter, Write};
 
@@ -12,7 +12,7 @@ enum Sink {
     Gzip(GzEncoder<BufWriter<Box<dyn Write + Send>>>),
 }
 
-/// Writes one record per line.
+/// Writes records in one format.
 pub struct RecordWriter {
     sink: Sink,
     format: Format,
@@ -32,7 +32,11 @@ impl RecordWriter {
     /// Writes a record.
     pub fn write(&mut self, record: &KeyValueRecord) -> io::Result<()> {
         self.line.clear();
-        self.format.write(record, &mut self.line);
+        match self.format {
+            Format::Tsv => tsv::write(record, &mut self.line),
+            Format::JsonLines => json_lines::write(record, &mut self.line),
+            Format::Csv(_) => csv_file::write(record, !self.has_begun, &mut self.line)?,
+        }
         self.line.push(b'\n');
 
         // Readers detect the format from the first bytes of the file. Escape the first byte if the file would not be
@@ -60,8 +64,10 @@ impl RecordWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::tests::odd_keys;
     use crate::records::RecordReader;
     use bytes::Bytes;
+    use fulcrum_client::IntoBytes;
     use std::io::Cursor;
     use std::sync::{Arc, Mutex};
 
@@ -78,26 +84,41 @@ mod tests {
         }
     }
 
+    fn written(records: &[KeyValueRecord], format: &str, gzip: bool) -> Vec<u8> {
+        let file = SharedBuffer::default();
+        let mut writer = RecordWriter::new(Box::new(file.clone()), format.parse().unwrap(), gzip);
+        records.iter().for_each(|record| writer.write(record).unwrap());
+        writer.finish().unwrap();
+        file.0.lock().unwrap().clone()
+    }
+
+    fn read(bytes: Vec<u8>) -> Vec<KeyValueRecord> {
+        RecordReader::open(Cursor::new(bytes), None).unwrap().map(|line| line.unwrap().unwrap()).collect()
+    }
+
     #[test]
     fn written_files_read_back_in_every_format() {
-        let records: Vec<KeyValueRecord> = (0..1000)
-            .map(|n| KeyValueRecord {
-                key: format!("key\t{n}").into(),
-                value: vec![n as u8; n % 50].into(),
-                expires_at_ms: n as u64 % 2 * 1_766_000_000_123,
-            })
-            .collect();
-        for format in [Format::Tsv, Format::JsonLines] {
-            for gzip in [false, true] {
-                let file = SharedBuffer::default();
-                let mut writer = RecordWriter::new(Box::new(file.clone()), format, gzip);
-                records.iter().for_each(|record| writer.write(record).unwrap());
-                writer.finish().unwrap();
-                let bytes = file.0.lock().unwrap().clone();
-                let read = RecordReader::open(Cursor::new(bytes), None).unwrap();
-                let read: Vec<KeyValueRecord> = read.map(|line| line.unwrap().unwrap()).collect();
-                assert_eq!(read, records);
-            }
+        let record = |pair: &[Bytes]| KeyValueRecord {
+            key: pair[1].clone(),
+            value: pair[0].slice(1..),
+            expires_at_ms: pair[0].len() as u64 % 2 * 1_766_000_000_123,
+        };
+        let records: Vec<KeyValueRecord> = odd_keys().windows(2).map(record).collect();
+        for format in ["tsv", "jsonl", "csv"] {
+            assert!(read(written(&records, format, false)) == records, "{format}");
+            assert!(read(written(&records, format, true)) == records, "{format} with gzip");
+        }
+    }
+
+    #[test]
+    fn a_tuple_key_is_readable_in_every_format() {
+        let records = [KeyValueRecord { key: ("order", 7).into_bytes(), value: "tea".into(), expires_at_ms: 0 }];
+        for (format, line) in [
+            ("tsv", "(\"order\", 7)\ttea"),
+            ("jsonl", r#"{"key_tuple":"(\"order\", 7)","value":"tea"}"#),
+            ("csv", r#""(""order"", 7)",tea,,"#),
+        ] {
+            assert_eq!(String::from_utf8(written(&records, format, false)).unwrap().lines().last(), Some(line));
         }
     }
 
@@ -105,17 +126,9 @@ mod tests {
     fn a_first_key_that_looks_like_another_format_reads_back() {
         let keys: [&[u8]; 8] =
             [b"{\"a\":1}", b" {}", b"{tag}", b"\x1f\x8b", b"\xef\xbb\xbfk", b"\xff\xfek", b"\xfe\xffk", b"plain"];
-        for key in keys {
-            let record =
-                KeyValueRecord { key: Bytes::from_static(key), value: Bytes::from_static(b"v"), expires_at_ms: 0 };
-            let file = SharedBuffer::default();
-            let mut writer = RecordWriter::new(Box::new(file.clone()), Format::Tsv, false);
-            writer.write(&record).unwrap();
-            writer.finish().unwrap();
-            let bytes = file.0.lock().unwrap().clone();
-            let read: Vec<_> = RecordReader::open(Cursor::new(bytes), None).unwrap().collect();
-            assert_eq!(read.len(), 1);
-            assert_eq!(read[0].as_ref().unwrap().as_ref(), Ok(&record), "{}", key.escape_ascii());
+        for key in keys.into_iter().chain([csv_file::HEADER.as_bytes()]) {
+            let records = [KeyValueRecord { key: Bytes::from_static(key), value: "v".into(), expires_at_ms: 0 }];
+            assert_eq!(read(written(&records, "tsv", false)), records);
         }
     }
 }

@@ -3,11 +3,11 @@
 use crate::support::{FULCRUM, fulcrum, text};
 use fulcrum_advice::{Advice, Request, UsedFeature};
 use fulcrum_test_support::process::Process;
-use fulcrum_test_support::wait::TIMEOUT;
+use fulcrum_test_support::wait::{self, TIMEOUT};
 use fulcrum_types::Mode;
 use serde_json::Value;
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn run(router: &str, line: &str) -> Output {
     let output = fulcrum(router, &line.split(' ').collect::<Vec<_>>(), b"");
@@ -16,15 +16,13 @@ fn run(router: &str, line: &str) -> Output {
 }
 
 fn advice_when(router: &str, is_ready: impl Fn(&Advice) -> bool) -> Advice {
-    let until = Instant::now() + Duration::from_secs(120);
-    loop {
-        let advice: Advice = serde_json::from_slice(&run(router, "advise orders -o json").stdout).unwrap();
-        if advice.obstacle.is_none() && is_ready(&advice) {
-            return advice;
-        }
-        assert!(Instant::now() < until, "{advice:?}");
-        std::thread::sleep(Duration::from_millis(500));
-    }
+    let mut advice = Advice::default();
+    let ready = wait::until(Duration::from_secs(120), || {
+        advice = serde_json::from_slice(&run(router, "advise orders -o json").stdout).unwrap();
+        advice.obstacle.is_none() && is_ready(&advice)
+    });
+    assert!(ready.is_some(), "{advice:?}");
+    advice
 }
 
 #[test]

@@ -185,7 +185,7 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
     reported(
         &dev.run(&["backup", "create", &shown(&fifth)]),
         1,
-        &["4 backups", "retry when one of those backups has ended"],
+        &["4 snapshots or backups", "retry when one of those has ended"],
     );
     leaves_nothing(&fifth);
     for child in in_flight {

@@ -316,9 +316,13 @@ fn tuple_keys_and_touch(dev: &DevProcess) {
     let key = r#"("order", {"al ice"}, 7)"#;
     let prefix = r#"("order")"#;
     dev.ok(&["put", "copy", key, "tea", "--ttl", "10m"]);
-    assert_eq!(dev.exit(&["get", "copy", &format!("\\{key}")]), Some(3), "the plain key is another one");
+    assert_eq!(dev.exit(&["get", "copy", &format!("b\"{key}\"")]), Some(3), "the plain key is another one");
     assert_eq!(dev.exit(&["get", "copy", r#"("order", alice)"#]), Some(2));
     assert!(dev.ok(&["scan", "copy", "--prefix", prefix]).contains(key));
+    for (plain, has_hint) in [("order", true), ("ord", true), ("order/7", true), ("orders", false)] {
+        let notes = text(&dev.run(&["scan", "copy", "--prefix", plain]).stderr);
+        assert_eq!(notes.contains(&format!("--prefix '{prefix}'")), has_hint, "{plain}: {notes}");
+    }
     assert!(dev.ok(&["txn", "run", "-e", &format!("get copy '{key}'")]).contains("tea"));
 
     let before = dev.json(&["get", "copy", key]);

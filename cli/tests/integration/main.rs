@@ -12,4 +12,5 @@ mod replay;
 mod restore;
 mod scale;
 mod siblings;
+mod snapshots;
 mod support;

@@ -36,10 +36,12 @@ fn exports_can_be_imported(dev: &DevProcess, folder: &Path) {
     dev.ok(&["put", "from", "{\"a\": 1}", ""]);
     dev.ok(&["put", "from", "00ff0a0d09", "ff000a0d5c", "--hex-key", "--hex"]);
     dev.ok(&["put", "from", "ключ 🗝 ", "zwei\nZeilen\r"]);
+    dev.ok(&["put", "from", "(7)", "tuple"]);
+    dev.ok(&["put", "from", "b\"(7)\"", "plain"]);
     dev.ok(&["put", "from", "lease", "v", "--ttl", "1d12h"]);
     let expires = dev.json(&["get", "from", "lease"])["expires_at_ms"].clone();
     assert!(expires.is_u64(), "{expires}");
-    for name in ["x.tsv", "x.jsonl", "x.tsv.gz"] {
+    for name in ["x.tsv", "x.jsonl", "x.csv", "x.tsv.gz"] {
         let (before, after) = (folder.join(name), folder.join(format!("again-{name}")));
         dev.ok(&["export", "from", before.to_str().unwrap()]);
         dev.ok(&["import", "to", before.to_str().unwrap()]);
@@ -79,7 +81,7 @@ fn devices_pipes_and_links_are_not_replaced(dev: &DevProcess, folder: &Path) {
     export("link");
     assert!(path("link").is_symlink());
     let exported = fs::read_to_string(path("target")).unwrap();
-    assert_eq!(exported.lines().count(), 4, "{exported}");
+    assert_eq!(exported.lines().count(), 6, "{exported}");
 
     assert!(Command::new("mkfifo").arg(path("pipe")).status().unwrap().success());
     let reader = std::thread::spawn({

@@ -60,7 +60,12 @@ type KeyspaceOptions struct {
 	// The zone in which the primaries are kept, while a replica there is in sync. Empty means any zone.
 	PrimaryZone string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3" json:"primary_zone,omitempty"`
 	// Groups do not split beyond this number, from 1 to 1024.
-	MaxGroups     uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3" json:"max_groups,omitempty"`
+	MaxGroups uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3" json:"max_groups,omitempty"`
+	// Watches can resume from changes up to this age. 0 means no limit on the age.
+	HistoryMs uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
+	// Size of one copy of that history. The groups share it by their slots. 0 means no limit on the size.
+	// If both limits are 0, only watched groups keep a history, of 36 MiB each.
+	HistoryBytes  uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -221,6 +226,20 @@ func (x *KeyspaceOptions) GetMaxGroups() uint32 {
 	return 0
 }
 
+func (x *KeyspaceOptions) GetHistoryMs() uint64 {
+	if x != nil {
+		return x.HistoryMs
+	}
+	return 0
+}
+
+func (x *KeyspaceOptions) GetHistoryBytes() uint64 {
+	if x != nil {
+		return x.HistoryBytes
+	}
+	return 0
+}
+
 // Settings of a new keyspace. Absent fields get their default values.
 type KeyspaceSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -261,7 +280,10 @@ type KeyspaceSpec struct {
 	// The zone of at least one shard-node. Not in `leaderless` keyspaces. Default: empty, which means any zone.
 	PrimaryZone *string `protobuf:"bytes,20,opt,name=primary_zone,json=primaryZone,proto3,oneof" json:"primary_zone,omitempty"`
 	// Default: 1024.
-	MaxGroups     *uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3,oneof" json:"max_groups,omitempty"`
+	MaxGroups *uint32 `protobuf:"varint,21,opt,name=max_groups,json=maxGroups,proto3,oneof" json:"max_groups,omitempty"`
+	// The limits of the change history. Not in `leaderless` keyspaces. Default: 0, which means not set.
+	HistoryMs     *uint64 `protobuf:"varint,22,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	HistoryBytes  *uint64 `protobuf:"varint,23,opt,name=history_bytes,json=historyBytes,proto3,oneof" json:"history_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -418,6 +440,20 @@ func (x *KeyspaceSpec) GetPrimaryZone() string {
 func (x *KeyspaceSpec) GetMaxGroups() uint32 {
 	if x != nil && x.MaxGroups != nil {
 		return *x.MaxGroups
+	}
+	return 0
+}
+
+func (x *KeyspaceSpec) GetHistoryMs() uint64 {
+	if x != nil && x.HistoryMs != nil {
+		return *x.HistoryMs
+	}
+	return 0
+}
+
+func (x *KeyspaceSpec) GetHistoryBytes() uint64 {
+	if x != nil && x.HistoryBytes != nil {
+		return *x.HistoryBytes
 	}
 	return 0
 }
@@ -646,9 +682,10 @@ func (x *CreateKeyspaceRequest) GetSpec() *KeyspaceSpec {
 type AlterKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone` and
-	// `max_groups` can be set. If `default_level` or `min_in_sync` is absent and currently has its default value, it gets
-	// the default of the new mode and replication factor. The mode cannot change to or from `leaderless`.
+	// Only `mode`, `replication_factor`, `default_level`, `min_in_sync`, `wait_after_restart`, `primary_zone`,
+	// `max_groups`, `history_ms` and `history_bytes` can be set. If `default_level` or `min_in_sync` is absent and
+	// currently has its default value, it gets the default of the new mode and replication factor. The mode cannot change
+	// to or from `leaderless`.
 	Spec          *KeyspaceSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3593,8 +3630,10 @@ type StatusResponse_Replica struct {
 	ClusterVersion *uint32 `protobuf:"varint,15,opt,name=cluster_version,json=clusterVersion,proto3,oneof" json:"cluster_version,omitempty"`
 	// Whether the replica's tables still hold keys that a split has given to another group.
 	HasForeignKeys bool `protobuf:"varint,16,opt,name=has_foreign_keys,json=hasForeignKeys,proto3" json:"has_foreign_keys,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Absent unless the keyspace sets a limit for its history, or the group is watched.
+	History       *StatusResponse_History `protobuf:"bytes,17,opt,name=history,proto3" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Replica) Reset() {
@@ -3739,6 +3778,95 @@ func (x *StatusResponse_Replica) GetHasForeignKeys() bool {
 	return false
 }
 
+func (x *StatusResponse_Replica) GetHistory() *StatusResponse_History {
+	if x != nil {
+		return x.History
+	}
+	return nil
+}
+
+// The changes of a replica from which watches can resume.
+type StatusResponse_History struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The replica has all log entries after this index.
+	KeptAfter uint64 `protobuf:"varint,1,opt,name=kept_after,json=keptAfter,proto3" json:"kept_after,omitempty"`
+	// Age of the oldest of these entries.
+	AgeMs uint64 `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	// Size in bytes, without the newest entries, which replication keeps in memory.
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Whether the replica copies older entries, or still asks its peers for them.
+	IsBackfilling bool `protobuf:"varint,4,opt,name=is_backfilling,json=isBackfilling,proto3" json:"is_backfilling,omitempty"`
+	// Whether a lack of disk space has shortened the history within the last minute.
+	LacksSpace    bool `protobuf:"varint,5,opt,name=lacks_space,json=lacksSpace,proto3" json:"lacks_space,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_History) Reset() {
+	*x = StatusResponse_History{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_History) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_History) ProtoMessage() {}
+
+func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
+func (*StatusResponse_History) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+}
+
+func (x *StatusResponse_History) GetKeptAfter() uint64 {
+	if x != nil {
+		return x.KeptAfter
+	}
+	return 0
+}
+
+func (x *StatusResponse_History) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *StatusResponse_History) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *StatusResponse_History) GetIsBackfilling() bool {
+	if x != nil {
+		return x.IsBackfilling
+	}
+	return false
+}
+
+func (x *StatusResponse_History) GetLacksSpace() bool {
+	if x != nil {
+		return x.LacksSpace
+	}
+	return false
+}
+
 type StatusResponse_Placement_Scale struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -3753,7 +3881,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3893,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3819,7 +3947,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3831,7 +3959,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3873,7 +4001,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3885,7 +4013,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3933,7 +4061,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4073,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4121,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4005,7 +4133,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4055,7 +4183,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4195,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4125,7 +4253,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4137,7 +4265,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4221,7 +4349,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4233,7 +4361,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4362,7 +4490,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4374,7 +4502,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4430,7 +4558,7 @@ var File_fulcrum_v1_admin_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16fulcrum/v1/admin.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xe1\x05\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\xa5\x06\n" +
 	"\x0fKeyspaceOptions\x12$\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x10.fulcrum.v1.ModeR\x04mode\x12-\n" +
 	"\x12replication_factor\x18\x02 \x01(\rR\x11replicationFactor\x12\x16\n" +
@@ -4452,7 +4580,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x12wait_after_restart\x18\x10 \x01(\bR\x10waitAfterRestart\x12!\n" +
 	"\fprimary_zone\x18\x14 \x01(\tR\vprimaryZone\x12\x1d\n" +
 	"\n" +
-	"max_groups\x18\x15 \x01(\rR\tmaxGroups\"\x85\b\n" +
+	"max_groups\x18\x15 \x01(\rR\tmaxGroups\x12\x1d\n" +
+	"\n" +
+	"history_ms\x18\x16 \x01(\x04R\thistoryMs\x12#\n" +
+	"\rhistory_bytes\x18\x17 \x01(\x04R\fhistoryBytes\"\xf4\b\n" +
 	"\fKeyspaceSpec\x12\x17\n" +
 	"\x04mode\x18\x01 \x01(\tH\x00R\x04mode\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x02 \x01(\rH\x01R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
@@ -4475,7 +4606,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x12wait_after_restart\x18\x10 \x01(\bH\x0fR\x10waitAfterRestart\x88\x01\x01\x12&\n" +
 	"\fprimary_zone\x18\x14 \x01(\tH\x10R\vprimaryZone\x88\x01\x01\x12\"\n" +
 	"\n" +
-	"max_groups\x18\x15 \x01(\rH\x11R\tmaxGroups\x88\x01\x01B\a\n" +
+	"max_groups\x18\x15 \x01(\rH\x11R\tmaxGroups\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"history_ms\x18\x16 \x01(\x04H\x12R\thistoryMs\x88\x01\x01\x12(\n" +
+	"\rhistory_bytes\x18\x17 \x01(\x04H\x13R\fhistoryBytes\x88\x01\x01B\a\n" +
 	"\x05_modeB\x15\n" +
 	"\x13_replication_factorB\t\n" +
 	"\a_groupsB\x10\n" +
@@ -4495,7 +4629,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\f_read_quorumB\x15\n" +
 	"\x13_wait_after_restartB\x0f\n" +
 	"\r_primary_zoneB\r\n" +
-	"\v_max_groups\"\xf6\x02\n" +
+	"\v_max_groupsB\r\n" +
+	"\v_history_msB\x10\n" +
+	"\x0e_history_bytes\"\xf6\x02\n" +
 	"\bKeyspace\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x125\n" +
@@ -4527,7 +4663,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xc8\x1c\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xa6\x1e\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4633,7 +4769,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"readQuorum\x12\x1b\n" +
 	"\twaits_for\x18\x10 \x03(\x04R\bwaitsForB\n" +
 	"\n" +
-	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xba\x04\n" +
+	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xf8\x04\n" +
 	"\aReplica\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12$\n" +
 	"\x04role\x18\x02 \x01(\x0e2\x10.fulcrum.v1.RoleR\x04role\x12\x14\n" +
@@ -4654,9 +4790,18 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\tsilent_ms\x18\r \x01(\x04R\bsilentMs\x12-\n" +
 	"\atraffic\x18\x0e \x01(\v2\x13.fulcrum.v1.TrafficR\atraffic\x12,\n" +
 	"\x0fcluster_version\x18\x0f \x01(\rH\x01R\x0eclusterVersion\x88\x01\x01\x12(\n" +
-	"\x10has_foreign_keys\x18\x10 \x01(\bR\x0ehasForeignKeysB\x0f\n" +
+	"\x10has_foreign_keys\x18\x10 \x01(\bR\x0ehasForeignKeys\x12<\n" +
+	"\ahistory\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.HistoryR\ahistoryB\x0f\n" +
 	"\r_staleness_usB\x12\n" +
-	"\x10_cluster_versionB\x14\n" +
+	"\x10_cluster_version\x1a\x9d\x01\n" +
+	"\aHistory\x12\x1d\n" +
+	"\n" +
+	"kept_after\x18\x01 \x01(\x04R\tkeptAfter\x12\x15\n" +
+	"\x06age_ms\x18\x02 \x01(\x04R\x05ageMs\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12%\n" +
+	"\x0eis_backfilling\x18\x04 \x01(\bR\risBackfilling\x12\x1f\n" +
+	"\vlacks_space\x18\x05 \x01(\bR\n" +
+	"lacksSpaceB\x14\n" +
 	"\x12_metadata_rollback\"\x90\x02\n" +
 	"\aTraffic\x12.\n" +
 	"\x13requests_per_second\x18\x01 \x01(\x04R\x11requestsPerSecond\x12(\n" +
@@ -4862,7 +5007,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_admin_proto_rawDescData
 }
 
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*KeyspaceOptions)(nil),                    // 0: fulcrum.v1.KeyspaceOptions
 	(*KeyspaceSpec)(nil),                       // 1: fulcrum.v1.KeyspaceSpec
@@ -4917,31 +5062,32 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*StatusResponse_Node)(nil),                // 50: fulcrum.v1.StatusResponse.Node
 	(*StatusResponse_Group)(nil),               // 51: fulcrum.v1.StatusResponse.Group
 	(*StatusResponse_Replica)(nil),             // 52: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_Placement_Scale)(nil),     // 53: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 54: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 55: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 56: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 57: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 58: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 59: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 60: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 61: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 62: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 63: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 64: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 65: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 66: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 67: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 68: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 69: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 70: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 71: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_History)(nil),             // 53: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 54: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 55: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 56: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 57: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 58: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 59: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 60: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 61: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 62: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 63: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 64: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 65: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 66: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 67: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 68: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 69: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 70: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 71: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 72: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	62, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	63, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	64, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	65, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	63, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	64, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	65, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	66, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	0,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	0,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
@@ -4950,87 +5096,88 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	50, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
 	51, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
 	49, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	66, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	67, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
 	48, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
 	47, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	67, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	68, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
 	46, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	56, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	57, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	58, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	59, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	60, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	57, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	58, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	59, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	60, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	61, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
 	36, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
 	36, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
 	35, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
 	35, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
 	36, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
 	22, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	54, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	55, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	53, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	67, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	55, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	56, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	54, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	68, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
 	22, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	62, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	63, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
 	52, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	68, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	69, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
 	13, // 36: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	0,  // 37: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	69, // 38: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	61, // 39: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	69, // 40: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	69, // 41: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	70, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	4,  // 44: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	6,  // 45: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	8,  // 46: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	5,  // 47: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	3,  // 48: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	9,  // 49: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	11, // 50: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	44, // 51: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	25, // 52: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	27, // 53: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	29, // 54: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	31, // 55: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	33, // 56: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	14, // 57: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	16, // 58: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	18, // 59: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	20, // 60: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	23, // 61: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	37, // 62: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	39, // 63: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	41, // 64: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	42, // 65: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	2,  // 66: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	7,  // 67: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	2,  // 68: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 69: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 70: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	10, // 71: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	12, // 72: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	45, // 73: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	26, // 74: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	28, // 75: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	30, // 76: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	32, // 77: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	34, // 78: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	15, // 79: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	17, // 80: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	19, // 81: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	21, // 82: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	24, // 83: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	38, // 84: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	40, // 85: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	35, // 86: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	43, // 87: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	66, // [66:88] is the sub-list for method output_type
-	44, // [44:66] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	53, // 37: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	0,  // 38: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	70, // 39: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	62, // 40: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	70, // 41: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	70, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	4,  // 45: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	6,  // 46: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	8,  // 47: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	5,  // 48: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	3,  // 49: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	9,  // 50: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	11, // 51: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	44, // 52: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	25, // 53: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	27, // 54: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	29, // 55: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	31, // 56: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	33, // 57: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	14, // 58: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	16, // 59: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	18, // 60: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	20, // 61: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	23, // 62: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	37, // 63: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	39, // 64: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	41, // 65: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	42, // 66: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	2,  // 67: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	7,  // 68: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	2,  // 69: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 70: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	2,  // 71: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	10, // 72: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	12, // 73: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	45, // 74: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	26, // 75: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	28, // 76: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	30, // 77: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	32, // 78: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	34, // 79: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	15, // 80: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	17, // 81: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	19, // 82: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	21, // 83: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	24, // 84: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	38, // 85: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	40, // 86: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	35, // 87: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	43, // 88: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	67, // [67:89] is the sub-list for method output_type
+	45, // [45:67] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5051,14 +5198,14 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   62,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -87,8 +87,7 @@ type Cut struct {
 	MapVersion uint64                 `protobuf:"varint,3,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
 	// The requested keyspaces.
 	Keyspaces []*Keyspace `protobuf:"bytes,4,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
-	// Groups of the requested keyspaces, and all other groups that can hold the decisions of their transactions. Such
-	// another group is left out if it has no primary.
+	// Groups of the requested keyspaces.
 	Groups        []*Cut_Group `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -807,7 +806,9 @@ type Cut_Group struct {
 	// The last log entry that the snapshot contains.
 	At *LogPosition `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
 	// Replicated time of that entry, in milliseconds since the Unix epoch.
-	TimeMs        uint64 `protobuf:"varint,4,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
+	TimeMs uint64 `protobuf:"varint,4,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
+	// The versions of the transactions that had committed, but were still prepared in this group.
+	Committed     []uint64 `protobuf:"varint,5,rep,packed,name=committed,proto3" json:"committed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -870,6 +871,13 @@ func (x *Cut_Group) GetTimeMs() uint64 {
 	return 0
 }
 
+func (x *Cut_Group) GetCommitted() []uint64 {
+	if x != nil {
+		return x.Committed
+	}
+	return nil
+}
+
 type CutPage_Row struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -930,7 +938,7 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\x1a\x16fulcrum/v1/admin.proto\"?\n" +
 	"\x0fBeginCutRequest\x12\x1c\n" +
 	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x06R\x02id\"\xaf\x02\n" +
+	"\x02id\x18\x02 \x01(\x06R\x02id\"\xce\x02\n" +
 	"\x03Cut\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -938,12 +946,13 @@ const file_fulcrum_v1_backup_proto_rawDesc = "" +
 	"\vmap_version\x18\x03 \x01(\x04R\n" +
 	"mapVersion\x122\n" +
 	"\tkeyspaces\x18\x04 \x03(\v2\x14.fulcrum.v1.KeyspaceR\tkeyspaces\x12-\n" +
-	"\x06groups\x18\x05 \x03(\v2\x15.fulcrum.v1.Cut.GroupR\x06groups\x1au\n" +
+	"\x06groups\x18\x05 \x03(\v2\x15.fulcrum.v1.Cut.GroupR\x06groups\x1a\x93\x01\n" +
 	"\x05Group\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\x04R\bkeyspace\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12'\n" +
 	"\x02at\x18\x03 \x01(\v2\x17.fulcrum.v1.LogPositionR\x02at\x12\x17\n" +
-	"\atime_ms\x18\x04 \x01(\x04R\x06timeMs\"_\n" +
+	"\atime_ms\x18\x04 \x01(\x04R\x06timeMs\x12\x1c\n" +
+	"\tcommitted\x18\x05 \x03(\x04R\tcommitted\"_\n" +
 	"\x0eReadCutRequest\x12!\n" +
 	"\x03cut\x18\x01 \x01(\v2\x0f.fulcrum.v1.CutR\x03cut\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x04R\x05group\x12\x14\n" +

@@ -73,7 +73,266 @@ func (x GetOutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use GetOutcomeResponse_State.Descriptor instead.
 func (GetOutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32, 0}
+}
+
+type BeginSnapshotRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At least one name. `leaderless` keyspaces have no snapshots.
+	Keyspaces     []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BeginSnapshotRequest) Reset() {
+	*x = BeginSnapshotRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BeginSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BeginSnapshotRequest) ProtoMessage() {}
+
+func (x *BeginSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BeginSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*BeginSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *BeginSnapshotRequest) GetKeyspaces() []string {
+	if x != nil {
+		return x.Keyspaces
+	}
+	return nil
+}
+
+type BeginSnapshotResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An opaque token, which every router accepts.
+	Snapshot []byte `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// How often to call KeepSnapshot, in milliseconds.
+	KeepEveryMs   uint32 `protobuf:"varint,2,opt,name=keep_every_ms,json=keepEveryMs,proto3" json:"keep_every_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BeginSnapshotResponse) Reset() {
+	*x = BeginSnapshotResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BeginSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BeginSnapshotResponse) ProtoMessage() {}
+
+func (x *BeginSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BeginSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*BeginSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *BeginSnapshotResponse) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
+func (x *BeginSnapshotResponse) GetKeepEveryMs() uint32 {
+	if x != nil {
+		return x.KeepEveryMs
+	}
+	return 0
+}
+
+type KeepSnapshotRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Snapshot      []byte                 `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeepSnapshotRequest) Reset() {
+	*x = KeepSnapshotRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeepSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeepSnapshotRequest) ProtoMessage() {}
+
+func (x *KeepSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeepSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*KeepSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KeepSnapshotRequest) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
+type KeepSnapshotResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeepSnapshotResponse) Reset() {
+	*x = KeepSnapshotResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeepSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeepSnapshotResponse) ProtoMessage() {}
+
+func (x *KeepSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeepSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*KeepSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{3}
+}
+
+type EndSnapshotRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Snapshot      []byte                 `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndSnapshotRequest) Reset() {
+	*x = EndSnapshotRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndSnapshotRequest) ProtoMessage() {}
+
+func (x *EndSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*EndSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *EndSnapshotRequest) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
+type EndSnapshotResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndSnapshotResponse) Reset() {
+	*x = EndSnapshotResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndSnapshotResponse) ProtoMessage() {}
+
+func (x *EndSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*EndSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{5}
 }
 
 type OpenSessionRequest struct {
@@ -84,7 +343,7 @@ type OpenSessionRequest struct {
 
 func (x *OpenSessionRequest) Reset() {
 	*x = OpenSessionRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[0]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -96,7 +355,7 @@ func (x *OpenSessionRequest) String() string {
 func (*OpenSessionRequest) ProtoMessage() {}
 
 func (x *OpenSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[0]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -109,7 +368,7 @@ func (x *OpenSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSessionRequest.ProtoReflect.Descriptor instead.
 func (*OpenSessionRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{6}
 }
 
 type OpenSessionResponse struct {
@@ -124,7 +383,7 @@ type OpenSessionResponse struct {
 
 func (x *OpenSessionResponse) Reset() {
 	*x = OpenSessionResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[1]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -136,7 +395,7 @@ func (x *OpenSessionResponse) String() string {
 func (*OpenSessionResponse) ProtoMessage() {}
 
 func (x *OpenSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[1]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -149,7 +408,7 @@ func (x *OpenSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSessionResponse.ProtoReflect.Descriptor instead.
 func (*OpenSessionResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{1}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *OpenSessionResponse) GetClient() uint64 {
@@ -181,14 +440,16 @@ type ReadOptions struct {
 	ReadQuorum uint32 `protobuf:"varint,4,opt,name=read_quorum,json=readQuorum,proto3" json:"read_quorum,omitempty"`
 	// The latency target in microseconds, counted from the arrival at the router. The read gets the strongest level that
 	// can arrive by then. A missed target is no error. 0 means the deadline. Ignored without `acceptable`.
-	WithinUs      uint64 `protobuf:"varint,5,opt,name=within_us,json=withinUs,proto3" json:"within_us,omitempty"`
+	WithinUs uint64 `protobuf:"varint,5,opt,name=within_us,json=withinUs,proto3" json:"within_us,omitempty"`
+	// A token from BeginSnapshot. The read returns the values of that snapshot, and ignores the other options.
+	Snapshot      []byte `protobuf:"bytes,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[2]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -200,7 +461,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[2]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -213,7 +474,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{2}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReadOptions) GetConsistency() *Consistency {
@@ -251,6 +512,13 @@ func (x *ReadOptions) GetWithinUs() uint64 {
 	return 0
 }
 
+func (x *ReadOptions) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
 type GetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -262,7 +530,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[3]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -274,7 +542,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[3]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -287,7 +555,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{3}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetRequest) GetKeyspace() string {
@@ -326,7 +594,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[4]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -338,7 +606,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[4]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -351,7 +619,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{4}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetResponse) GetValue() *Value {
@@ -407,7 +675,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[5]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -419,7 +687,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[5]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -432,7 +700,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{5}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PutRequest) GetKeyspace() string {
@@ -523,7 +791,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[6]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -535,7 +803,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[6]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -548,7 +816,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteRequest) GetKeyspace() string {
@@ -619,7 +887,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[7]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -631,7 +899,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[7]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -644,7 +912,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *IncrementRequest) GetKeyspace() string {
@@ -713,7 +981,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[8]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +993,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[8]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +1006,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteResponse) GetOutcome() *WriteOutcome {
@@ -766,7 +1034,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[9]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +1046,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[9]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +1059,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BatchGetRequest) GetKeyspace() string {
@@ -827,7 +1095,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[10]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -839,7 +1107,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[10]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -852,7 +1120,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BatchGetResponse) GetItems() []*BatchGetResponse_Item {
@@ -883,7 +1151,7 @@ type BatchWriteRequest struct {
 
 func (x *BatchWriteRequest) Reset() {
 	*x = BatchWriteRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[11]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -895,7 +1163,7 @@ func (x *BatchWriteRequest) String() string {
 func (*BatchWriteRequest) ProtoMessage() {}
 
 func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[11]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -908,7 +1176,7 @@ func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteRequest.ProtoReflect.Descriptor instead.
 func (*BatchWriteRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BatchWriteRequest) GetKeyspace() string {
@@ -958,7 +1226,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[12]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -970,7 +1238,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[12]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -983,7 +1251,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BatchWriteResponse) GetItems() []*BatchWriteResponse_Item {
@@ -1018,7 +1286,7 @@ type ScanRequest struct {
 	Reverse bool `protobuf:"varint,8,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// Returns each `Value` without its bytes.
 	KeysOnly bool `protobuf:"varint,9,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Returns no rows. The number of keys is the sum of `count` over all pages. Like a scan, it is not a snapshot.
+	// Returns no rows. The number of keys is the sum of `count` over all pages.
 	CountOnly     bool `protobuf:"varint,10,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1026,7 +1294,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[13]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1306,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[13]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1319,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ScanRequest) GetKeyspace() string {
@@ -1139,7 +1407,7 @@ type ScanPage struct {
 
 func (x *ScanPage) Reset() {
 	*x = ScanPage{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1151,7 +1419,7 @@ func (x *ScanPage) String() string {
 func (*ScanPage) ProtoMessage() {}
 
 func (x *ScanPage) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1164,7 +1432,7 @@ func (x *ScanPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanPage.ProtoReflect.Descriptor instead.
 func (*ScanPage) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ScanPage) GetRows() []*ScanPage_Row {
@@ -1214,7 +1482,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1226,7 +1494,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1239,7 +1507,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteRangeRequest) GetKeyspace() string {
@@ -1307,7 +1575,7 @@ type DeleteRangeProgress struct {
 
 func (x *DeleteRangeProgress) Reset() {
 	*x = DeleteRangeProgress{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1319,7 +1587,7 @@ func (x *DeleteRangeProgress) String() string {
 func (*DeleteRangeProgress) ProtoMessage() {}
 
 func (x *DeleteRangeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1332,7 +1600,7 @@ func (x *DeleteRangeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeProgress.ProtoReflect.Descriptor instead.
 func (*DeleteRangeProgress) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteRangeProgress) GetDeleted() uint64 {
@@ -1374,7 +1642,7 @@ type AwaitLockRequest struct {
 
 func (x *AwaitLockRequest) Reset() {
 	*x = AwaitLockRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1386,7 +1654,7 @@ func (x *AwaitLockRequest) String() string {
 func (*AwaitLockRequest) ProtoMessage() {}
 
 func (x *AwaitLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1399,7 +1667,7 @@ func (x *AwaitLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitLockRequest.ProtoReflect.Descriptor instead.
 func (*AwaitLockRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AwaitLockRequest) GetKeyspace() string {
@@ -1426,7 +1694,7 @@ type AwaitLockResponse struct {
 
 func (x *AwaitLockResponse) Reset() {
 	*x = AwaitLockResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1438,7 +1706,7 @@ func (x *AwaitLockResponse) String() string {
 func (*AwaitLockResponse) ProtoMessage() {}
 
 func (x *AwaitLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1451,7 +1719,7 @@ func (x *AwaitLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitLockResponse.ProtoReflect.Descriptor instead.
 func (*AwaitLockResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AwaitLockResponse) GetReceipt() *Receipt {
@@ -1476,13 +1744,16 @@ type WatchRequest struct {
 	// Returns the current values first, then their changes. Not allowed together with `from`, because the token already
 	// records whether current values are still to be returned.
 	IncludeCurrent bool `protobuf:"varint,5,opt,name=include_current,json=includeCurrent,proto3" json:"include_current,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// From BeginSnapshot. The watch reports exactly the changes that this snapshot lacks, even after the snapshot has
+	// ended. Not allowed together with `from` or `include_current`.
+	AfterSnapshot []byte `protobuf:"bytes,6,opt,name=after_snapshot,json=afterSnapshot,proto3" json:"after_snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1494,7 +1765,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1507,7 +1778,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *WatchRequest) GetKeyspace() string {
@@ -1556,6 +1827,13 @@ func (x *WatchRequest) GetIncludeCurrent() bool {
 	return false
 }
 
+func (x *WatchRequest) GetAfterSnapshot() []byte {
+	if x != nil {
+		return x.AfterSnapshot
+	}
+	return nil
+}
+
 type isWatchRequest_Keys interface {
 	isWatchRequest_Keys()
 }
@@ -1575,8 +1853,8 @@ func (*WatchRequest_Prefix) isWatchRequest_Keys() {}
 // A message either contains only `start`, or concerns one group. The first message contains `start`.
 type WatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The whole watch token. Update it with the `position` of each later message. The router sends `start` again when
-	// a group splits. It then replaces the token.
+	// The whole watch token. Update it with the `position` of each later message. The router can send `start` again,
+	// for example when a group splits. It then replaces the token.
 	Start *WatchToken `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	Group uint64      `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Current values in key order. They arrive before changes of the same keys.
@@ -1601,7 +1879,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1891,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1904,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *WatchResponse) GetStart() *WatchToken {
@@ -1708,7 +1986,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +1998,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +2011,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PipelineRequest) GetOps() []*PipelineOp {
@@ -1768,7 +2046,7 @@ type PipelineOp struct {
 
 func (x *PipelineOp) Reset() {
 	*x = PipelineOp{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1780,7 +2058,7 @@ func (x *PipelineOp) String() string {
 func (*PipelineOp) ProtoMessage() {}
 
 func (x *PipelineOp) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1793,7 +2071,7 @@ func (x *PipelineOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineOp.ProtoReflect.Descriptor instead.
 func (*PipelineOp) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PipelineOp) GetId() uint64 {
@@ -1944,7 +2222,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2234,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +2247,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PipelineResponse) GetAnswers() []*PipelineAnswer {
@@ -1997,7 +2275,7 @@ type PipelineAnswer struct {
 
 func (x *PipelineAnswer) Reset() {
 	*x = PipelineAnswer{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2287,7 @@ func (x *PipelineAnswer) String() string {
 func (*PipelineAnswer) ProtoMessage() {}
 
 func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2300,7 @@ func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineAnswer.ProtoReflect.Descriptor instead.
 func (*PipelineAnswer) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PipelineAnswer) GetId() uint64 {
@@ -2145,7 +2423,7 @@ type GetOutcomeRequest struct {
 
 func (x *GetOutcomeRequest) Reset() {
 	*x = GetOutcomeRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2435,7 @@ func (x *GetOutcomeRequest) String() string {
 func (*GetOutcomeRequest) ProtoMessage() {}
 
 func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2448,7 @@ func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeRequest.ProtoReflect.Descriptor instead.
 func (*GetOutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetOutcomeRequest) GetKeyspace() string {
@@ -2205,7 +2483,7 @@ type GetOutcomeResponse struct {
 
 func (x *GetOutcomeResponse) Reset() {
 	*x = GetOutcomeResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2217,7 +2495,7 @@ func (x *GetOutcomeResponse) String() string {
 func (*GetOutcomeResponse) ProtoMessage() {}
 
 func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,7 +2508,7 @@ func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeResponse.ProtoReflect.Descriptor instead.
 func (*GetOutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetOutcomeResponse) GetState() GetOutcomeResponse_State {
@@ -2271,7 +2549,7 @@ type BatchGetResponse_Item struct {
 
 func (x *BatchGetResponse_Item) Reset() {
 	*x = BatchGetResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2283,7 +2561,7 @@ func (x *BatchGetResponse_Item) String() string {
 func (*BatchGetResponse_Item) ProtoMessage() {}
 
 func (x *BatchGetResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2296,7 +2574,7 @@ func (x *BatchGetResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Item.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Item) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{10, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *BatchGetResponse_Item) GetResult() isBatchGetResponse_Item_Result {
@@ -2386,7 +2664,7 @@ type BatchGetResponse_Missing struct {
 
 func (x *BatchGetResponse_Missing) Reset() {
 	*x = BatchGetResponse_Missing{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2676,7 @@ func (x *BatchGetResponse_Missing) String() string {
 func (*BatchGetResponse_Missing) ProtoMessage() {}
 
 func (x *BatchGetResponse_Missing) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2689,7 @@ func (x *BatchGetResponse_Missing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Missing.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Missing) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{10, 1}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 1}
 }
 
 type BatchGetResponse_Siblings struct {
@@ -2423,7 +2701,7 @@ type BatchGetResponse_Siblings struct {
 
 func (x *BatchGetResponse_Siblings) Reset() {
 	*x = BatchGetResponse_Siblings{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2713,7 @@ func (x *BatchGetResponse_Siblings) String() string {
 func (*BatchGetResponse_Siblings) ProtoMessage() {}
 
 func (x *BatchGetResponse_Siblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2726,7 @@ func (x *BatchGetResponse_Siblings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Siblings.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Siblings) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{10, 2}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 2}
 }
 
 func (x *BatchGetResponse_Siblings) GetValues() []*Value {
@@ -2471,7 +2749,7 @@ type BatchWriteResponse_Item struct {
 
 func (x *BatchWriteResponse_Item) Reset() {
 	*x = BatchWriteResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2483,7 +2761,7 @@ func (x *BatchWriteResponse_Item) String() string {
 func (*BatchWriteResponse_Item) ProtoMessage() {}
 
 func (x *BatchWriteResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2496,7 +2774,7 @@ func (x *BatchWriteResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse_Item.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse_Item) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{12, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18, 0}
 }
 
 func (x *BatchWriteResponse_Item) GetResult() isBatchWriteResponse_Item_Result {
@@ -2553,7 +2831,7 @@ type ScanPage_Row struct {
 
 func (x *ScanPage_Row) Reset() {
 	*x = ScanPage_Row{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2565,7 +2843,7 @@ func (x *ScanPage_Row) String() string {
 func (*ScanPage_Row) ProtoMessage() {}
 
 func (x *ScanPage_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2578,7 +2856,7 @@ func (x *ScanPage_Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanPage_Row.ProtoReflect.Descriptor instead.
 func (*ScanPage_Row) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{14, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *ScanPage_Row) GetKey() []byte {
@@ -2614,12 +2892,23 @@ var File_fulcrum_v1_kv_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x13fulcrum/v1/kv.proto\x12\n" +
-	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"\x14\n" +
+	"fulcrum.v1\x1a\x16fulcrum/v1/types.proto\"4\n" +
+	"\x14BeginSnapshotRequest\x12\x1c\n" +
+	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\"W\n" +
+	"\x15BeginSnapshotResponse\x12\x1a\n" +
+	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\x12\"\n" +
+	"\rkeep_every_ms\x18\x02 \x01(\rR\vkeepEveryMs\"1\n" +
+	"\x13KeepSnapshotRequest\x12\x1a\n" +
+	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\"\x16\n" +
+	"\x14KeepSnapshotResponse\"0\n" +
+	"\x12EndSnapshotRequest\x12\x1a\n" +
+	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\"\x15\n" +
+	"\x13EndSnapshotResponse\"\x14\n" +
 	"\x12OpenSessionRequest\"O\n" +
 	"\x13OpenSessionResponse\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\x04R\x06client\x12 \n" +
 	"\fissued_at_ms\x18\x02 \x01(\x04R\n" +
-	"issuedAtMs\"\xf3\x01\n" +
+	"issuedAtMs\"\x8f\x02\n" +
 	"\vReadOptions\x129\n" +
 	"\vconsistency\x18\x01 \x01(\v2\x17.fulcrum.v1.ConsistencyR\vconsistency\x127\n" +
 	"\n" +
@@ -2628,7 +2917,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\x12\x1f\n" +
 	"\vread_quorum\x18\x04 \x01(\rR\n" +
 	"readQuorum\x12\x1b\n" +
-	"\twithin_us\x18\x05 \x01(\x04R\bwithinUs\"m\n" +
+	"\twithin_us\x18\x05 \x01(\x04R\bwithinUs\x12\x1a\n" +
+	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\"m\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -2743,13 +3033,14 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\"B\n" +
 	"\x11AwaitLockResponse\x12-\n" +
-	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xb5\x01\n" +
+	"\areceipt\x18\x01 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xdc\x01\n" +
 	"\fWatchRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x12\x18\n" +
 	"\x06prefix\x18\x03 \x01(\fH\x00R\x06prefix\x12*\n" +
 	"\x04from\x18\x04 \x01(\v2\x16.fulcrum.v1.WatchTokenR\x04from\x12'\n" +
-	"\x0finclude_current\x18\x05 \x01(\bR\x0eincludeCurrentB\x06\n" +
+	"\x0finclude_current\x18\x05 \x01(\bR\x0eincludeCurrent\x12%\n" +
+	"\x0eafter_snapshot\x18\x06 \x01(\fR\rafterSnapshotB\x06\n" +
 	"\x04keys\"\xa4\x03\n" +
 	"\rWatchResponse\x12,\n" +
 	"\x05start\x18\x01 \x01(\v2\x16.fulcrum.v1.WatchTokenR\x05start\x12\x14\n" +
@@ -2807,7 +3098,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vSTATE_KNOWN\x10\x01\x12\x12\n" +
 	"\x0eSTATE_NOT_SEEN\x10\x02\x12\x11\n" +
-	"\rSTATE_EXPIRED\x10\x032\x8f\a\n" +
+	"\rSTATE_EXPIRED\x10\x032\x88\t\n" +
 	"\x02Kv\x12N\n" +
 	"\vOpenSession\x12\x1e.fulcrum.v1.OpenSessionRequest\x1a\x1f.fulcrum.v1.OpenSessionResponse\x126\n" +
 	"\x03Get\x12\x16.fulcrum.v1.GetRequest\x1a\x17.fulcrum.v1.GetResponse\x128\n" +
@@ -2823,7 +3114,10 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x05Watch\x12\x18.fulcrum.v1.WatchRequest\x1a\x19.fulcrum.v1.WatchResponse0\x01\x12I\n" +
 	"\bPipeline\x12\x1b.fulcrum.v1.PipelineRequest\x1a\x1c.fulcrum.v1.PipelineResponse(\x010\x01\x12K\n" +
 	"\n" +
-	"GetOutcome\x12\x1d.fulcrum.v1.GetOutcomeRequest\x1a\x1e.fulcrum.v1.GetOutcomeResponseB9\n" +
+	"GetOutcome\x12\x1d.fulcrum.v1.GetOutcomeRequest\x1a\x1e.fulcrum.v1.GetOutcomeResponse\x12T\n" +
+	"\rBeginSnapshot\x12 .fulcrum.v1.BeginSnapshotRequest\x1a!.fulcrum.v1.BeginSnapshotResponse\x12Q\n" +
+	"\fKeepSnapshot\x12\x1f.fulcrum.v1.KeepSnapshotRequest\x1a .fulcrum.v1.KeepSnapshotResponse\x12N\n" +
+	"\vEndSnapshot\x12\x1e.fulcrum.v1.EndSnapshotRequest\x1a\x1f.fulcrum.v1.EndSnapshotResponseB9\n" +
 	"\x12example.fulcrum.v1P\x01Z!fulcrum.example/fulcrum/fulcrumpbb\x06proto3"
 
 var (
@@ -2839,147 +3133,159 @@ func file_fulcrum_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(GetOutcomeResponse_State)(0),     // 0: fulcrum.v1.GetOutcomeResponse.State
-	(*OpenSessionRequest)(nil),        // 1: fulcrum.v1.OpenSessionRequest
-	(*OpenSessionResponse)(nil),       // 2: fulcrum.v1.OpenSessionResponse
-	(*ReadOptions)(nil),               // 3: fulcrum.v1.ReadOptions
-	(*GetRequest)(nil),                // 4: fulcrum.v1.GetRequest
-	(*GetResponse)(nil),               // 5: fulcrum.v1.GetResponse
-	(*PutRequest)(nil),                // 6: fulcrum.v1.PutRequest
-	(*DeleteRequest)(nil),             // 7: fulcrum.v1.DeleteRequest
-	(*IncrementRequest)(nil),          // 8: fulcrum.v1.IncrementRequest
-	(*WriteResponse)(nil),             // 9: fulcrum.v1.WriteResponse
-	(*BatchGetRequest)(nil),           // 10: fulcrum.v1.BatchGetRequest
-	(*BatchGetResponse)(nil),          // 11: fulcrum.v1.BatchGetResponse
-	(*BatchWriteRequest)(nil),         // 12: fulcrum.v1.BatchWriteRequest
-	(*BatchWriteResponse)(nil),        // 13: fulcrum.v1.BatchWriteResponse
-	(*ScanRequest)(nil),               // 14: fulcrum.v1.ScanRequest
-	(*ScanPage)(nil),                  // 15: fulcrum.v1.ScanPage
-	(*DeleteRangeRequest)(nil),        // 16: fulcrum.v1.DeleteRangeRequest
-	(*DeleteRangeProgress)(nil),       // 17: fulcrum.v1.DeleteRangeProgress
-	(*AwaitLockRequest)(nil),          // 18: fulcrum.v1.AwaitLockRequest
-	(*AwaitLockResponse)(nil),         // 19: fulcrum.v1.AwaitLockResponse
-	(*WatchRequest)(nil),              // 20: fulcrum.v1.WatchRequest
-	(*WatchResponse)(nil),             // 21: fulcrum.v1.WatchResponse
-	(*PipelineRequest)(nil),           // 22: fulcrum.v1.PipelineRequest
-	(*PipelineOp)(nil),                // 23: fulcrum.v1.PipelineOp
-	(*PipelineResponse)(nil),          // 24: fulcrum.v1.PipelineResponse
-	(*PipelineAnswer)(nil),            // 25: fulcrum.v1.PipelineAnswer
-	(*GetOutcomeRequest)(nil),         // 26: fulcrum.v1.GetOutcomeRequest
-	(*GetOutcomeResponse)(nil),        // 27: fulcrum.v1.GetOutcomeResponse
-	(*BatchGetResponse_Item)(nil),     // 28: fulcrum.v1.BatchGetResponse.Item
-	(*BatchGetResponse_Missing)(nil),  // 29: fulcrum.v1.BatchGetResponse.Missing
-	(*BatchGetResponse_Siblings)(nil), // 30: fulcrum.v1.BatchGetResponse.Siblings
-	(*BatchWriteResponse_Item)(nil),   // 31: fulcrum.v1.BatchWriteResponse.Item
-	(*ScanPage_Row)(nil),              // 32: fulcrum.v1.ScanPage.Row
-	(*Consistency)(nil),               // 33: fulcrum.v1.Consistency
-	(*SessionToken)(nil),              // 34: fulcrum.v1.SessionToken
-	(*Value)(nil),                     // 35: fulcrum.v1.Value
-	(*Receipt)(nil),                   // 36: fulcrum.v1.Receipt
-	(*Condition)(nil),                 // 37: fulcrum.v1.Condition
-	(*IdempotencyKey)(nil),            // 38: fulcrum.v1.IdempotencyKey
-	(*WriteOutcome)(nil),              // 39: fulcrum.v1.WriteOutcome
-	(*Write)(nil),                     // 40: fulcrum.v1.Write
-	(*WatchToken)(nil),                // 41: fulcrum.v1.WatchToken
-	(*Change)(nil),                    // 42: fulcrum.v1.Change
-	(*WatchPosition)(nil),             // 43: fulcrum.v1.WatchPosition
-	(*Error)(nil),                     // 44: fulcrum.v1.Error
+	(*BeginSnapshotRequest)(nil),      // 1: fulcrum.v1.BeginSnapshotRequest
+	(*BeginSnapshotResponse)(nil),     // 2: fulcrum.v1.BeginSnapshotResponse
+	(*KeepSnapshotRequest)(nil),       // 3: fulcrum.v1.KeepSnapshotRequest
+	(*KeepSnapshotResponse)(nil),      // 4: fulcrum.v1.KeepSnapshotResponse
+	(*EndSnapshotRequest)(nil),        // 5: fulcrum.v1.EndSnapshotRequest
+	(*EndSnapshotResponse)(nil),       // 6: fulcrum.v1.EndSnapshotResponse
+	(*OpenSessionRequest)(nil),        // 7: fulcrum.v1.OpenSessionRequest
+	(*OpenSessionResponse)(nil),       // 8: fulcrum.v1.OpenSessionResponse
+	(*ReadOptions)(nil),               // 9: fulcrum.v1.ReadOptions
+	(*GetRequest)(nil),                // 10: fulcrum.v1.GetRequest
+	(*GetResponse)(nil),               // 11: fulcrum.v1.GetResponse
+	(*PutRequest)(nil),                // 12: fulcrum.v1.PutRequest
+	(*DeleteRequest)(nil),             // 13: fulcrum.v1.DeleteRequest
+	(*IncrementRequest)(nil),          // 14: fulcrum.v1.IncrementRequest
+	(*WriteResponse)(nil),             // 15: fulcrum.v1.WriteResponse
+	(*BatchGetRequest)(nil),           // 16: fulcrum.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),          // 17: fulcrum.v1.BatchGetResponse
+	(*BatchWriteRequest)(nil),         // 18: fulcrum.v1.BatchWriteRequest
+	(*BatchWriteResponse)(nil),        // 19: fulcrum.v1.BatchWriteResponse
+	(*ScanRequest)(nil),               // 20: fulcrum.v1.ScanRequest
+	(*ScanPage)(nil),                  // 21: fulcrum.v1.ScanPage
+	(*DeleteRangeRequest)(nil),        // 22: fulcrum.v1.DeleteRangeRequest
+	(*DeleteRangeProgress)(nil),       // 23: fulcrum.v1.DeleteRangeProgress
+	(*AwaitLockRequest)(nil),          // 24: fulcrum.v1.AwaitLockRequest
+	(*AwaitLockResponse)(nil),         // 25: fulcrum.v1.AwaitLockResponse
+	(*WatchRequest)(nil),              // 26: fulcrum.v1.WatchRequest
+	(*WatchResponse)(nil),             // 27: fulcrum.v1.WatchResponse
+	(*PipelineRequest)(nil),           // 28: fulcrum.v1.PipelineRequest
+	(*PipelineOp)(nil),                // 29: fulcrum.v1.PipelineOp
+	(*PipelineResponse)(nil),          // 30: fulcrum.v1.PipelineResponse
+	(*PipelineAnswer)(nil),            // 31: fulcrum.v1.PipelineAnswer
+	(*GetOutcomeRequest)(nil),         // 32: fulcrum.v1.GetOutcomeRequest
+	(*GetOutcomeResponse)(nil),        // 33: fulcrum.v1.GetOutcomeResponse
+	(*BatchGetResponse_Item)(nil),     // 34: fulcrum.v1.BatchGetResponse.Item
+	(*BatchGetResponse_Missing)(nil),  // 35: fulcrum.v1.BatchGetResponse.Missing
+	(*BatchGetResponse_Siblings)(nil), // 36: fulcrum.v1.BatchGetResponse.Siblings
+	(*BatchWriteResponse_Item)(nil),   // 37: fulcrum.v1.BatchWriteResponse.Item
+	(*ScanPage_Row)(nil),              // 38: fulcrum.v1.ScanPage.Row
+	(*Consistency)(nil),               // 39: fulcrum.v1.Consistency
+	(*SessionToken)(nil),              // 40: fulcrum.v1.SessionToken
+	(*Value)(nil),                     // 41: fulcrum.v1.Value
+	(*Receipt)(nil),                   // 42: fulcrum.v1.Receipt
+	(*Condition)(nil),                 // 43: fulcrum.v1.Condition
+	(*IdempotencyKey)(nil),            // 44: fulcrum.v1.IdempotencyKey
+	(*WriteOutcome)(nil),              // 45: fulcrum.v1.WriteOutcome
+	(*Write)(nil),                     // 46: fulcrum.v1.Write
+	(*WatchToken)(nil),                // 47: fulcrum.v1.WatchToken
+	(*Change)(nil),                    // 48: fulcrum.v1.Change
+	(*WatchPosition)(nil),             // 49: fulcrum.v1.WatchPosition
+	(*Error)(nil),                     // 50: fulcrum.v1.Error
 }
 var file_fulcrum_v1_kv_proto_depIdxs = []int32{
-	33, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
-	33, // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
-	34, // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
-	3,  // 3: fulcrum.v1.GetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	35, // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
-	36, // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
-	35, // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
-	37, // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
-	38, // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	34, // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
-	37, // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
-	38, // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	34, // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
-	38, // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	34, // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
-	39, // 15: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
-	36, // 16: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
-	3,  // 17: fulcrum.v1.BatchGetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	28, // 18: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
-	36, // 19: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
-	40, // 20: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
-	38, // 21: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	34, // 22: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
-	31, // 23: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
-	36, // 24: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
-	3,  // 25: fulcrum.v1.ScanRequest.options:type_name -> fulcrum.v1.ReadOptions
-	32, // 26: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
-	36, // 27: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
-	34, // 28: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
-	36, // 29: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
-	36, // 30: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
-	41, // 31: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
-	41, // 32: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
-	32, // 33: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
-	42, // 34: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
-	43, // 35: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
-	23, // 36: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
-	4,  // 37: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
-	6,  // 38: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
-	7,  // 39: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
-	8,  // 40: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
-	10, // 41: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
-	12, // 42: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
-	14, // 43: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
-	25, // 44: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
-	5,  // 45: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
-	9,  // 46: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
-	44, // 47: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
-	11, // 48: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
-	13, // 49: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
-	15, // 50: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
-	38, // 51: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	39, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
+	39, // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
+	40, // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
+	9,  // 3: fulcrum.v1.GetRequest.options:type_name -> fulcrum.v1.ReadOptions
+	41, // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
+	42, // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
+	41, // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
+	43, // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
+	44, // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	40, // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
+	43, // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
+	44, // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	40, // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
+	44, // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	40, // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
+	45, // 15: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
+	42, // 16: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
+	9,  // 17: fulcrum.v1.BatchGetRequest.options:type_name -> fulcrum.v1.ReadOptions
+	34, // 18: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
+	42, // 19: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
+	46, // 20: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
+	44, // 21: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	40, // 22: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
+	37, // 23: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
+	42, // 24: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
+	9,  // 25: fulcrum.v1.ScanRequest.options:type_name -> fulcrum.v1.ReadOptions
+	38, // 26: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
+	42, // 27: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
+	40, // 28: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
+	42, // 29: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
+	42, // 30: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
+	47, // 31: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
+	47, // 32: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
+	38, // 33: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
+	48, // 34: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
+	49, // 35: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
+	29, // 36: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
+	10, // 37: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
+	12, // 38: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
+	13, // 39: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
+	14, // 40: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
+	16, // 41: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
+	18, // 42: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
+	20, // 43: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
+	31, // 44: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
+	11, // 45: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
+	15, // 46: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
+	50, // 47: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
+	17, // 48: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
+	19, // 49: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
+	21, // 50: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
+	44, // 51: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
 	0,  // 52: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
-	39, // 53: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
-	36, // 54: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	35, // 55: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
-	29, // 56: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
-	44, // 57: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
-	30, // 58: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
-	35, // 59: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
-	39, // 60: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
-	44, // 61: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
-	35, // 62: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
-	35, // 63: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
-	1,  // 64: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
-	4,  // 65: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
-	6,  // 66: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
-	7,  // 67: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
-	8,  // 68: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
-	10, // 69: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
-	12, // 70: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
-	14, // 71: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
-	16, // 72: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
-	18, // 73: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
-	20, // 74: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
-	22, // 75: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
-	26, // 76: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
-	2,  // 77: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
-	5,  // 78: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
-	9,  // 79: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
-	9,  // 80: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
-	9,  // 81: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
-	11, // 82: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
-	13, // 83: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
-	15, // 84: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
-	17, // 85: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
-	19, // 86: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
-	21, // 87: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
-	24, // 88: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
-	27, // 89: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
-	77, // [77:90] is the sub-list for method output_type
-	64, // [64:77] is the sub-list for method input_type
+	45, // 53: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
+	42, // 54: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	41, // 55: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
+	35, // 56: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
+	50, // 57: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
+	36, // 58: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
+	41, // 59: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
+	45, // 60: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
+	50, // 61: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
+	41, // 62: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
+	41, // 63: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
+	7,  // 64: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
+	10, // 65: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
+	12, // 66: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
+	13, // 67: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
+	14, // 68: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
+	16, // 69: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
+	18, // 70: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
+	20, // 71: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
+	22, // 72: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
+	24, // 73: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
+	26, // 74: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
+	28, // 75: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
+	32, // 76: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
+	1,  // 77: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
+	3,  // 78: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
+	5,  // 79: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
+	8,  // 80: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
+	11, // 81: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
+	15, // 82: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
+	15, // 83: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
+	15, // 84: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
+	17, // 85: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
+	19, // 86: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
+	21, // 87: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
+	23, // 88: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
+	25, // 89: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
+	27, // 90: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
+	30, // 91: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
+	33, // 92: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
+	2,  // 93: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
+	4,  // 94: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
+	6,  // 95: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
+	80, // [80:96] is the sub-list for method output_type
+	64, // [64:80] is the sub-list for method input_type
 	64, // [64:64] is the sub-list for extension type_name
 	64, // [64:64] is the sub-list for extension extendee
 	0,  // [0:64] is the sub-list for field type_name
@@ -2991,13 +3297,13 @@ func file_fulcrum_v1_kv_proto_init() {
 		return
 	}
 	file_fulcrum_v1_types_proto_init()
-	file_fulcrum_v1_kv_proto_msgTypes[7].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[13].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
 		(*WatchRequest_Key)(nil),
 		(*WatchRequest_Prefix)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[20].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[22].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[26].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
 		(*PipelineOp_Get)(nil),
 		(*PipelineOp_Put)(nil),
 		(*PipelineOp_Delete)(nil),
@@ -3006,7 +3312,7 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineOp_BatchWrite)(nil),
 		(*PipelineOp_Scan)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[24].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
 		(*PipelineAnswer_Get)(nil),
 		(*PipelineAnswer_Write)(nil),
 		(*PipelineAnswer_Error)(nil),
@@ -3014,13 +3320,13 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineAnswer_BatchWrite)(nil),
 		(*PipelineAnswer_Scan)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[27].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
 		(*BatchGetResponse_Item_Value)(nil),
 		(*BatchGetResponse_Item_Missing)(nil),
 		(*BatchGetResponse_Item_Error)(nil),
 		(*BatchGetResponse_Item_Siblings)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[36].OneofWrappers = []any{
 		(*BatchWriteResponse_Item_Outcome)(nil),
 		(*BatchWriteResponse_Item_Error)(nil),
 	}
@@ -3030,7 +3336,7 @@ func file_fulcrum_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_kv_proto_rawDesc), len(file_fulcrum_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   32,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

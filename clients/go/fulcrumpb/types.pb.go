@@ -1723,7 +1723,7 @@ type Error struct {
 	PrimaryHint *uint64 `protobuf:"varint,4,opt,name=primary_hint,json=primaryHint,proto3,oneof" json:"primary_hint,omitempty"`
 	MapVersion  *uint64 `protobuf:"varint,5,opt,name=map_version,json=mapVersion,proto3,oneof" json:"map_version,omitempty"`
 	// `NOT_ENOUGH_REPLICAS`: the number of in-sync replicas. `NO_MAJORITY`: the number of voters that answer.
-	// `TOO_MANY_BACKUPS`: the maximum number of cuts. `NO_QUORUM`: the number of reachable replicas.
+	// `TOO_MANY_SNAPSHOTS`: the maximum number of cuts. `NO_QUORUM`: the number of reachable replicas.
 	Have uint32 `protobuf:"varint,6,opt,name=have,proto3" json:"have,omitempty"`
 	// `NOT_ENOUGH_REPLICAS`: the required number of in-sync replicas. `NO_MAJORITY`: the size of a majority.
 	// `NO_QUORUM`: the quorum of the request.
@@ -1993,12 +1993,16 @@ func (x *WatchPosition) GetLoadingSlots() []*WatchPosition_LoadingSlots {
 
 // State from which a watch can resume at any router. Start with the token of the stream's first message. Then replace a
 // group's position with the one in each later message. A later message with `start` replaces the whole token.
+// Its text form in all packages is this message in base64url, without padding.
 type WatchToken struct {
 	state      protoimpl.MessageState    `protogen:"open.v1"`
 	MapVersion uint64                    `protobuf:"varint,1,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
 	Groups     map[uint64]*WatchPosition `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The slot, if the token follows only one partition key. Routers reject such a token for a watch of other slots.
-	Slot          *uint32 `protobuf:"varint,3,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	Slot *uint32 `protobuf:"varint,3,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	// For a watch that began at a snapshot: the transactions that the snapshot includes, although a group resolves them
+	// after its position. The router omits their changes. Keep it unchanged.
+	Included      []*WatchToken_Included `protobuf:"bytes,4,rep,name=included,proto3" json:"included,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2054,6 +2058,13 @@ func (x *WatchToken) GetSlot() uint32 {
 	return 0
 }
 
+func (x *WatchToken) GetIncluded() []*WatchToken_Included {
+	if x != nil {
+		return x.Included
+	}
+	return nil
+}
+
 // A change of one key by a write or by expiry.
 type Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2069,7 +2080,11 @@ type Change struct {
 	//	*Change_Put
 	//	*Change_Deleted
 	//	*Change_Expired
-	Kind          isChange_Kind `protobuf_oneof:"kind"`
+	Kind isChange_Kind `protobuf_oneof:"kind"`
+	// The transaction that made the change. It has the same id in all groups. Absent for a plain write.
+	Transaction *TransactionId `protobuf:"bytes,8,opt,name=transaction,proto3" json:"transaction,omitempty"`
+	// Whether the watch reports no further change of this log entry.
+	EndsEntry     bool `protobuf:"varint,9,opt,name=ends_entry,json=endsEntry,proto3" json:"ends_entry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2164,6 +2179,20 @@ func (x *Change) GetExpired() uint64 {
 		}
 	}
 	return 0
+}
+
+func (x *Change) GetTransaction() *TransactionId {
+	if x != nil {
+		return x.Transaction
+	}
+	return nil
+}
+
+func (x *Change) GetEndsEntry() bool {
+	if x != nil {
+		return x.EndsEntry
+	}
+	return false
 }
 
 type isChange_Kind interface {
@@ -3247,6 +3276,59 @@ func (x *WatchPosition_LoadingSlots) GetSlots() []byte {
 	return nil
 }
 
+type WatchToken_Included struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The version of the transaction's writes in that group.
+	Version       uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchToken_Included) Reset() {
+	*x = WatchToken_Included{}
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchToken_Included) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchToken_Included) ProtoMessage() {}
+
+func (x *WatchToken_Included) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchToken_Included.ProtoReflect.Descriptor instead.
+func (*WatchToken_Included) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{14, 1}
+}
+
+func (x *WatchToken_Included) GetGroup() uint64 {
+	if x != nil {
+		return x.Group
+	}
+	return 0
+}
+
+func (x *WatchToken_Included) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 var File_fulcrum_v1_types_proto protoreflect.FileDescriptor
 
 const file_fulcrum_v1_types_proto_rawDesc = "" +
@@ -3412,17 +3494,21 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05slots\x18\x02 \x01(\fR\x05slotsB\a\n" +
 	"\x05_partB\n" +
 	"\n" +
-	"\b_loading\"\xe1\x01\n" +
+	"\b_loading\"\xda\x02\n" +
 	"\n" +
 	"WatchToken\x12\x1f\n" +
 	"\vmap_version\x18\x01 \x01(\x04R\n" +
 	"mapVersion\x12:\n" +
 	"\x06groups\x18\x02 \x03(\v2\".fulcrum.v1.WatchToken.GroupsEntryR\x06groups\x12\x17\n" +
-	"\x04slot\x18\x03 \x01(\rH\x00R\x04slot\x88\x01\x01\x1aT\n" +
+	"\x04slot\x18\x03 \x01(\rH\x00R\x04slot\x88\x01\x01\x12;\n" +
+	"\bincluded\x18\x04 \x03(\v2\x1f.fulcrum.v1.WatchToken.IncludedR\bincluded\x1aT\n" +
 	"\vGroupsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.fulcrum.v1.WatchPositionR\x05value:\x028\x01B\a\n" +
-	"\x05_slot\"\xe9\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.fulcrum.v1.WatchPositionR\x05value:\x028\x01\x1a:\n" +
+	"\bIncluded\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\x04R\x05group\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversionB\a\n" +
+	"\x05_slot\"\xc5\x02\n" +
 	"\x06Change\x123\n" +
 	"\bposition\x18\x01 \x01(\v2\x17.fulcrum.v1.LogPositionR\bposition\x12\x18\n" +
 	"\aordinal\x18\x02 \x01(\rR\aordinal\x12\x17\n" +
@@ -3430,7 +3516,10 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x03key\x18\x04 \x01(\fR\x03key\x12%\n" +
 	"\x03put\x18\x05 \x01(\v2\x11.fulcrum.v1.ValueH\x00R\x03put\x12\x1a\n" +
 	"\adeleted\x18\x06 \x01(\x04H\x00R\adeleted\x12\x1a\n" +
-	"\aexpired\x18\a \x01(\x04H\x00R\aexpiredB\x06\n" +
+	"\aexpired\x18\a \x01(\x04H\x00R\aexpired\x12;\n" +
+	"\vtransaction\x18\b \x01(\v2\x19.fulcrum.v1.TransactionIdR\vtransaction\x12\x1d\n" +
+	"\n" +
+	"ends_entry\x18\t \x01(\bR\tendsEntryB\x06\n" +
 	"\x04kind\"c\n" +
 	"\rTransactionId\x12\x1e\n" +
 	"\vbegun_at_ms\x18\x01 \x01(\x04R\tbegunAtMs\x12\x16\n" +
@@ -3537,7 +3626,7 @@ func file_fulcrum_v1_types_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_fulcrum_v1_types_proto_goTypes = []any{
 	(Role)(0),                            // 0: fulcrum.v1.Role
 	(Mode)(0),                            // 1: fulcrum.v1.Mode
@@ -3586,6 +3675,7 @@ var file_fulcrum_v1_types_proto_goTypes = []any{
 	(*WriteOutcome_TooManySiblings)(nil), // 44: fulcrum.v1.WriteOutcome.TooManySiblings
 	(*WatchPosition_LoadingSlots)(nil),   // 45: fulcrum.v1.WatchPosition.LoadingSlots
 	nil,                                  // 46: fulcrum.v1.WatchToken.GroupsEntry
+	(*WatchToken_Included)(nil),          // 47: fulcrum.v1.WatchToken.Included
 }
 var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	28, // 0: fulcrum.v1.Consistency.linearizable:type_name -> fulcrum.v1.Consistency.Linearizable
@@ -3624,18 +3714,20 @@ var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	9,  // 33: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
 	45, // 34: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
 	46, // 35: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
-	9,  // 36: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
-	17, // 37: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
-	7,  // 38: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
-	24, // 39: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
-	9,  // 40: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
-	12, // 41: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
-	21, // 42: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	47, // 36: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
+	9,  // 37: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
+	17, // 38: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
+	24, // 39: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
+	7,  // 40: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
+	24, // 41: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
+	9,  // 42: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
+	12, // 43: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
+	21, // 44: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_types_proto_init() }
@@ -3689,7 +3781,7 @@ func file_fulcrum_v1_types_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_types_proto_rawDesc), len(file_fulcrum_v1_types_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -60,6 +60,12 @@ def test_orders_keep_the_limit_and_the_stock(capsys: pytest.CaptureFixture[str])
     assert len(orders.newest("bob")) == orders.shop.count(("open", partition("bob"))) == 3
 
 
+def test_the_report_has_the_right_sum_during_transfers() -> None:
+    report = importlib.import_module("report")
+    assert report.main(count=2500, reports=4) == [250_000] * 4
+    assert any(row.value != 100 for row in report.accounts.scan())
+
+
 def test_the_lock_admits_one_holder_and_fences_a_former_one(
     capsys: pytest.CaptureFixture[str], attempts: list[bool]
 ) -> None:
@@ -127,6 +133,11 @@ def test_the_cache_starts_complete_and_follows_changes(capsys: pytest.CaptureFix
     example.config.delete(keys[-1])
     expected = {row.parts[1]: row.value for row in example.config.scan(("service",))}
     until(lambda: cache.values == expected)
+
+    with fulcrum.connect(timeout=30) as db:
+        db.drop_keyspace("config")
+        db.create_keyspace("config", groups=1, codec=fulcrum.JSON).put(("service", "new"), 1)
+    until(lambda: cache.values == {"new": 1})
 
 
 def test_the_cart_loses_no_concurrent_change(capsys: pytest.CaptureFixture[str]) -> None:

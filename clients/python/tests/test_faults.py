@@ -182,6 +182,35 @@ async def test_a_watch_resumes_without_a_gap_or_a_repeat(
     assert await done(watch.poll(30)) is None
 
 
+async def test_a_watch_continues_a_snapshot_and_its_token_advances_without_changes(
+    connect: Any, proxy: Proxy, fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, prefix: str
+) -> None:
+    db = await connect(proxy.address)
+    shared.put(f"{prefix}{{a}}/before", "")
+    snapshot = await done(db.snapshot(shared.name))
+    await done(snapshot.close())
+    watch = db.keyspace(shared.name).watch(f"{prefix}{{a}}/", after=snapshot, progress=True)
+    assert (await done(watch.poll(30))).kind == "progress"
+
+    token = watch.resume_token
+    shared.put("{a}/unwatched", "")
+    while watch.resume_token == token:
+        assert (await done(watch.poll(30))).kind == "progress"
+
+    def write(t: fulcrum.Transaction) -> None:
+        for number in range(2):
+            t.put(shared, f"{prefix}{{a}}/{number}", "")
+
+    proxy.break_connections()
+    fulcrum_db.transact(write)
+    while (first := await done(watch.poll(30))).kind == "progress":
+        pass
+    second = await done(watch.poll(30))
+    assert first.transaction and first.transaction == second.transaction
+    assert (first.ends_entry, second.ends_entry) == (False, True)
+    watch.close()
+
+
 async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
     runner: asyncio.Runner, proxy: Proxy, fulcrum_router: str, shared: fulcrum.Keyspace, prefix: str
 ) -> None:

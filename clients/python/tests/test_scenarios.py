@@ -104,6 +104,13 @@ class Scenario:
         match step["do"]:
             case "transaction":
                 return await self.transaction(step, db)
+            case "snapshot":
+                names = [f"{self.flavour}-{name}" for name in step["keyspaces"]]
+                self.named[step["name"]] = await done(db.snapshot(*names))
+                return {}
+            case "close":
+                await done(self.named[step["name"]].close())
+                return {}
             case "update":
                 add = step["add"].encode()
                 await done(keyspace.update(step["key"], lambda values: b"+".join(sorted([*values, add]))))
@@ -119,6 +126,10 @@ class Scenario:
                 changes = [await done(self.named[step["name"]].poll(30)) for _ in range(step["count"])]
                 return {"events": [f"{c.kind} {c.key.decode()} {c.value.decode()}".strip() for c in changes]}
         arguments = [step[name] for name in ("key", "value", "keys", "values") if name in step]
+        if "snapshot" in step:
+            read = getattr(self.named[step["snapshot"]], step["do"])
+            result = await done(read(keyspace, *arguments, **options_of(step)))
+            return {"value": text(result)} if step["do"] == "get" else self.describe(step, result)
         return self.describe(step, await done(getattr(keyspace, step["do"])(*arguments, **options_of(step))))
 
     def describe(self, step: Step, result: Any) -> Step:

@@ -117,3 +117,19 @@ async def test_lock_conflicts_do_not_restart_increments(fulcrum_router: str, sha
     async with await fulcrum.aio.connect(fulcrum_router, timeout=30) as db:
         await asyncio.gather(*map(db.transact, [reset, add] * 4))
     assert count(shared.get(prefix)) == 4
+
+
+@pytest.mark.parametrize("partition", ["", "{one}"])
+def test_a_key_that_is_read_tested_and_written_counts_once(
+    fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, partition: str
+) -> None:
+    keys = [f"counted{partition}/{number}" for number in range(1024)]
+
+    def create(t: fulcrum.Transaction) -> None:
+        t.get_many(shared, keys)
+        for key in keys:
+            t.require(shared, key, if_absent=True)
+            t.put(shared, key, b"")
+
+    fulcrum_db.transact(create, timeout=60)
+    assert shared.count(f"counted{partition}/") == 1024

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub(crate) mod snapshot;
 pub(crate) mod transaction;
 pub(crate) mod typed;
 pub(crate) mod update;

@@ -72,9 +72,10 @@ pub use features::admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, Lost
 pub use features::backup::{Cut, CutGroup, CutPages};
 pub use features::lease::Lease;
 pub use features::lock::{Lock, LockRequest};
+pub use features::snapshot::{Snapshot, SnapshotKeyspace};
 pub use features::transaction::{
-    Commit, ConditionFailed, Increment, PhaseTimes, Put, Snapshot, Transaction, TransactionLookUp, TransactionResult,
-    TransactionScan, Transactions, TypedTransaction,
+    Commit, ConditionFailed, Increment, PhaseTimes, Put, Transaction, TransactionLookUp, TransactionResult,
+    TransactionScan, TransactionSnapshot, Transactions, TypedTransaction,
 };
 pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
 pub use features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
@@ -96,6 +97,7 @@ pub use values::tuple_key::{KeyPart, Part, Partition, TupleKey};
 pub use values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 
 pub use bytes::Bytes;
+pub use fulcrum_api::watch_token::WatchToken;
 pub use fulcrum_api::wire::v1::status_response::{Group as GroupStatus, Node as NodeStatus, Replica as ReplicaStatus};
 pub use fulcrum_api::wire::v1::{
     self, PlacementRequest as PlacementChange, PlacementSettings, PromoteResponse as GroupPrimary,
@@ -108,7 +110,7 @@ pub use fulcrum_types::{
     GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, LoweredBy, Mode, Mutation, NodeId,
     Pending as PendingTransaction, QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken,
     Sibling, Siblings, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
-    Version, VersionedValue, WatchPosition, WatchToken, WriteOp, WriteOutcome,
+    Version, VersionedValue, WatchPosition, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in the guides as doctests.

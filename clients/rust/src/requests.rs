@@ -77,7 +77,7 @@ impl Keyspace {
         Write::new(self, WriteOp::new(key.into_bytes(), mutation))
     }
 
-    /// Reads up to 1024 keys in one request. Each key is read on its own, so the result is not a snapshot across
+    /// Reads keys, with 1,024 in each request. Each key is read on its own, so the result is not a snapshot across
     /// groups.
     ///
     /// # Errors
@@ -86,8 +86,8 @@ impl Keyspace {
         BatchGet::new(self, keys.into_iter().map(IntoBytes::into_bytes).collect())
     }
 
-    /// Writes up to 1024 keys in one request. Each write has its own condition. All writes of one ordered group form
-    /// one log entry.
+    /// Writes any number of keys. Each write has its own condition. In a batch of up to 1,024 writes and 8 MiB, all
+    /// writes of one ordered group form one log entry.
     ///
     /// # Errors
     /// As for [`Write::send`]. The failure of a single write is in its item.

@@ -6,6 +6,7 @@ import { type CallOptions, Core, Retries, Router } from './core.js';
 import { Credentials, type SecurityOptions, type TlsOptions, variable } from './credentials.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
+import { Snapshot } from './snapshot.js';
 import { transact, type Transaction } from './transaction.js';
 import { bytes, checkCodec, type Codec } from './values.js';
 import { hasCode, invalid, type Mode, rpc, type v1 } from './wire.js';
@@ -50,6 +51,7 @@ const CREATE: Checks<Omit<CreateKeyspaceOptions, '$unknowns'>> = {
   ...{ mode: string, groups: count, replicationFactor: count, minInSync: count, writeQuorum: count, readQuorum: count },
   ...{ defaultLevel: string, fsync: string, delimiter: string, conflicts: string, primaryZone: string },
   ...{ idempotencyRetentionMs: count, tombstoneRetentionMs: count, heartbeatMs: count, leaseMs: count, graceMs: count },
+  ...{ historyMs: count, historyBytes: count },
   ...{ maxGroups: count, waitAfterRestart: flag, existOk: flag, codec: checkCodec, ...check.CALL },
 };
 
@@ -180,8 +182,29 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Releases the client's leases and locks, and closes its connections. Unfinished calls and watches fail. It throws
-   * nothing.
+   * Takes a snapshot of keyspaces, for reads of any size. It contains every write that was acknowledged before the
+   * call, and each transaction wholly or not at all. The caller must close it.
+   * @param keyspaces Handles or names.
+   * @throws {@link InvalidError} with the code `NOT_IN_MODE` for a leaderless keyspace.
+   * @throws {@link UnavailableError} or {@link AbortError}, like every read.
+   * @example await using s = await db.snapshot([accounts, orders]);
+   */
+  async snapshot(
+    keyspaces: readonly (string | { name: string })[],
+    options: CallOptions = NO_OPTIONS,
+  ): Promise<Snapshot> {
+    check.is('an array, such as [accounts, orders]', Array.isArray)(keyspaces, 'the keyspaces of a snapshot');
+    checkOptions('snapshot', options, check.CALL);
+    const names = keyspaces.map((each) => (typeof each === 'string' ? each : each?.name));
+    for (const name of names) nonEmpty(name, 'the name of a keyspace');
+
+    const retries = new Retries(this.core.deadline(options));
+    return new Snapshot(this.core, await this.core.unary(rpc.beginSnapshot, { keyspaces: names }, retries));
+  }
+
+  /**
+   * Releases the client's leases, locks and snapshots, and closes its connections. Unfinished calls and watches fail.
+   * It throws nothing.
    */
   close(): Promise<void> {
     return this.core.close();

@@ -164,7 +164,7 @@ class SharedRequest<T> {
 
 /** Sends each request to the current router, and retries it. */
 export class Core {
-  /** The leases that may have keys. */
+  /** The leases that may have keys, and those of snapshots. */
   readonly leases = new Set<{ release(): Promise<unknown> }>();
   private id?: ClientId;
   private readonly renewId = this.shared((retries) => this.takeClientId(retries));

@@ -49,6 +49,7 @@ export type {
   ScanOptions,
   WriteOptions,
 } from './options.js';
+export type { Snapshot, SnapshotScanOptions } from './snapshot.js';
 export type { RangeOptions, Transaction } from './transaction.js';
 export {
   bytes,

@@ -223,7 +223,7 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Reads up to 1,024 keys in one request. The rows are in the order of the keys, and are not a snapshot.
+   * Reads any number of keys. The rows are in the order of the keys, and are not a snapshot.
    * @throws {@link ConflictError} if a key has siblings, and {@link DecodeError} if the codec rejects a value.
    */
   async getMany(keys: readonly Key[], options: ReadOptions = NO_OPTIONS): Promise<(Row<V> | undefined)[]> {
@@ -239,7 +239,7 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Sets up to 1,024 keys, with up to 8 MiB, in one request. It is not atomic.
+   * Sets any number of keys, in as many requests as they need. It is not atomic.
    * @throws {@link BatchError} if some writes fail, and {@link UnknownOutcomeError} without a response.
    * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }));
    */
@@ -254,7 +254,7 @@ export class Keyspace<V = Buffer> {
   }
 
   /**
-   * Deletes up to 1,024 keys in one request. It is not atomic.
+   * Deletes any number of keys. It is not atomic.
    * @throws {@link BatchError} if some deletes fail, and {@link UnknownOutcomeError} without a response.
    */
   async deleteMany(keys: readonly Key[], options: CallOptions = NO_OPTIONS): Promise<void> {
@@ -339,7 +339,7 @@ export class Keyspace<V = Buffer> {
    * @throws {@link InvalidError} if `resumeToken` is no token. {@link Watch} names the errors of the loop.
    * @example for await (const event of config.watch({ prefix: ['app'], includeCurrent: true })) apply(event);
    */
-  watch(options: WatchOptions = NO_OPTIONS): Watch<V> {
+  watch<Progress extends boolean = false>(options: WatchOptions<Progress> = NO_OPTIONS): Watch<V, Progress> {
     return new Watch(this.requests, this.codec, options);
   }
 

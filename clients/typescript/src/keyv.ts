@@ -50,9 +50,15 @@ export class KeyvFulcrum extends EventEmitter {
     return Promise.all(keys.map((key) => this.get<Value>(key)));
   }
 
+  /** A value above 1 MiB fails. After any failure, the store tries to delete the outdated value. */
   async set(key: string, value: string, ttlMs?: number): Promise<void> {
-    if (ttlMs && ttlMs < 0) await this.delete(key);
-    else await this.items.put([...this.prefix, key], value, { ttlMs: ttlMs && ttlMs < Infinity ? ttlMs : undefined });
+    if (ttlMs && ttlMs < 0) return void (await this.delete(key));
+    try {
+      await this.items.put([...this.prefix, key], value, { ttlMs: ttlMs && ttlMs < Infinity ? ttlMs : undefined });
+    } catch (error) {
+      await this.delete(key).catch(() => {});
+      throw error;
+    }
   }
 
   /** Returns whether the key had a value. */

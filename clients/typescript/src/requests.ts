@@ -18,6 +18,9 @@ type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
 /** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
 const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
+/** The limits of a router for the keys of one request, and for their size with the values. */
+const BATCH_MAX_KEYS = 1024;
+const BATCH_MAX_BYTES = 8 << 20;
 
 /** The requests of one session in one keyspace. Its handles, leases and transactions share this object. */
 export class Requests {
@@ -78,10 +81,17 @@ export class Requests {
     return { values: value ? [value] : siblings, context, receipt };
   }
 
-  /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
+  /** Reads keys in as many requests as they need. */
   async getMany(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
-    if (keys.length === 0) return [];
+    const values = [];
+    for (let start = 0; start < keys.length; start += BATCH_MAX_KEYS) {
+      values.push(...(await this.getBatch(keys.slice(start, start + BATCH_MAX_KEYS), deadline, options)));
+    }
+    return values;
+  }
 
+  /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
+  private async getBatch(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
     const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(options) };
     const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this));
     for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
@@ -119,6 +129,7 @@ export class Requests {
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
     if (writes.length === 0) return;
+    if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options);
     const writeSingly = this.singleWriter(writes, deadline, options);
 
     const mode = await this.mode(deadline);
@@ -148,15 +159,15 @@ export class Requests {
     throwIfAny(await Promise.all(failures));
   }
 
-  /** Splits a batch that a proxy has rejected for its size. The halves take turns, to keep the order of each key. */
+  /** Splits a batch that is too large for a router or proxy. The halves take turns, to keep the order of each key. */
   private async writeInHalves(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
     const middle = writes.length >> 1;
-    const failures: (FulcrumError | undefined)[] = [];
+    const failures: (FulcrumError | undefined)[][] = [];
     for (const half of [writes.slice(0, middle), writes.slice(middle)]) {
       const error = await this.writeMany(half, deadline, options).catch((error) => error);
-      failures.push(...(error instanceof BatchError ? error.errors : half.map(() => error)));
+      failures.push(error instanceof BatchError ? error.errors : half.map(() => error));
     }
-    throwIfAny(failures);
+    throwIfAny(failures.flat());
   }
 
   /**
@@ -266,4 +277,9 @@ function recreatedError(): FulcrumError {
 
 function throwIfAny(errors: (FulcrumError | undefined)[]): void {
   if (errors.some((error) => error)) throw new BatchError(errors);
+}
+
+function exceedsRequest(writes: Write[]): boolean {
+  if (writes.length > BATCH_MAX_KEYS) return true;
+  return writes.reduce((bytes, { key, put }) => bytes + key.length + (put?.value?.length ?? 0), 0) > BATCH_MAX_BYTES;
 }

@@ -7,18 +7,26 @@ import { Deadline } from './deadline.js';
 import { AbortError } from './errors.js';
 import { copyKey, type Key } from './keys.js';
 import type { Requests } from './requests.js';
+import type { Snapshot } from './snapshot.js';
 import { type Codec, KeyVersion, Row } from './values.js';
 import { bigintOf, bufferOf, decodeToken, encodeToken, invalid, numberOf, rpc, v1 } from './wire.js';
 
-export interface WatchOptions {
+export interface WatchOptions<Progress extends boolean = false> {
   /** Watches only this key. */
   key?: Key;
   /** Watches only the keys with this prefix. */
   prefix?: Key;
   /** Reports the current values first, and then one event `current_complete`. */
   includeCurrent?: boolean;
-  /** Continues an earlier watch of the same keys. */
+  /** Reports exactly the changes that this snapshot lacks. */
+  after?: Snapshot;
+  /** Continues an earlier watch of the same keys. It overrides `includeCurrent` and `after`. */
   resumeToken?: string;
+  /**
+   * Adds an event `progress` after each batch of changes, and at least every 10 s. Store `resumeToken` then, or that of
+   * quiet keys becomes older than the history.
+   */
+  progress?: Progress;
   /** The watch fails after so many milliseconds without progress, which routers send within 10 s. Default: 60,000. */
   timeoutMs?: number;
   /** Ends the watch with an `AbortError`. */
@@ -27,19 +35,33 @@ export interface WatchOptions {
 
 const WATCH = {
   ...{ prefix: check.converted, key: check.converted, includeCurrent: check.flag, resumeToken: check.string },
-  ...{ timeoutMs: check.timeout, signal: check.signal },
+  ...{ progress: check.flag, timeoutMs: check.timeout, signal: check.signal },
+  after: check.is('the result of `await db.snapshot(...)`', (value) => ArrayBuffer.isView(value?.token)),
 };
 
-/** An event of a watch. The changes of each key arrive in order. */
-export type WatchEvent<V = Buffer> =
-  | ({ kind: 'current' | 'put' } & Row<V>)
-  | ({ kind: 'deleted' | 'expired' } & KeyVersion)
-  | { kind: 'current_complete' };
+/** Where a change comes from. */
+export interface ChangeOrigin {
+  /** The id of the transaction that made the change. It is the same in all groups. A plain write has none. */
+  transaction?: string;
+  /** Whether this is the last change of its log entry that the watch reports. */
+  endsEntry: boolean;
+}
 
-function eventOf<V>(codec: Codec<V>, { key, put, deleted, expired }: v1.Change): WatchEvent<V> {
-  if (put) return Object.assign(new Row(codec, bufferOf(key), put), { kind: 'put' } as const);
+/** An event of a watch. The changes of each key arrive in order. */
+export type WatchEvent<V = Buffer, Progress extends boolean = false> =
+  | ({ kind: 'current' } & Row<V>)
+  | ({ kind: 'put' } & Row<V> & ChangeOrigin)
+  | ({ kind: 'deleted' | 'expired' } & KeyVersion & ChangeOrigin)
+  | { kind: 'current_complete' }
+  | (Progress extends true ? { kind: 'progress' } : never);
+
+function eventOf<V>(codec: Codec<V>, change: v1.Change): WatchEvent<V> {
+  const { key, put, deleted, expired, endsEntry, transaction: id } = change;
+  const transaction = id ? [id.begunAtMs, id.client, id.sequence].map((part) => bigintOf(part!)).join('-') : undefined;
+  const origin = { transaction, endsEntry };
+  if (put) return Object.assign(new Row(codec, bufferOf(key), put), { kind: 'put' } as const, origin);
   const kind = deleted === null ? 'expired' : 'deleted';
-  return Object.assign(new KeyVersion(bufferOf(key), bigintOf(deleted ?? expired!)), { kind } as const);
+  return Object.assign(new KeyVersion(bufferOf(key), bigintOf(deleted ?? expired!)), { kind } as const, origin);
 }
 
 /**
@@ -48,20 +70,22 @@ function eventOf<V>(codec: Codec<V>, { key, put, deleted, expired }: v1.Change):
  * - {@link DecodeError} if the codec rejects a value. `resumeToken` then lies before that value.
  * - {@link UnavailableError} after `timeoutMs` without progress, and {@link AbortError} after `signal`.
  */
-export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDisposable {
+export class Watch<V = Buffer, Progress extends boolean = false>
+  implements AsyncIterable<WatchEvent<V, Progress>>, AsyncDisposable
+{
   private readonly closing = new AbortController();
   private readonly signal: AbortSignal;
   /** The token is part of the request, so a new stream continues after the last event. */
   private readonly request: v1.IWatchRequest;
   private readonly responses: AsyncGenerator<v1.WatchResponse, void>;
-  private readonly events: AsyncGenerator<WatchEvent<V>, void>;
+  private readonly events: AsyncGenerator<WatchEvent<V, true>, void>;
   private first?: Promise<IteratorResult<v1.WatchResponse, void>>;
 
   /** @internal */
   constructor(
     { core, keyspace }: Requests,
     private readonly codec: Codec<V>,
-    options: WatchOptions,
+    options: WatchOptions<Progress>,
   ) {
     check.checkOptions('watch', options, WATCH);
     if (options.key !== undefined && options.prefix !== undefined) throw invalid('watch either a key or a prefix');
@@ -70,13 +94,14 @@ export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDis
     const prefix = options.prefix === undefined ? undefined : copyKey(options.prefix);
     const { includeCurrent, resumeToken, timeoutMs = 60_000, signal } = options;
     const from = resumeToken ? decodeToken('watch token', resumeToken, v1.WatchToken) : undefined;
-    this.request = { keyspace, key, prefix, from, includeCurrent: includeCurrent && !from };
+    const start = from ? { from } : { includeCurrent, afterSnapshot: options.after?.token };
+    this.request = { keyspace, key, prefix, ...start };
 
     this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
     this.signal.addEventListener('abort', () => void this.responses.return());
 
     this.responses = this.receive(core, timeoutMs);
-    this.events = this.run(includeCurrent);
+    this.events = this.run(includeCurrent, options.progress);
   }
 
   /** The position after the events so far. A watch that resumes during the current values can repeat some of them. */
@@ -105,8 +130,8 @@ export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDis
     return this.close();
   }
 
-  [Symbol.asyncIterator](): AsyncIterator<WatchEvent<V>> {
-    return this.events;
+  [Symbol.asyncIterator](): AsyncIterator<WatchEvent<V, Progress>> {
+    return this.events as AsyncIterator<WatchEvent<V, Progress>>;
   }
 
   /** Opens the stream once, for both `start` and the loop. */
@@ -118,7 +143,8 @@ export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDis
   private async *receive(core: Core, timeoutMs: number): AsyncGenerator<v1.WatchResponse, void> {
     const retries = new Retries(new Deadline(timeoutMs, this.signal));
     for await (const response of core.stream(rpc.watch, this.request, retries)) {
-      if (response.start) Object.assign(this.request, { from: response.start, includeCurrent: false });
+      if (response.start)
+        Object.assign(this.request, { from: response.start, includeCurrent: false, afterSnapshot: null });
       const { leftMs } = retries.deadline;
       yield response;
 
@@ -128,7 +154,7 @@ export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDis
     }
   }
 
-  private async *run(awaitsCurrent: boolean | undefined): AsyncGenerator<WatchEvent<V>, void> {
+  private async *run(awaitsCurrent = false, reportsProgress = false): AsyncGenerator<WatchEvent<V, true>, void> {
     try {
       for (let next = await this.firstResponse(); !next.done; next = await this.responses.next()) {
         const response = next.value;
@@ -138,6 +164,7 @@ export class Watch<V = Buffer> implements AsyncIterable<WatchEvent<V>>, AsyncDis
           awaitsCurrent = false;
           yield { kind: 'current_complete' };
         }
+        if (reportsProgress && !this.signal.aborted) yield { kind: 'progress' };
       }
       throw new AbortError(this.signal.reason);
     } catch (error) {

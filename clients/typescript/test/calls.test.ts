@@ -10,6 +10,15 @@ import { cluster, db, PATIENT, plain, range, until } from './support.js';
 const read = async (key: string) => (await plain.get(key))?.value.toString();
 
 describe('keys', () => {
+  it('splits batches by their keys and by their bytes', async () => {
+    const keys = range(1100).map((n) => `split/${n}`);
+    await plain.putMany(keys.map((key, n) => [key, n < 9 ? key.padEnd(1_000_000) : key]));
+    const values = (await plain.getMany(keys)).map((row) => `${row?.value}`.trim());
+    assert.deepEqual(values, keys);
+    await plain.deleteMany(keys);
+    assert.equal(await plain.count({ prefix: 'split/' }), 0);
+  });
+
   it('applies 3,000 concurrent increments once each, with one signal', async () => {
     const { signal } = new AbortController();
     const results = await Promise.all(range(3000).map(() => plain.increment('many', 1, { signal })));
@@ -178,6 +187,23 @@ describe('watches', () => {
       }
       watch = plain.watch({ prefix, resumeToken: watch.resumeToken });
     }
+  });
+
+  it('continues a snapshot, names transactions, and reports progress', async () => {
+    const prefix = 'continued/{a}/';
+    await plain.put(`${prefix}before`, '');
+    const after = await db.snapshot([plain]);
+    await after.close();
+    await db.transact(async (t) => range(2).forEach((n) => t.put(plain, `${prefix}${n}`, '')));
+
+    const ends = [];
+    for await (const event of plain.watch({ prefix, after, progress: true })) {
+      if (event.kind === 'progress' && ends.length) break;
+      if (event.kind !== 'put') continue;
+      assert.match(`${event.transaction}`, /^\d+-\d+-\d+$/);
+      ends.push(event.endsEntry);
+    }
+    assert.deepEqual(ends, [false, true]);
   });
 
   it('ends quietly after `close`, and with an error after an abort', async () => {

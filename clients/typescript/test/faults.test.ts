@@ -17,6 +17,19 @@ async function unknown(call: Promise<unknown>): Promise<UnknownOutcomeError> {
 }
 
 describe('a broken connection', { concurrency: true }, () => {
+  it('keeps the cut of a snapshot, which ends with its client', async (t) => {
+    const { proxy, client, keyspace } = await proxied(t);
+    await keyspace.put(['cut', 1099], 'old');
+    const s = await client.snapshot([keyspace]);
+    await keyspace.put(['cut', 1099], 'new');
+    proxy.cut();
+
+    const keys = range(1100).map((number) => ['cut', number]);
+    assert.equal(`${(await s.getMany(keyspace, keys))[1099]?.value}`, 'old');
+    await client.close();
+    await assert.rejects(s.count(keyspace), { code: 'SNAPSHOT_LOST' });
+  });
+
   it('applies writes once whose responses were lost', async (t) => {
     const { proxy, client, keyspace } = await proxied(t);
     proxy.isMuted = true;

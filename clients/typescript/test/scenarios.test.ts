@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { ConditionFailedError, connect, FulcrumError } from 'fulcrum-client';
+import { ConditionFailedError, connect, FulcrumError, type Snapshot } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
 import { cluster, db, PACKAGE, PATIENT } from './support.js';
 
@@ -16,6 +16,12 @@ const clients = [db];
 const text = (found: { value?: Buffer } | undefined) => (found ? `${found.value ?? ''}` : null);
 const rowsOf = (rows: Row[]) => ({ keys: rows.map(({ key }) => `${key}`), values: rows.map(text) });
 const lockOf = (lock: Lock | undefined) => ({ acquired: lock !== undefined, token: lock?.token });
+
+async function scanned(scan: AsyncIterable<Row>): Promise<Json> {
+  const rows = [];
+  for await (const row of scan) rows.push(row);
+  return rowsOf(rows);
+}
 
 function writtenOf({ version, receipt }: Written): Json {
   return { applied: true, version, mode: receipt.mode, copies: receipt.acknowledgedBy.length };
@@ -40,6 +46,7 @@ function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }
 class Scenario {
   readonly locks = new Map<string, Lock | undefined>();
   readonly watches = new Map<string, Watch>();
+  private readonly snapshots = new Map<string, Snapshot>();
   private readonly saved = new Map<string, Json>();
 
   async run(steps: Json[], t?: Transaction): Promise<void> {
@@ -86,7 +93,16 @@ class Scenario {
     return {};
   }
 
+  private async inSnapshot(step: Json, keyspace: Keyspace, s: Snapshot): Promise<Json> {
+    if (step.do === 'get') return { value: text(await s.get(keyspace, step.key)) };
+    if (step.do === 'get_many') return { values: (await s.getMany(keyspace, step.keys)).map(text) };
+    if (step.do === 'count') return { count: await s.count(keyspace, optionsOf(step)) };
+    assert.equal(step.do, 'scan');
+    return scanned(s.scan(keyspace, optionsOf(step) as ScanOptions));
+  }
+
   private async call(step: Json, keyspace: Keyspace): Promise<Json> {
+    if (step.snapshot) return this.inSnapshot(step, keyspace, this.snapshots.get(step.snapshot)!);
     const { key, name } = step;
     const options = optionsOf(step);
     const merge = (values: Buffer[]) => [...values.map(String), step.add].sort().join('+');
@@ -115,11 +131,9 @@ class Scenario {
         const expires = entry.expiresAtMs > 0;
         return { value: text(entry), version: entry.version, expires, mode, asked: level, lowered };
       },
-      scan: async () => {
-        const rows = [];
-        for await (const row of keyspace.scan(options as ScanOptions)) rows.push(row);
-        return rowsOf(rows);
-      },
+      scan: () => scanned(keyspace.scan(options as ScanOptions)),
+      snapshot: async () => void this.snapshots.set(name, await db.snapshot(step.keyspaces)),
+      close: () => this.snapshots.get(name)!.close(),
       events: async () => {
         const [iterator, events] = [this.watches.get(name)![Symbol.asyncIterator](), [] as string[]];
         while (events.length < step.count) events.push(eventText((await iterator.next()).value));

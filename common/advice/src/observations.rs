@@ -179,6 +179,8 @@ pub enum UsedFeature {
     /// Lookups of the outcome of a write.
     #[strum(to_string = "outcome lookups")]
     OutcomeLookups,
+    /// Reads of snapshots.
+    Snapshots,
 }
 
 impl UsedFeature {
@@ -187,7 +189,9 @@ impl UsedFeature {
     pub fn exists_in(self, mode: Mode) -> bool {
         match self {
             Self::Transactions | Self::LinearizableReads | Self::Locks => mode.is_strict(),
-            Self::Watches | Self::Conditions | Self::Increments | Self::OutcomeLookups => mode.is_ordered(),
+            Self::Watches | Self::Conditions | Self::Increments | Self::OutcomeLookups | Self::Snapshots => {
+                mode.is_ordered()
+            }
         }
     }
 }

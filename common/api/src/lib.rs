@@ -2,6 +2,7 @@
 //!
 //! - [`wire`]: the protocol buffers, and their conversions to and from Fulcrum's types.
 //! - [`tls`] encrypts a client's connections. [`secret`] is the text form of tokens.
+//! - [`watch_token`] is the state from which a watch resumes.
 //! - [`recipient`] ensures that an internal call reaches the intended node.
 //! - [`in_flight_table`] tracks requests in flight.
 //! - [`sockets`] opens ports. [`trace`] records spans.
@@ -15,4 +16,5 @@ pub mod secret;
 pub mod sockets;
 pub mod tls;
 pub mod trace;
+pub mod watch_token;
 pub mod wire;

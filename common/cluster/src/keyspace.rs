@@ -165,6 +165,12 @@ pub struct KeyspaceOptions {
     /// How long the versioned tombstone of a deleted or expired key is kept.
     #[serde(with = "millis")]
     pub tombstone_retention: Duration,
+    /// Watches can resume from changes up to this age. 0 if it is not set.
+    #[serde(default, with = "millis", skip_serializing_if = "Duration::is_zero")]
+    pub history: Duration,
+    /// Limit for one copy of the change history of all groups. 0 if it is not set.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub history_bytes: u64,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
     /// A restarted replica takes part in an election, or in a `leaderless` read, only after enough other members
@@ -206,6 +212,8 @@ impl KeyspaceOptions {
             delimiter: None,
             idempotency_retention: Duration::from_secs(10 * 60),
             tombstone_retention: Duration::from_secs(10 * 60),
+            history: Duration::ZERO,
+            history_bytes: 0,
             timing: Timing::default(),
             wait_after_restart: false,
             primary_zone: None,
@@ -213,6 +221,12 @@ impl KeyspaceOptions {
             write_quorum: quorum,
             read_quorum: quorum,
         }
+    }
+
+    /// Whether the groups keep a change history even without watches.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        !self.history.is_zero() || self.history_bytes > 0
     }
 
     /// Returns which part of a key determines its slot.
@@ -338,6 +352,10 @@ impl KeyspaceOptions {
     }
 }
 
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 fn majority(replicas: u32) -> u32 {
     replicas / 2 + 1
 }
@@ -366,6 +384,10 @@ pub struct KeyspaceSpec {
     pub idempotency_retention: Option<Duration>,
     /// How long the tombstone of a deleted or expired key is kept.
     pub tombstone_retention: Option<Duration>,
+    /// Watches can resume from changes up to this age. 0 clears the option.
+    pub history: Option<Duration>,
+    /// Limit for one copy of the change history of all groups. 0 clears the option.
+    pub history_bytes: Option<u64>,
     /// Interval between two heartbeats of a primary.
     pub heartbeat: Option<Duration>,
     /// The longest lease of a primary, and how long a backup may be silent.
@@ -416,6 +438,8 @@ impl KeyspaceSpec {
             min_in_sync: self.min_in_sync.unwrap_or(defaults.min_in_sync),
             idempotency_retention: self.idempotency_retention.unwrap_or(defaults.idempotency_retention),
             tombstone_retention: self.tombstone_retention.unwrap_or(defaults.tombstone_retention),
+            history: self.history.unwrap_or(defaults.history),
+            history_bytes: self.history_bytes.unwrap_or(defaults.history_bytes),
             timing: Timing {
                 heartbeat: self.heartbeat.unwrap_or(defaults.timing.heartbeat),
                 lease: self.lease.unwrap_or(defaults.timing.lease),

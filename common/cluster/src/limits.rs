@@ -24,8 +24,11 @@ pub const MAX_ACCEPTABLE_LEVELS: usize = 16;
 pub const MAX_BATCH_OPS: usize = 1024;
 /// Maximum total size of keys and values in a batch request.
 pub const MAX_BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum number of keys that a transaction reads, tests and writes.
+/// Maximum number of keys that a transaction reads, tests and writes. Each key counts once.
 pub const MAX_TRANSACTION_KEYS: usize = 1024;
+/// Maximum number of reads, conditions and writes in a transaction. It allows a read, two conditions and a write of
+/// each key, and limits the work of a request that repeats a key.
+pub const MAX_TRANSACTION_OPS: usize = 4 * MAX_TRANSACTION_KEYS;
 /// Maximum total size of keys and values in a transaction.
 pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of ranges that a transaction reads.

@@ -92,7 +92,7 @@ pub(crate) use choose::count_replicas;
 pub use choose::{Load, count_machines, place};
 pub use cluster_state::{
     ClusterState, Contents, DiskReport, GroupEntry, KeyspaceEntry, Measurements, NodeEntry, PlacementTimeouts,
-    SURVEY_INTERVAL_MAX, StoredReplica, Usage,
+    SURVEY_INTERVAL_MAX, StoredHistory, StoredReplica, Usage,
 };
 pub use core::Placement;
 pub(crate) use disks::Disks;

@@ -9,7 +9,7 @@
 //! ```
 
 use super::paint::Paint;
-use super::text::shorten;
+use super::text::{shorten, width};
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, LineStyle, Row, TableStyle, Width};
 
 const STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().fill('─'));
@@ -17,9 +17,10 @@ const STYLE: TableStyle = TableStyle::new().header_separator(LineStyle::none().f
 const TEXT_WIDTH_MIN: u16 = 8;
 /// Number of spaces between two columns.
 const GAP: u16 = 2;
-/// `comfy_table` limits widths to 16 bits, but output to a pipe must contain whole values. A last cell with more bytes
-/// than this is therefore laid out as an ellipsis, which [`Table::render`] replaces with the cell.
-const LAST_CELL_BYTES_MAX: usize = 4096;
+/// `comfy_table` limits widths to 16 bits, but output to a pipe must be complete. Longer cells bypass the layout.
+const CELL_BYTES_MAX: usize = 4096;
+/// Stands for a cell that bypasses the layout. No cell contains it, because [`Table::row`] escapes it.
+const PLACEHOLDER: &str = "\0";
 /// Stands for omitted text.
 const ELLIPSIS: &str = "…";
 
@@ -28,6 +29,8 @@ const ELLIPSIS: &str = "…";
 pub struct Table {
     headings: Vec<String>,
     alignments: Vec<CellAlignment>,
+    /// The index of the column that [`Table::whole`] has added.
+    whole_column: Option<usize>,
     rows: Vec<Vec<String>>,
 }
 
@@ -35,7 +38,7 @@ impl Table {
     /// Creates a table that begins with these left-aligned columns.
     #[must_use]
     pub fn new(headings: &[&str]) -> Self {
-        Table { headings: Vec::new(), alignments: Vec::new(), rows: Vec::new() }.left(headings)
+        Table { headings: Vec::new(), alignments: Vec::new(), whole_column: None, rows: Vec::new() }.left(headings)
     }
 
     /// Adds left-aligned columns, for text.
@@ -48,6 +51,13 @@ impl Table {
     #[must_use]
     pub fn right(self, headings: &[&str]) -> Self {
         self.with_columns(headings, CellAlignment::Right)
+    }
+
+    /// Adds the one left-aligned column that is never shortened, for text that users copy.
+    #[must_use]
+    pub fn whole(mut self, heading: &str) -> Self {
+        self.whole_column = Some(self.headings.len());
+        self.left(&[heading])
     }
 
     fn with_columns(mut self, headings: &[&str], alignment: CellAlignment) -> Self {
@@ -77,11 +87,12 @@ impl Table {
         let separator = lines.next().unwrap_or_default();
         let mut text = format!("{}\n{}\n", paint.bold(headings), paint.dim(separator));
 
-        // Put oversized cells back in the place of their ellipses.
+        // Put oversized cells back in the place of their placeholders.
         for (line, cells) in lines.zip(&self.rows) {
-            match oversized_last_cell(cells, paint) {
-                Some(cell) => text.extend([line.trim_end_matches(ELLIPSIS), cell]),
-                None => text.push_str(line),
+            let mut oversized = cells.iter().enumerate().filter(|(index, cell)| self.is_oversized(*index, cell, paint));
+            for piece in line.split(PLACEHOLDER) {
+                text.push_str(piece);
+                text.extend(oversized.next().map(|(_, cell)| cell.as_str()));
             }
             text.push('\n');
         }
@@ -93,8 +104,8 @@ impl Table {
         // No cell contains the delimiter, so a shortened cell fills its column instead of ending with a word.
         let mut table = comfy_table::Table::new();
         table.load_style(STYLE).set_truncation_indicator(ELLIPSIS).set_delimiter('\n');
-        table.set_header(layout_row(&self.headings, paint));
-        table.add_rows(self.rows.iter().map(|cells| layout_row(cells, paint)));
+        table.set_header(self.layout_row(&self.headings, paint));
+        table.add_rows(self.rows.iter().map(|cells| self.layout_row(cells, paint)));
         if let Some(columns) = paint.columns() {
             table.set_content_arrangement(ContentArrangement::Dynamic);
             table.set_width(u16::try_from(columns).unwrap_or(u16::MAX));
@@ -107,7 +118,7 @@ impl Table {
             column.set_padding((gap, 0)).set_cell_alignment(alignment);
 
             let may_shrink = alignment == CellAlignment::Left && content_widths[column.index] > TEXT_WIDTH_MIN;
-            if may_shrink {
+            if may_shrink && self.whole_column != Some(column.index) {
                 column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(TEXT_WIDTH_MIN + gap)));
             } else {
                 column.set_constraint(ColumnConstraint::ContentWidth);
@@ -115,35 +126,33 @@ impl Table {
         }
         table
     }
-}
 
-/// Returns a row of one line, without the long texts that the layout cannot handle.
-fn layout_row(cells: &[String], paint: Paint) -> Row {
-    let mut cells: Vec<String> = match paint.columns() {
-        // The layout needs quadratic time to shorten a cell.
-        Some(columns) => cells.iter().map(|cell| shorten(cell, columns)).collect(),
-        None => cells.to_vec(),
-    };
-    if oversized_last_cell(&cells, paint).is_some() {
-        cells.pop();
-        cells.push(ELLIPSIS.to_owned());
+    /// Returns a row of one line, without the long texts that the layout cannot handle.
+    fn layout_row(&self, cells: &[String], paint: Paint) -> Row {
+        let cells = cells.iter().enumerate().map(|(index, cell)| match paint.columns() {
+            _ if self.is_oversized(index, cell, paint) => PLACEHOLDER.to_owned(),
+            // The layout needs quadratic time to shorten a cell.
+            Some(columns) => shorten(cell, columns),
+            None => cell.clone(),
+        });
+
+        let mut row = Row::from(cells.collect::<Vec<_>>());
+        row.max_height(1);
+        row
     }
 
-    let mut row = Row::from(cells);
-    row.max_height(1);
-    row
-}
-
-/// Returns the last cell of a row if it bypasses the layout. See [`LAST_CELL_BYTES_MAX`].
-fn oversized_last_cell(cells: &[String], paint: Paint) -> Option<&str> {
-    let last = cells.last()?;
-    if paint.columns().is_none() && last.len() > LAST_CELL_BYTES_MAX { Some(last) } else { None }
+    /// Returns whether a cell bypasses the layout. It then stays complete, and widens only its own row.
+    fn is_oversized(&self, column: usize, cell: &str, paint: Paint) -> bool {
+        match paint.columns() {
+            Some(columns) => self.whole_column == Some(column) && width(cell) > columns * 3 / 4,
+            None => cell.len() > CELL_BYTES_MAX,
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::width;
 
     fn sample() -> Table {
         let mut table = Table::new(&["group"]).right(&["lag"]).left(&["note"]);
@@ -178,6 +187,17 @@ g12345   12
         let text = table.render(Paint::plain());
         let columns: Vec<usize> = text.lines().skip(2).map(width).collect();
         assert_eq!(columns, [5, 5]);
+    }
+
+    #[test]
+    fn a_whole_column_is_not_shortened_and_a_long_cell_widens_only_its_row() {
+        let mut table = Table::new(&[]).whole("key").left(&["value"]);
+        table.row(["a".repeat(28), "x".repeat(100)]);
+        table.row(["b".repeat(500), "y".into()]);
+        let text = table.render(Paint::plain().fitting(40));
+        let rows: Vec<&str> = text.lines().skip(2).collect();
+        assert_eq!(rows[0], format!("{}  xxxxxxxxx…", "a".repeat(28)));
+        assert_eq!(rows[1].split_whitespace().collect::<Vec<_>>(), [&"b".repeat(500), "y"]);
     }
 
     #[test]

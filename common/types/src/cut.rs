@@ -1,19 +1,17 @@
-//! Consistent cuts: one moment across several groups, from which a backup is made.
+//! Consistent cuts: one moment across several groups, which backups and snapshots read.
 //!
-//! A **paused** group accepts no new prepares and commits no transactions. All other requests continue. The coordinator
+//! A **paused** group accepts no new prepares and commits no transactions. All other requests continue. A router
 //! pauses every group of a cut and then **resumes** them. If every group stayed paused until it was resumed, there was
 //! one moment at which all groups were paused. Each transaction commits either entirely before or entirely after that
 //! moment.
 //!
-//! Each replica **pins** a snapshot of its state at the pause, and serves reads of the cut from it.
-//! `docs/guides/backup.md` states what a backup guarantees. `docs/design/backups.md` gives the
-//! reasons.
+//! Each replica **pins** its state at the pause, and serves the **readers** of the cut from it.
+//! `docs/design/backups.md` gives the reasons.
 
-use crate::entry::LogPosition;
-use crate::slots::SlotSet;
-use crate::time::ReplicatedTime;
-use crate::transaction::{Fingerprint, Participant, TransactionId};
-use crate::write::VersionedValue;
+use crate::{
+    Fingerprint, GroupId, LogPosition, MapVersion, Operation, Participant, Query, ReplicatedTime, RequestError,
+    SlotSet, TransactionId, Version, codec,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,7 +22,7 @@ use std::time::Duration;
 /// transaction again.
 pub const PAUSE_FOREVER: Duration = Duration::from_millis(u64::MAX);
 
-/// Identifies one attempt to make a cut. Never reused.
+/// Identifies one attempt to make a cut, or one of its readers. It is random, and never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CutId(pub u64);
 
@@ -34,8 +32,8 @@ impl CutId {
     /// The bits that are set in a restricted id.
     const RESTRICTED_BITS: u64 = 0xffff << 48;
 
-    /// Returns the id that replaces this one if the client cannot read all keyspaces. Its cut also pins snapshots of
-    /// other keyspaces, so replicas limit such cuts.
+    /// Returns the id that replaces this one if the client cannot read all keyspaces. Replicas limit such
+    /// backups, so that they cannot prevent a backup of the cluster.
     #[must_use]
     pub const fn restricted(self) -> Self {
         Self(self.0 | Self::RESTRICTED_BITS)
@@ -57,7 +55,7 @@ impl fmt::Display for CutId {
 /// The position and time of a cut in one group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPoint {
-    /// The log entry that paused the group. The pinned snapshot contains this entry and all before it.
+    /// The log entry that paused the group. The pin contains this entry and all before it.
     pub position: LogPosition,
     /// Replicated time of that entry.
     pub time: ReplicatedTime,
@@ -70,64 +68,160 @@ pub struct Cut {
     pub id: CutId,
     /// The point of the cut in each group.
     pub points: BTreeMap<Participant, CutPoint>,
+    /// See [`GroupCut::committed`]. Groups without such transactions are absent.
+    pub committed: BTreeMap<GroupId, Vec<Version>>,
 }
 
-/// A step of a cut that goes through the log. Every step is idempotent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+impl Cut {
+    /// Returns the token of one reader. The cluster map of `map_version` must have all groups of the cut.
+    #[must_use]
+    pub fn token(&self, reader: CutId, map_version: MapVersion) -> SnapshotToken {
+        let groups = self.points.iter().map(|(at, point)| {
+            let committed = self.committed.get(&at.group).cloned().unwrap_or_default();
+            (at.group, GroupCut { position: point.position, committed })
+        });
+        SnapshotToken { id: reader, map_version, groups: groups.collect() }
+    }
+}
+
+/// What a cut contains of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCut {
+    /// The cut contains the log up to this entry, which paused the group.
+    pub position: LogPosition,
+    /// It also contains the intents with these versions, in ascending order. Their transactions had committed, but
+    /// the group resolves them after `position`.
+    pub committed: Vec<Version>,
+}
+
+/// All that a router needs to read a cut. Clients hold it, so it is not trustworthy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotToken {
+    /// Id of the reader. The token does not reveal the ids of the cut's other readers.
+    pub id: CutId,
+    /// A version of the cluster map that has all `groups`.
+    pub map_version: MapVersion,
+    /// The groups that owned the slots of the keyspaces at the cut.
+    pub groups: BTreeMap<GroupId, GroupCut>,
+}
+
+impl SnapshotToken {
+    /// Limits the memory that decoding needs.
+    const BYTES_MAX: usize = 256 * 1024;
+
+    /// Encodes the token. Group ids are large but adjacent, so it stores their differences.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut previous = 0;
+        let groups = self.groups.iter().map(|(group, cut)| (group.0 - std::mem::replace(&mut previous, group.0), cut));
+        codec::encode_versioned(&(self.id, self.map_version, groups.collect::<Vec<_>>()))
+    }
+
+    /// Decodes a client's token.
+    ///
+    /// # Errors
+    /// The bytes are not a token.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RequestError> {
+        let malformed = || RequestError::Invalid {
+            reason: "the snapshot token is malformed; nothing was read; take a new snapshot".into(),
+        };
+        if bytes.len() > Self::BYTES_MAX {
+            return Err(malformed());
+        }
+
+        let (id, map_version, differences): (_, _, Vec<(u64, GroupCut)>) =
+            codec::decode_versioned(bytes).map_err(|_| malformed())?;
+        let mut group = 0u64;
+        let groups = differences.into_iter().map(|(difference, cut)| {
+            group = group.wrapping_add(difference);
+            (GroupId(group), cut)
+        });
+        Ok(Self { id, map_version, groups: groups.collect() })
+    }
+
+    /// Returns the read of a group at the cut, or `None` if the cut lacks that group.
+    #[must_use]
+    pub fn read(&self, group: GroupId, slots: Option<SlotSet>, query: Query) -> Option<Operation> {
+        let cut = self.groups.get(&group)?.clone();
+        let read = CutRead { reader: self.id, cut, slots, query, is_background: false };
+        Some(Operation::Cut(CutOperation::Read(Box::new(read))))
+    }
+}
+
+/// The request to pause a group. The pauses of several cuts can overlap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutPause {
+    /// Id of the cut.
+    pub id: CutId,
+    /// Longest duration of the pause, in replicated time. The pause then ends by itself.
+    pub duration: Duration,
+    /// The readers of the cut. Without readers, the replicas pin nothing.
+    pub readers: Vec<CutId>,
+    /// Whether the cut serves snapshots. A group limits the time of such pauses, and the space of their pins.
+    pub is_limited: bool,
+}
+
+impl CutPause {
+    /// Returns the pause of a backup. Its only reader has the id of the cut.
+    #[must_use]
+    pub fn of_backup(id: CutId, duration: Duration) -> Self {
+        Self { id, duration, readers: vec![id], is_limited: false }
+    }
+}
+
+/// A step of a cut that goes through the log. Every step is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStep {
-    /// Pauses the group and pins a snapshot of its state. The response is [`CutAnswer::Paused`].
-    Pause {
-        /// Id of the cut.
-        id: CutId,
-        /// Longest duration of the pause, in replicated time. The pause then ends by itself.
-        pause: Duration,
-    },
-    /// Resumes the group. The response is [`CutAnswer::Paused`] if the group was still paused when it applied this
-    /// step, otherwise [`CutAnswer::Lapsed`].
+    /// Pauses the group and pins its state. The response is [`CutAnswer::Paused`].
+    Pause(CutPause),
+    /// Ends a pause. The response is [`CutAnswer::Resumed`] if the group was still paused.
     Resume {
         /// Id of the cut.
         id: CutId,
+        /// The transactions that are prepared in the cut, and whose home group this is.
+        transactions: Vec<TransactionId>,
     },
-    /// Postpones the expiry of the pinned snapshot on every replica. The response is [`CutAnswer::Done`].
+    /// Postpones the expiry of a pin on every replica. The response is [`CutAnswer::Done`].
     Keep {
-        /// Id of the cut.
+        /// Id of a reader.
         id: CutId,
     },
-    /// Drops the pinned snapshot and ends the pause. The response is [`CutAnswer::Done`].
+    /// Ends the pause, and drops the pin for all its readers. The response is [`CutAnswer::Done`].
     End {
         /// Id of the cut.
         id: CutId,
     },
+    /// Removes readers, and drops the pins that have no other ones. The response is [`CutAnswer::Done`].
+    Release {
+        /// Ids of the readers.
+        readers: Vec<CutId>,
+    },
+    /// Shows that the group can commit entries. The response is [`CutAnswer::Resting`].
+    Probe,
 }
 
-/// A request to a group for a cut. Every request is idempotent.
+/// A read of a pin. Its response is that of an ordinary read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutRead {
+    /// Id of the reader.
+    pub reader: CutId,
+    /// The cut in this group.
+    pub cut: GroupCut,
+    /// The slots that a scan returns. A parent's pin can still have the rows of a child.
+    pub slots: Option<SlotSet>,
+    /// A [`Query::Get`] or a [`Query::Scan`].
+    pub query: Query,
+    /// Whether the read yields to other requests, as that of a backup does.
+    pub is_background: bool,
+}
+
+/// A request to a group for a cut.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutOperation {
     /// A step that goes through the group's log. Only the primary accepts it.
     Step(CutStep),
-    /// Reads a page of the pinned snapshot, from any replica that has it. The response is [`CutAnswer::Page`].
-    Read {
-        /// Id of the cut.
-        id: CutId,
-        /// The point of the cut in this group.
-        at: LogPosition,
-        /// The first key to return.
-        start: Bytes,
-        /// Approximate limit in bytes.
-        max_bytes: u32,
-    },
-    /// Asks which of these transactions were committed as of the cut. Any replica of the home group that has the pinned
-    /// snapshot can answer. The response is [`CutAnswer::Verdicts`], with one verdict per transaction.
-    LookUp {
-        /// Id of the cut.
-        id: CutId,
-        /// The point of the cut in this group.
-        at: LogPosition,
-        /// Ids of the transactions.
-        transactions: Vec<TransactionId>,
-    },
-    /// Asks whether a backup still needs the group. The response is [`CutAnswer::Pinned`] or [`CutAnswer::Done`].
-    Probe,
+    /// A read, which any replica with the pin serves.
+    Read(Box<CutRead>),
 }
 
 impl CutOperation {
@@ -135,73 +229,85 @@ impl CutOperation {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            CutOperation::Step(CutStep::Pause { .. }) => "cut_pause",
+            CutOperation::Step(CutStep::Pause(_)) => "cut_pause",
             CutOperation::Step(CutStep::Resume { .. }) => "cut_resume",
             CutOperation::Step(CutStep::Keep { .. }) => "cut_keep",
-            CutOperation::Step(CutStep::End { .. }) => "cut_end",
-            CutOperation::Read { .. } => "cut_read",
-            CutOperation::LookUp { .. } => "cut_look_up",
-            CutOperation::Probe => "cut_probe",
+            CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. }) => "cut_end",
+            CutOperation::Step(CutStep::Probe) => "cut_probe",
+            CutOperation::Read(_) => "cut_read",
         }
     }
 }
 
-/// Response of a group to a [`CutOperation`].
+/// Response of a group to a [`CutStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutAnswer {
-    /// In response to `Pause`: the group is paused now. In response to `Resume`: the group stayed paused until it was
-    /// resumed, so the pause did not end early. Contains the point at which the group paused.
-    Paused(CutPoint),
-    /// The pause for this cut has already ended, or the group is paused for another cut.
+    /// The group is paused.
+    Paused(Box<PausedGroup>),
+    /// The group stayed paused until it was resumed.
+    Resumed {
+        /// The entry that began the pause.
+        since: LogPosition,
+        /// One verdict per transaction, in the order of the request.
+        verdicts: Vec<CutVerdict>,
+    },
+    /// The pause has already ended, or the group cannot reproduce its first response to a repeated step.
     Lapsed,
-    /// The step was applied. In response to `Probe`: the replica pins no snapshot.
+    /// The step was applied.
     Done,
-    /// One page of the pinned snapshot, in key order.
-    Page(CutPage),
-    /// One verdict per transaction, in the order of the request.
-    Verdicts(Vec<CutVerdict>),
-    /// The replica pins the snapshot of at least one cut.
-    Pinned,
+    /// The next limited pause should wait this long. In response to `Pause`, the group has not paused.
+    Resting(Duration),
 }
 
-/// One page of a pinned snapshot, in key order.
+/// The state of a group at its pause.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutPage {
-    /// Committed values, without the effect of any intents.
-    pub rows: Vec<(Bytes, VersionedValue)>,
-    /// Intents on keys in this page's key range.
-    pub intents: Vec<CutIntent>,
-    /// Start key of the next page. `None` on the last page.
-    pub next: Option<Bytes>,
-    /// The slots that the snapshot holds. `None` if the group had not taken part in a split before the cut.
-    pub slots: Option<Box<SlotSet>>,
+pub struct PausedGroup {
+    /// The entry that paused the group.
+    pub point: CutPoint,
+    /// The number of slots that the group serves. `None` if it has not taken part in a split.
+    pub slots: Option<u32>,
+    /// The transactions that have intents in the pin.
+    pub prepared: Vec<CutTransaction>,
 }
 
-/// An intent in a pinned snapshot. The home group's snapshot decides whether it was committed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutIntent {
-    /// The key.
-    pub key: Bytes,
+/// A transaction with intents in a pin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutTransaction {
     /// Id of the transaction.
     pub id: TransactionId,
     /// Fingerprint of the transaction.
     pub fingerprint: Fingerprint,
     /// The home group, which holds the decision.
     pub home: Participant,
-    /// The key's value if the transaction is committed. `None` if the transaction deletes the key or the value has
-    /// expired.
-    pub becomes: Option<VersionedValue>,
+    /// The version of its intents.
+    pub version: Version,
 }
 
-/// State of a transaction in the home group's pinned snapshot. It resolves the transaction's intents in the snapshots
-/// of other groups.
+/// State of a transaction in its paused home group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutVerdict {
     /// Committed before the cut.
     Committed(Fingerprint),
     /// Not committed before the cut. If the transaction commits later, that commit is not part of the cut.
     NotCommitted,
-    /// The snapshot has no record of the transaction. The transaction is so old that its commit record may have been
-    /// deleted, so the cut cannot determine the outcome.
+    /// The transaction has no record, and is so old that its commit record may have been deleted.
     Expired,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_token_of_many_groups_is_small_and_a_truncated_one_is_rejected() {
+        let cut = GroupCut { position: LogPosition::new(3, 100_000_000), committed: Vec::new() };
+        let mut groups: BTreeMap<_, _> = (0..1_000).map(|number| (GroupId((1 << 50) + number), cut.clone())).collect();
+        groups.insert(GroupId(1), GroupCut { committed: vec![Version(4), Version(9)], ..cut });
+        let token = SnapshotToken { id: CutId(u64::MAX), map_version: MapVersion(5), groups };
+
+        let bytes = token.encode();
+        assert!(bytes.len() < 7_100, "{} bytes", bytes.len());
+        assert_eq!(SnapshotToken::decode(&bytes), Ok(token));
+        assert!(SnapshotToken::decode(&bytes[..bytes.len() - 1]).is_err());
+    }
 }

@@ -175,16 +175,16 @@ pub enum RequestError {
     },
     /// The group is paused briefly for a backup and accepts no new prepares or commits. Nothing was applied.
     PausedForBackup,
-    /// No replica that answered still has the pinned snapshot of the cut.
-    BackupCutExpired {
+    /// No replica that answered still has the pin of the snapshot or backup.
+    SnapshotLost {
         /// The group.
         group: GroupId,
     },
-    /// The group already keeps its maximum number of pinned snapshots, so it did not pause for this cut.
-    TooManyBackups {
+    /// The group already keeps its maximum number of pins, so it did not pause for this cut.
+    TooManySnapshots {
         /// The group.
         group: GroupId,
-        /// The maximum number of pinned snapshots.
+        /// The maximum number of pins.
         most: u32,
     },
     /// The transaction id was already used for a transaction with different contents. Every attempt needs a new id.
@@ -271,8 +271,8 @@ impl RequestError {
             // The same request would fail in the same way.
             RequestError::HistoryLost { .. }
             | RequestError::Compacted { .. }
-            | RequestError::BackupCutExpired { .. }
-            | RequestError::TooManyBackups { .. }
+            | RequestError::SnapshotLost { .. }
+            | RequestError::TooManySnapshots { .. }
             | RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
             | RequestError::TooManySiblings
@@ -325,8 +325,8 @@ impl RequestError {
             RequestError::Aborted { .. } => "ABORTED",
             RequestError::Locked { .. } => "LOCKED",
             RequestError::PausedForBackup => "PAUSED_FOR_BACKUP",
-            RequestError::BackupCutExpired { .. } => "BACKUP_CUT_EXPIRED",
-            RequestError::TooManyBackups { .. } => "TOO_MANY_BACKUPS",
+            RequestError::SnapshotLost { .. } => "SNAPSHOT_LOST",
+            RequestError::TooManySnapshots { .. } => "TOO_MANY_SNAPSHOTS",
             RequestError::TransactionIdReused { .. } => "TRANSACTION_ID_REUSED",
             RequestError::NoTransactions { .. } => "NO_TRANSACTIONS",
             RequestError::Unauthenticated => "UNAUTHENTICATED",
@@ -439,13 +439,15 @@ impl fmt::Display for Cause<'_> {
             RequestError::NoDataLeft => f.write_str("no replica is known to have all of the group's data"),
             RequestError::Aborted { id, cause } => write!(f, "transaction {id} was aborted: {cause}"),
             RequestError::Locked { by } => write!(f, "the key is locked by transaction {by}"),
-            RequestError::PausedForBackup => f.write_str("the group's transactions are paused for a backup"),
-            RequestError::BackupCutExpired { group } => {
-                write!(f, "no reachable replica of group {group} still has the backup's snapshot")
+            RequestError::PausedForBackup => {
+                f.write_str("the group's transactions are paused for a backup or snapshot")
+            }
+            RequestError::SnapshotLost { group } => {
+                write!(f, "no reachable replica of group {group} still has the snapshot")
             }
             RequestError::DiskFull { node } => write!(f, "the disk of {node} is full"),
-            RequestError::TooManyBackups { group, most } => {
-                write!(f, "group {group} already keeps the snapshots of {most} backups")
+            RequestError::TooManySnapshots { group, most } => {
+                write!(f, "group {group} already keeps {most} snapshots or backups")
             }
             RequestError::TransactionIdReused { id } => {
                 write!(f, "transaction id {id} was already used for another transaction")
@@ -539,12 +541,14 @@ impl fmt::Display for RequestError {
             }
             RequestError::Aborted { .. } => "nothing of it was applied",
             RequestError::PausedForBackup => "the request was not applied; retry after a pause",
-            RequestError::BackupCutExpired { .. } => "start the backup again",
+            RequestError::SnapshotLost { .. } => {
+                "it has ended or expired, a disk was filling, or the replicas were replaced; start again with a new one"
+            }
             RequestError::DiskFull { .. } => {
                 "the write was not applied; delete keys, drop a keyspace or enlarge the volume, and writes resume"
             }
-            RequestError::TooManyBackups { .. } => {
-                "no backup was started; retry when one of those backups has ended (killed ones expire within 1 minute)"
+            RequestError::TooManySnapshots { .. } => {
+                "none was started; retry when one of those has ended (abandoned ones expire within 1 minute)"
             }
             RequestError::TransactionIdReused { .. } => {
                 "this transaction was not applied; use a new id for each attempt"

@@ -64,7 +64,10 @@ pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
 pub use certificate::LossReports;
 pub use command::Command;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
-pub use cut::{Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, PAUSE_FOREVER};
+pub use cut::{
+    Cut, CutAnswer, CutId, CutOperation, CutPause, CutPoint, CutRead, CutStep, CutTransaction, CutVerdict, GroupCut,
+    PAUSE_FOREVER, PausedGroup, SnapshotToken,
+};
 pub use data_size::{DataSize, SlotSizes};
 pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
@@ -95,8 +98,5 @@ pub use transaction_request::{
     CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, KeyspaceReadCheck, ListInDoubt, Locking, NamedKey,
     OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
-pub use watch::{
-    Change, ChangeKind, Cursor, KeyFilter, NotAToken, Selection, SelectionHash, SelectionIndex, WatchPosition,
-    WatchToken,
-};
+pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};

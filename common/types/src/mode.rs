@@ -59,6 +59,8 @@ pub enum Feature {
     ExpiringCounters,
     /// Renewals of an expiry. A lease needs a mode in which no failover loses a write.
     Renewals,
+    /// Snapshots. Their cut is a position in a log.
+    Snapshots,
 }
 
 /// When replicas flush acknowledged writes to disk.
@@ -206,7 +208,7 @@ fn unknown_conflicts(text: &str) -> String {
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Conditions,
         Self::Watches,
         Self::OutcomeLookups,
@@ -214,6 +216,7 @@ impl Feature {
         Self::Quorums,
         Self::ExpiringCounters,
         Self::Renewals,
+        Self::Snapshots,
     ];
 
     /// The feature's name in errors.
@@ -227,6 +230,7 @@ impl Feature {
             Feature::Quorums => "quorums",
             Feature::ExpiringCounters => "increments with a time to live",
             Feature::Renewals => "leases",
+            Feature::Snapshots => "snapshots",
         }
     }
 

@@ -4,7 +4,7 @@
 //! these byte strings out of a response before encoding it, and lets the receiver put them back.
 
 use crate::causal::Siblings;
-use crate::cut::CutAnswer;
+use crate::cut::CutOperation;
 use crate::operation::{Answer, Operation, Query};
 use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
@@ -70,6 +70,10 @@ impl Operation {
                 }
                 _ => size_of::<crate::Dot>() * read.seen_clock.len(),
             },
+            Operation::Cut(CutOperation::Read(read)) => match &read.query {
+                Query::Get { keys, .. } => list_bytes(keys, Bytes::len) + size_of_val(&read.cut.committed[..]),
+                _ => size_of_val(&read.cut.committed[..]),
+            },
             Operation::Write(requests) => requests.iter().map(|request| list_bytes(&request.ops, write_bytes)).sum(),
             Operation::Transaction(TransactionOperation::Transact(request)) => part_bytes(&request.part),
             Operation::Transaction(TransactionOperation::Prepare(request)) => part_bytes(&request.part),
@@ -98,12 +102,11 @@ impl Answer {
                         range_bytes(&range.check.range) + list_bytes(&range.rows, row_bytes)
                     })
             }
-            Answer::Cut(CutAnswer::Page(page)) => list_bytes(&page.rows, row_bytes),
             _ => 0,
         }
     }
 
-    /// Visits the keys and values that [`Self::read_bytes`] counts, and the values of intents, always in the same order.
+    /// Visits the keys and values that [`Self::read_bytes`] counts, always in the same order.
     pub fn for_each_string(&mut self, mut visit: impl FnMut(&mut Bytes)) {
         let visit = &mut visit;
         match self {
@@ -130,11 +133,6 @@ impl Answer {
                 found.ranges.iter_mut().flat_map(|range| &mut range.rows).flat_map(row_strings).for_each(visit);
             }
 
-            Answer::Cut(CutAnswer::Page(page)) => {
-                // An intent has a value only if it is a put.
-                let intents = page.intents.iter_mut().flat_map(|intent| &mut intent.becomes);
-                page.rows.iter_mut().flat_map(row_strings).chain(intents.map(|put| &mut put.value)).for_each(visit);
-            }
             // The other responses count no keys or values.
             _ => {}
         }

@@ -21,7 +21,7 @@
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
-//! makes the consistent cuts of backups. `internal_attempts` repeats commits of increments. `invariants` checks the
+//! makes the consistent cuts. `internal_attempts` repeats commits of increments. `invariants` checks the
 //! state after every step.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core

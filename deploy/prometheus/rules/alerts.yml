@@ -281,6 +281,13 @@ groups:
           summary: "{{ $labels.cluster }} needs more disks: replicas that must move find no room"
           runbook_url: docs/runbooks/disk-almost-full.md
 
+      - alert: FulcrumHistoryShortened
+        expr: max by (cluster, instance, keyspace) (max_over_time(fulcrum_shard_node_history_lacks_space[10m])) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} lacks disk space for the change history of {{ $labels.keyspace }}"
+          runbook_url: docs/runbooks/disk-almost-full.md
+
       - alert: FulcrumDiskFull
         expr: max by (cluster, instance) (fulcrum_shard_node_disk_full) == 1
         labels: { severity: page }

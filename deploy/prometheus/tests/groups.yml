@@ -378,7 +378,17 @@ tests:
         values: "1000x90"
       - series: fulcrum_shard_node_disk_free_bytes{cluster="c",instance="slow"}
         values: "490-1x90"
+      - series: fulcrum_shard_node_history_lacks_space{cluster="c",instance="full",keyspace="feed"}
+        values: "0x30 2 0x59"
     alert_rule_test:
+      - { eval_time: 30m, alertname: FulcrumHistoryShortened }
+      - eval_time: 35m
+        alertname: FulcrumHistoryShortened
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c, instance: full, keyspace: feed }
+            exp_annotations:
+              summary: "full lacks disk space for the change history of feed"
+              runbook_url: docs/runbooks/disk-almost-full.md
       - { eval_time: 30m, alertname: FulcrumDiskAlmostFull }
       - eval_time: 90m
         alertname: FulcrumDiskAlmostFull

@@ -16,6 +16,7 @@
 //! | [`serializability`] | transactions are strictly serializable | Adya 1999; Kingsbury & Alvaro 2020 |
 //! | [`serial_order`] | the same with ranges, counters, leases and locks, for few clients | Lowe 2017 |
 //! | [`bank`] | transfers are applied completely and once, and the total is constant | Jepsen's bank workload |
+//! | [`snapshots`] | a snapshot shows one cut, with all earlier writes and whole transactions | Fulcrum's cuts |
 //! | [`convergence`] | replicas that applied the same entries hold the same data | Fulcrum's state machine |
 //!
 //! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. Only
@@ -49,6 +50,7 @@ pub mod receipts;
 pub mod serial_order;
 pub mod serializability;
 pub mod sessions;
+pub mod snapshots;
 pub mod staleness;
 
 mod removals;

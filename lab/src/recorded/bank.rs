@@ -16,6 +16,7 @@ use fulcrum_checker::transactions::{TransactionKey, TransactionOutcome as Outcom
 use fulcrum_client::{Client, Error, TransactionOutcome, TransactionResult, Transactions};
 use fulcrum_terminal::count;
 use fulcrum_types::{ClientId, KeyspaceId};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -47,6 +48,8 @@ pub enum Statement {
     Snapshot,
     /// In two calls of a transaction. The commit validates that both calls saw the same state.
     Validated,
+    /// One by one, from a snapshot of their keyspaces.
+    AtCut,
 }
 
 /// When a transaction of the bank gives up.
@@ -196,7 +199,10 @@ impl Bank {
     /// Takes statements until the load ends. `pause` is the time between two of them.
     pub async fn statements(self: Arc<Self>, client: Client, number: u64, pause: Duration, kind: Statement) {
         while !self.context.is_over() {
-            if let Err(error) = self.statement(&client, number, kind).await {
+            // A snapshot is no transaction. It may fail after a fault, so that transfers need not wait.
+            if let Err(error) = self.statement(&client, number, kind).await
+                && !matches!(kind, Statement::AtCut)
+            {
                 self.records().note_failure(&error);
             }
             tokio::time::sleep(pause).await;
@@ -231,6 +237,7 @@ impl Bank {
                 let snapshot = self.transactions(client).snapshot(keys).await?;
                 Ok(snapshot.values.into_iter().map(|found| Some(found?.value)).collect())
             }
+            Statement::AtCut => read_at_cut(client, keys).await,
             Statement::Validated => {
                 let done = read_in_halves(self.transactions(client), &keys).await?;
                 self.records().attempts += done.attempts as usize;
@@ -304,6 +311,16 @@ async fn move_money(
             Ok(true)
         })
         .await
+}
+
+async fn read_at_cut(client: &Client, keys: Vec<(String, Bytes)>) -> Result<Vec<Option<Bytes>>, Error> {
+    let keyspaces: BTreeSet<String> = keys.iter().map(|(keyspace, _)| keyspace.clone()).collect();
+    let snapshot = client.snapshot(keyspaces).await?;
+    let mut values = Vec::new();
+    for (keyspace, key) in keys {
+        values.push(snapshot.keyspace(keyspace).get(key).await?.value.map(|found| found.value));
+    }
+    Ok(values)
 }
 
 async fn read_in_halves(

@@ -118,6 +118,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::TakeOver { last, .. } => at_position(Kind::TakeOver, *last),
         // Reports on the health of a replica.
         Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
+        Body::Backfill(_) => content(Kind::Heartbeat, "history"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),

@@ -99,6 +99,7 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
             Body::NodeHeartbeat(_)
                 | Body::Leaderless(_)
                 | Body::Split(_)
+                | Body::Backfill(_)
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
                 | Body::DiskFull { .. }

@@ -1,27 +1,20 @@
 //! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
-//! A *cut* is a moment at which all groups are paused. Each replica keeps a snapshot of its state at that moment. A
+//! A *cut* is a moment at which all groups are paused. Each replica pins its state at that moment. A
 //! client makes a backup with four calls, which need the right `read` and go to the audit log:
 //!
 //! | call | effect |
 //! | --- | --- |
 //! | `Begin` | Pauses and resumes the groups. Returns the cut: its id, and a log position for each group |
-//! | `Read` | Streams the keys and values of one group's snapshot |
-//! | `Keep` | Postpones the expiry of the snapshots during a long backup |
-//! | `End` | Releases the snapshots |
+//! | `Read` | Streams the keys and values of one group's pin |
+//! | `Keep` | Postpones the expiry of the pins during a long backup |
+//! | `End` | Releases the pins |
 //!
-//! The pure core in `fulcrum_two_phase::begin_cut` decides the steps of a cut, and [`begin`] sends them to the groups.
-//! Routers store nothing about a cut. The client sends the cut with every call, so any router can continue. If the
-//! client disconnects before the cut is complete, the router releases the cut. If the cut completes but the response is
-//! lost, the client can release the cut by its id.
+//! [`crate::cuts`] makes and reads the cut. If the client disconnects before the cut is complete, the router releases
+//! the cut. If the cut completes but the response is lost, the client can release the cut by its id.
 //!
-//! Intents and the decisions of their transactions are stored in different groups. [`reader`] combines them, so that
-//! clients see only keys and values.
-//!
-//! A cut affects other keyspaces than the saved ones. The cut of a caller that cannot read all keyspaces is therefore
-//! *restricted*: routers make few such cuts per second, and replicas pin few of them.
-//!
-//! Groups can split at any time. [`begin`] also pauses the children, and [`reader`] takes each slot from one snapshot.
+//! The cut of a caller that cannot read all keyspaces is *restricted*: routers make few such cuts per second, and
+//! replicas pin few of them.
 //!
 //! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 
@@ -32,7 +25,8 @@ mod reader;
 pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
-use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
+use crate::cuts::{Cutter, KeyspaceSnapshot, groups_of};
+use crate::kv::{GROUP_BYTES, charge_call};
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
@@ -44,14 +38,9 @@ use fulcrum_os::Clock;
 use fulcrum_server::audit::{Audit, AuditedCall};
 use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
-use fulcrum_two_phase::cut::CutRequests;
-use fulcrum_types::{
-    Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, MapVersion, Operation, Participant,
-    RequestError, Right,
-};
-use futures::future::join_all;
-use reader::{CutReader, slots_at_cut};
+use fulcrum_server::routing::{GroupClient, RoutingTable};
+use fulcrum_types::{Cut, CutId, CutPoint, GroupId, KeyspaceId, MapVersion, Participant, RequestError, Right};
+use reader::CutReader;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -88,57 +77,15 @@ fn malformed(malformed: Malformed) -> Status {
     to_status(malformed.into())
 }
 
-/// Sends an operation on a cut to one group.
-async fn ask_group(
-    groups: &dyn GroupClient,
-    participant: Participant,
-    operation: CutOperation,
-    time_limit: Duration,
-) -> Result<CutAnswer, RequestError> {
-    match groups.ask(participant, Operation::Cut(operation), time_limit).await?.answer {
-        Answer::Cut(answer) => Ok(answer),
-        other => Err(unexpected_answer(&other)),
-    }
-}
-
-/// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
-/// a timeout.
-fn send_without_waiting(groups: &Arc<dyn GroupClient>, requests: CutRequests) {
-    for (participant, operation) in requests {
-        let call = GroupCall {
-            to: participant,
-            operation: Operation::Cut(operation),
-            deadline: CUT_STEP_TIMEOUT,
-            trace: None,
-        };
-        groups.clone().submit(call, Box::new(|_| {}));
-    }
-}
-
-/// Returns the requests that take `step` in every group of the cut.
-fn step_in_all_groups(cut: &Cut, step: CutStep) -> CutRequests {
-    cut.points.keys().map(|participant| (*participant, CutOperation::Step(step))).collect()
-}
-
 /// Returns a retryable error which says that no backup was made.
 fn no_backup_error(reason: &str) -> Status {
     to_status(RequestError::Unreachable { reason: format!("{reason}; no backup was made; try again") })
 }
 
-/// Returns the groups of the ordered keyspaces among `keyspaces`. The backup contains their data, so all of them must
-/// take part in the cut.
-fn ordered_groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
-    let found = keyspaces.iter().filter_map(|name| map.keyspace_by_name(name));
-    let ordered = found.filter(|keyspace| keyspace.options.mode.is_ordered());
-    ordered.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
-}
-
-/// Describes a group for operators.
-fn describe_group(map: &ClusterMap, participant: Participant) -> String {
-    match map.keyspace(participant.keyspace) {
-        Some(keyspace) => format!("group {} of keyspace '{}'", participant.group, keyspace.name),
-        None => format!("group {}", participant.group),
-    }
+/// Returns the ordered keyspaces among `names`, which a cut can contain.
+fn ordered_keyspaces(map: &ClusterMap, names: &BTreeSet<String>) -> BTreeSet<KeyspaceId> {
+    let found = names.iter().filter_map(|name| map.keyspace_by_name(name));
+    found.filter(|keyspace| keyspace.options.mode.is_ordered()).map(|keyspace| keyspace.id).collect()
 }
 
 /// Returns the requested keyspaces: those in `named`, or all if it is empty.
@@ -221,7 +168,8 @@ impl v1::backup_server::Backup for BackupService {
     async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            self.extend_cut(&decode_own_cut(&request, wire)?).await?;
+            let cut = decode_own_cut(&request, wire)?;
+            self.cutter().keep(cut.id, cut.points.into_keys().collect()).await.map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
         self.audit.verb(&request, Verb::KeepBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
@@ -238,7 +186,7 @@ impl v1::backup_server::Backup for BackupService {
             }
 
             charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
-            self.release_cut(&cut);
+            self.cutter().end(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };
         self.audit.verb(&request, Verb::EndBackup, json!({"cut": wire.map(|cut| cut.id)}), None, work).await
@@ -278,6 +226,10 @@ impl v1::backup_server::Backup for BackupService {
 }
 
 impl BackupService {
+    pub(crate) fn cutter(&self) -> Cutter {
+        Cutter { groups: self.groups.clone(), table: self.table.clone(), store: self.store.clone() }
+    }
+
     /// Checks that the caller may read a group. The keyspace comes from the map, because a client can forge its cut.
     /// The error reveals neither that keyspace nor whether the group exists.
     async fn check_may_read(&self, call: &AuditedCall, request: &v1::ReadCutRequest) -> Result<(), RequestError> {
@@ -302,35 +254,9 @@ impl BackupService {
     }
 
     /// Returns the groups that a backup of all keyspaces would pause.
-    async fn all_ordered_groups(&self) -> Result<BTreeSet<Participant>, Status> {
+    async fn all_ordered_groups(&self) -> Result<Vec<Participant>, Status> {
         let map = self.newest_map().await?;
-        Ok(ordered_groups_of(&map, &requested_names(&map, &[])?))
-    }
-
-    /// Postpones the expiry of the cut's snapshots in all groups that still exist.
-    async fn extend_cut(&self, cut: &Cut) -> Result<(), Status> {
-        charge_call(cut.points.len() * GROUP_BYTES).map_err(to_status)?;
-
-        let map = self.table.view().map.clone();
-        let requests = step_in_all_groups(cut, CutStep::Keep { id: cut.id })
-            .into_iter()
-            .filter(|(participant, _)| !map.is_removed(participant.group))
-            .map(|(participant, keep)| ask_group(&*self.groups, participant, keep, READ_TIMEOUT));
-
-        // Wait for all groups, even if one fails.
-        for answer in join_all(requests).await {
-            match answer {
-                // A drop may have removed a group meanwhile.
-                Ok(_) | Err(RequestError::WrongGroup { .. }) => {}
-                Err(error) => return Err(to_status(error)),
-            }
-        }
-        Ok(())
-    }
-
-    /// Tells the groups to drop their snapshots of the cut, without waiting for them.
-    fn release_cut(&self, cut: &Cut) {
-        send_without_waiting(&self.groups, step_in_all_groups(cut, CutStep::End { id: cut.id }));
+        Ok(groups_of(&map, &ordered_keyspaces(&map, &requested_names(&map, &[])?)))
     }
 
     /// Streams the keys and values of one group at the cut.
@@ -340,25 +266,18 @@ impl BackupService {
     ) -> Result<Response<ReceiverStream<Result<v1::CutPage, Status>>>, Status> {
         let cut = decode_cut(request.cut.as_ref())?;
         let group = GroupId(request.group);
-        let found = cut.points.iter().find(|(participant, _)| participant.group == group);
-        let (participant, point) = found.ok_or_else(|| invalid(format!("group {group} is not part of the backup")))?;
-
         let map = self.table.view().map.clone();
         if request.cut.is_some_and(|wire| MapVersion(wire.map_version) > map.version()) {
             return Err(no_backup_error("this router's cluster map is older than the backup"));
         }
-        let keyspace =
-            map.keyspace(participant.keyspace).ok_or_else(|| to_status(RequestError::BackupCutExpired { group }))?;
 
-        let reader = CutReader {
-            slots: slots_at_cut(keyspace, &cut, group),
-            keyspace: keyspace.clone(),
-            groups: self.groups.clone(),
-            table: self.table.clone(),
-            participant: *participant,
-            point: *point,
-            cut,
-        };
+        let keyspace = map.keyspace_of(group).ok_or_else(|| to_status(RequestError::SnapshotLost { group }))?;
+        let snapshot = KeyspaceSnapshot::new(keyspace.clone(), cut.token(cut.id, map.version())).map_err(to_status)?;
+        if !snapshot.owners().contains_key(&group) {
+            return Err(invalid(format!("group {group} is not part of the backup")));
+        }
+
+        let reader = CutReader { groups: self.groups.clone(), snapshot, at: Participant::new(keyspace.id, group) };
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         Account::current().spawn(reader.run(request.start, pages));
         Ok(Response::new(ReceiverStream::new(stream)))

@@ -16,8 +16,8 @@ use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_types::{
-    Answer, CutAnswer, CutId, CutOperation, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER, Participant,
-    Pending, RequestError, TransactionAnswer, TransactionOperation,
+    Answer, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER,
+    Participant, Pending, RequestError, TransactionAnswer, TransactionOperation,
 };
 use futures::future::try_join_all;
 use std::sync::Arc;
@@ -126,7 +126,7 @@ impl KeyspaceDrops {
     /// Pauses a group forever, so that it prepares and commits nothing more.
     async fn close(&self, group: Participant) -> Result<(), DropError> {
         // Use the same cut id for every attempt, so that a retry finds the group already closed.
-        let step = CutStep::Pause { id: CutId::OF_DROP, pause: PAUSE_FOREVER };
+        let step = CutStep::Pause(CutPause { id: CutId::OF_DROP, duration: PAUSE_FOREVER, ..CutPause::default() });
         match self.ask(group, Operation::Cut(CutOperation::Step(step))).await? {
             Answer::Cut(CutAnswer::Paused(_)) => Ok(()),
             _ => Err(DropError::Silent(group.group, RequestError::PausedForBackup)),

@@ -4,8 +4,9 @@
 //! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key, and
 //! groups recognise a retry slot by slot.
 
+use crate::cuts::names_snapshot;
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
-use crate::kv::{KvService, read_map_version, session_map_version, unexpected_answer, write_outcomes};
+use crate::kv::{KvService, read_map_version, session_map_version, snapshot_gets, unexpected_answer, write_outcomes};
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
@@ -92,8 +93,12 @@ pub(crate) async fn get(
     until: Instant,
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
-    // The routing table must be at least as new as the map that the client's session has seen.
     validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
+    if names_snapshot(request.options.as_ref()) {
+        return snapshot_gets::batch_get(service, request, until, trace).await;
+    }
+
+    // The routing table must be at least as new as the map that the client's session has seen.
     service.catch_up(read_map_version(request.options.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     let consistency = ReadConsistency::decode(&keyspace, request.options)?;
@@ -127,7 +132,7 @@ pub(crate) async fn get(
 }
 
 /// Converts the response of one group, which was asked for `expected` keys.
-fn read_items(
+pub(super) fn read_items(
     answered: Answered,
     expected: usize,
 ) -> Result<(Vec<v1::batch_get_response::Item>, v1::Receipt), RequestError> {

@@ -1,10 +1,11 @@
 //! The public key-value API: decodes requests, finds the group, sends the request and encodes the response.
 
+use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
 use crate::kv::delete_range::RangeDelete;
 use crate::kv::{
-    KvService, batch, deadline_of, locks, pipeline, read_map_version, scan, session_map_version, unexpected_answer,
-    unexpected_reply, watch,
+    KvService, batch, deadline_of, locks, pipeline, read_map_version, scan, session_map_version, snapshot_gets,
+    unexpected_answer, unexpected_reply, watch,
 };
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
@@ -89,6 +90,10 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Get", &request);
         let until = self.unary_deadline(&request);
         let request = permitted(request)?;
+        if names_snapshot(request.options.as_ref()) {
+            let result = snapshot_gets::get(self, request, until, span.context()).await;
+            return end(span, result);
+        }
         let seen = read_map_version(request.options.as_ref());
         self.call(seen, until, span, |view| RoutedRequest::get(view, request, until), one_key_response).await
     }
@@ -196,6 +201,33 @@ impl v1::kv_server::Kv for KvService {
         let requests = messages.requests(request.into_inner());
         Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
+    }
+
+    async fn begin_snapshot(
+        &self,
+        request: Request<v1::BeginSnapshotRequest>,
+    ) -> Result<Response<v1::BeginSnapshotResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/BeginSnapshot", &request);
+        let until = self.unary_deadline(&request);
+        end(span, self.snapshots.begin(&permitted(request)?.keyspaces, until).await)
+    }
+
+    async fn keep_snapshot(
+        &self,
+        request: Request<v1::KeepSnapshotRequest>,
+    ) -> Result<Response<v1::KeepSnapshotResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/KeepSnapshot", &request);
+        let result = self.snapshots.keep(&Caller::of(&request)?, &request.get_ref().snapshot).await;
+        end(span, result.map(|()| v1::KeepSnapshotResponse {}))
+    }
+
+    async fn end_snapshot(
+        &self,
+        request: Request<v1::EndSnapshotRequest>,
+    ) -> Result<Response<v1::EndSnapshotResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/EndSnapshot", &request);
+        let result = self.snapshots.end(&Caller::of(&request)?, &request.get_ref().snapshot);
+        end(span, result.map(|()| v1::EndSnapshotResponse {}))
     }
 
     async fn get_outcome(

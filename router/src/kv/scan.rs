@@ -7,13 +7,14 @@
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
 //! Each read names the slots that its group owns in one version of the cluster map. If the group has split, the read
-//! fails, and the scan continues with the new map.
+//! fails, and the scan continues with the new map. The scan of a snapshot always reads the groups of its cut.
 //!
 //! A *boundary* separates the keys that the scan has covered from the rest of its range.
 
 mod merge;
 pub(crate) mod resume_token;
 
+use crate::cuts::{KeyspaceSnapshot, snapshot_of};
 use crate::dispatch::{RoutedRequest, validate_bound};
 use crate::kv::{GROUP_BYTES, KvService, charge_call, unexpected_answer};
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use fulcrum_server::routing::{Fallback, ReadConsistency, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
     Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,
-    Slot, TraceContext,
+    Slot, SnapshotToken, TraceContext,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -76,6 +77,9 @@ pub(crate) struct Scan {
     service: KvService,
     keyspace: Arc<Keyspace>,
     consistency: ReadConsistency,
+    /// The snapshot to read. The first round opens it, because that can wait for the cluster map.
+    token: Option<SnapshotToken>,
+    snapshot: Option<KeyspaceSnapshot>,
     range: KeyRange,
     direction: Direction,
     /// The slot of all keys of the range, if they share one partition key.
@@ -94,9 +98,10 @@ pub(crate) struct Scan {
 
 impl Scan {
     /// Checks the request, and charges the memory of the scan to the current call. Reads nothing yet.
-    pub(crate) fn new(service: KvService, request: v1::ScanRequest) -> Result<Self, RequestError> {
+    pub(crate) fn new(service: KvService, mut request: v1::ScanRequest) -> Result<Self, RequestError> {
         let content = PageContent::of(&request);
         let keyspace = service.keyspace(&request.keyspace)?;
+        let token = snapshot_of(&mut request.options)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         if !request.end.is_empty() && request.start > request.end {
             return Err(RequestError::Invalid { reason: "start is greater than end".into() });
@@ -122,6 +127,8 @@ impl Scan {
             service,
             keyspace,
             consistency,
+            token,
+            snapshot: None,
             merge: Merge::new(&range, direction, limit),
             range,
             direction,
@@ -215,18 +222,27 @@ impl Scan {
         let trace = if self.rounds < ROUNDS_TRACED { trace } else { None };
         self.rounds += 1;
 
-        // All reads of a round use one map, so that each slot is read from exactly one group.
         let dispatch = &self.service.dispatch;
+        if let Some(token) = &self.token {
+            let opened = KeyspaceSnapshot::open(&dispatch.table, &self.keyspace.name, token.clone(), until);
+            self.snapshot = Some(opened.await?);
+            self.token = None;
+        }
+
+        // All reads of a round use one map, so that each slot is read from exactly one group.
         let map = dispatch.table.view().map.clone();
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         // Tell the merge about the owners of the slots, at the start and after each change of the map.
         if self.assigned_map != Some(map.version()) {
             self.assigned_map = Some(map.version());
-            let owners = &keyspace.slots;
-            match self.slot {
-                Some(slot) => self.merge.assign(once((owners.group_of(slot), once(slot).collect()))),
-                None => self.merge.assign(owners.sets().iter().map(|(group, slots)| (*group, *slots))),
+            let snapshot = self.snapshot.as_ref();
+            if let Some(slot) = self.slot {
+                let owner = snapshot.map_or(keyspace.slots.group_of(slot), |snapshot| snapshot.owner_of_slot(slot));
+                self.merge.assign(once((owner, once(slot).collect())));
+            } else {
+                let owners = snapshot.map_or(keyspace.slots.sets(), KeyspaceSnapshot::owners);
+                self.merge.assign(owners.iter().map(|(group, slots)| (*group, *slots)));
             }
         }
 
@@ -259,6 +275,9 @@ impl Scan {
             limit: read.limit,
             max_bytes: read.max_bytes,
         });
+        if let Some(snapshot) = &self.snapshot {
+            return snapshot.request("scan", read.group, query, until);
+        }
 
         let operation = self.consistency.request_of_slots(&keyspace, read.group, read.slots, query);
         let kind = self.consistency.kind(&keyspace, read.group);
@@ -333,7 +352,7 @@ mod tests {
 
     #[tokio::test]
     async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {
-        let (pools, service) = (Pools::new(1 << 20), crate::kv::pipeline::tests::service());
+        let (pools, service) = (Pools::new(1 << 20), crate::kv::pipeline::tests::service().await);
         let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
         let request = v1::ScanRequest { keyspace: "k".into(), ..Default::default() };
         let start = |_| Scan::new(service.clone(), request.clone()).err();

@@ -39,9 +39,7 @@ use fulcrum_cluster::key::{LimitError, validate_key};
 use fulcrum_server::metrics::cause;
 use fulcrum_server::pools::{Account, Charge};
 use fulcrum_server::routing::RequestKind;
-use fulcrum_types::{
-    Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchToken,
-};
+use fulcrum_types::{Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext};
 use futures::{Stream, StreamExt};
 use limiter::StepLimiter;
 use output::{QueuedMessage, WatchOutput};
@@ -77,18 +75,12 @@ pub(crate) struct Watches {
 /// `ends_at` is reached or an error occurs.
 pub(crate) async fn open(
     service: &KvService,
-    request: v1::WatchRequest,
+    mut request: v1::WatchRequest,
     ends_at: Option<Instant>,
     trace: Option<TraceContext>,
 ) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
     let until = Instant::now() + service.default_deadline;
-    let from = request.from.map(WatchToken::from);
-    if from.is_some() && request.include_current {
-        return Err(RequestError::Invalid { reason: "set either `from` or `include_current`, but not both".into() });
-    }
-    if let Some(token) = &from {
-        start::await_groups(service, token, until).await?;
-    }
+    let from = start::requested_token(service, &mut request, until).await?;
 
     let keyspace = keyspace_with_log(service, &request.keyspace)?;
     let selection = decode_selection(request.keys)?;
@@ -97,7 +89,8 @@ pub(crate) async fn open(
     // A resumed watch holds a position in every group from the start.
     let group_count = start::owners(&keyspace, &selection).len();
     let active = if is_resumed { group_count } else { 0 };
-    let memory = Account::current().admit_watch(task::memory_for(group_count, active))?;
+    let included = from.as_ref().map_or(0, |token| token.included.len()) * task::INCLUDED_TRANSACTION_BYTES;
+    let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included)?;
 
     // Find the position at which the watch starts in each group.
     let mut opening = None;

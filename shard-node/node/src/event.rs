@@ -341,6 +341,11 @@ pub enum Observation {
         /// Names the file.
         reason: String,
     },
+    /// The replica deleted an unreadable part of its change history. It copies that part from a peer.
+    HistoryDamaged {
+        /// The group.
+        group: GroupId,
+    },
     /// The replica deleted its state and log. It is being rebuilt as a learner.
     Rebuilding {
         /// The group.

@@ -30,6 +30,8 @@ pub struct GroupStatus {
     pub largest_slot: DataSize,
     /// Whether the replica's tables still hold keys that a split has given to another group.
     pub has_foreign_keys: bool,
+    /// The changes from which watches can resume.
+    pub history: HistoryStatus,
     /// The requests that the replica has served recently.
     pub traffic: Traffic,
     /// The group's transactions.
@@ -38,6 +40,23 @@ pub struct GroupStatus {
     pub cluster_version: Option<ClusterVersion>,
     /// Status of the core of a leaderless replica. `core` then summarises it.
     pub leaderless: Option<leaderless::Status>,
+}
+
+/// The change history of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryStatus {
+    /// Whether the replica keeps more log than replication needs, by an option or because the group is watched.
+    pub is_kept: bool,
+    /// The replica has all entries after this index.
+    pub kept_after: Index,
+    /// Size of the entries that exist only on disk.
+    pub bytes: u64,
+    /// Age of the entry after `kept_after`.
+    pub age: Option<Duration>,
+    /// Whether the replica copies older entries, or still asks its peers for them.
+    pub is_backfilling: bool,
+    /// Whether a lack of disk space has shortened the history within the last minute.
+    pub lacks_space: bool,
 }
 
 /// Transaction statistics of a replica. All fields except `locked_keys` are known only on the primary.

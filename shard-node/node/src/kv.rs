@@ -50,10 +50,11 @@ mod writes;
 
 pub(crate) use apply::{open_empty_machine, open_machine};
 #[cfg(test)]
-pub(crate) use cuts::SNAPSHOTS_MAX;
+pub(crate) use cuts::BACKUPS_MAX;
 pub(crate) use hot_slots::HotSlots;
 pub(crate) use late_forks::create_late_fork;
 pub(crate) use replica::scan_bounds;
+pub(crate) use watches::{BackfillMessage, MissingEntries};
 
 use crate::context::NodeContext;
 use crate::event::RequestId;
@@ -71,7 +72,7 @@ use replica::LocalReplica;
 use scrub::Scrub;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
-use watches::Watches;
+use watches::{Backfill, Watched, Watches};
 use write_table::{Acknowledgement, Writes};
 
 /// Serves the keys of one replica of a group with a log.
@@ -92,8 +93,10 @@ pub(crate) struct KeyValueService {
     writes: Writes,
     reads: Reads,
     watches: Watches,
+    watched: Watched,
+    backfill: Backfill,
     expiry: ExpiryTicker,
-    /// Pinned snapshots that backups read.
+    /// The pins that backups and snapshots read.
     cuts: Cuts,
     transactions: TransactionTasks,
     hot_slots: HotSlots,
@@ -136,6 +139,8 @@ impl KeyValueService {
             writes: Writes::default(),
             reads: Reads::default(),
             watches: Watches::default(),
+            watched: Watched::default(),
+            backfill: Backfill::default(),
             expiry: ExpiryTicker::default(),
             cuts: Cuts::default(),
             hot_slots: HotSlots::default(),
@@ -148,11 +153,7 @@ impl KeyValueService {
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
         self.scrub.postpone(node, now.mono);
-        self.watches.resume(&mut self.replica.log, node, now.mono);
-        if self.replica.machine.ownership().is_fork() {
-            // Watches of the parent will continue in this log.
-            self.watches.count_as_watched(&mut self.replica.log, node, now.mono);
-        }
+        self.restore_retention(node, now.mono);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
@@ -175,7 +176,8 @@ impl KeyValueService {
 
         // Release what has expired.
         self.end_overdue_polls(node, now)?;
-        self.cuts.expire(&mut node.io.store, now.mono);
+        self.cuts.tick(&mut node.io.store, now.mono);
+        self.queue_after_pause(now.mono);
         self.replica.log.clear_leftovers(&mut node.io);
         Ok(())
     }

@@ -23,6 +23,6 @@ mod timers;
 
 pub use kv::state_machine;
 pub use node::{
-    Boot, Cores, GroupStatus, Node, NodeSettings, NodeStatus, ReplicaView, ScrubSettings, TransactionsStatus,
-    UnfinishedTransactions,
+    Boot, Cores, GroupStatus, HistoryStatus, Node, NodeSettings, NodeStatus, ReplicaView, ScrubSettings,
+    TransactionsStatus, UnfinishedTransactions,
 };

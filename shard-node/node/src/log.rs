@@ -35,7 +35,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{
     Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadAnswer, ReadId, ReadWanted, Replica, RestoredState,
 };
-use fulcrum_storage::{AnnotatedEntry, Generation, GroupStore, LogBase, OpenedGroup, StorageError};
+use fulcrum_storage::{AnnotatedEntry, Generation, GroupStore, OpenedGroup, StorageError};
 use fulcrum_types::{
     BootId, DataId, Entry, Epoch, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
@@ -375,12 +375,11 @@ impl ReplicatedLog {
         self.fsync = fsync;
     }
 
-    /// Removes the parts of an abandoned snapshot, and the entries that watches and peers no longer need.
+    /// Removes the parts of an abandoned snapshot.
     pub(crate) fn clear_leftovers(&mut self, io: &mut NodeIo) {
         if self.effects.is_empty() && !self.core.is_receiving_snapshot() {
             self.store.clear_leftovers(&mut io.store);
         }
-        self.store.trim_backlog(&mut io.store);
     }
 
     /// Adds this log to the load of its node.
@@ -410,18 +409,13 @@ impl ReplicatedLog {
         self.store.entries(&io.store, first, last)
     }
 
-    /// Keeps about this many bytes of log for watches, in addition to what replication needs.
-    pub(crate) fn keep_for_watches(&mut self, bytes: usize) {
-        self.store.keep_for_watches(bytes);
+    /// The storage, only for changes of its backlog. The core decides about all other records.
+    pub(crate) fn backlog_storage(&mut self) -> &mut GroupStore {
+        &mut self.store
     }
 
     /// The log holds all entries above this index.
     pub(crate) fn kept_after(&self) -> Index {
         self.store.kept_after()
-    }
-
-    /// The last entry that replication no longer needs.
-    pub(crate) fn base(&self) -> LogBase {
-        self.store.base()
     }
 }

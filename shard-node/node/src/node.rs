@@ -19,6 +19,7 @@
 //! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
 //! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
+mod change_history;
 mod copy_admission;
 mod damage;
 mod disk_version;
@@ -40,7 +41,7 @@ mod tests;
 mod verification;
 
 pub use crate::context::{NodeSettings, ScrubSettings};
-pub use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
+pub use crate::group_status::{GroupStatus, HistoryStatus, ReplicaView, TransactionsStatus};
 pub use status::{NodeStatus, UnfinishedTransactions};
 
 use crate::context::NodeContext;
@@ -91,6 +92,7 @@ pub struct Node {
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
     scrubs: scrub::ScrubSchedule,
+    history: change_history::HistorySchedule,
     /// The planned splits, by parent.
     splits: BTreeMap<GroupId, splits::RunningSplit>,
     late_forks: late_forks::LateForks,
@@ -153,6 +155,7 @@ impl Node {
             verifications: Default::default(),
             parked: Default::default(),
             scrubs: Default::default(),
+            history: Default::default(),
             splits: BTreeMap::new(),
             late_forks: Default::default(),
             cores,
@@ -308,6 +311,7 @@ impl Node {
         self.tend_disk_version(now.mono);
         self.sync_if_due(now.mono);
         self.tick_scrubs(now);
+        self.tick_history(now.mono);
     }
 
     /// Syncs the store at a fixed interval, if a keyspace here has `fsync = interval`.
@@ -338,6 +342,7 @@ impl Node {
                 return self.hold_early_message(from, group, message);
             }
             _ if self.late_forks.pauses(group) => return,
+            Body::Backfill(bytes) => return self.on_backfill_message(now.mono, from, group, &bytes),
             Body::Intact => return self.note_intact_peer(now.mono, group),
             Body::DiskFull { is_exhausted } => return self.note_full_peer(now.mono, from, is_exhausted),
             _ if self.context.forks.has_begun(group) => return self.hold_early_message(from, group, message),

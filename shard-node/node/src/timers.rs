@@ -54,14 +54,18 @@ const _: () = assert!(
     "the abort of a writer must be able to stop limited locks"
 );
 
-// ---- cuts for backups ----
+// ---- consistent cuts ----
 
 /// Maximum duration of a group's pause. Transactions wait until the pause ends.
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a snapshot stays pinned unless a `Keep` entry renews it.
-pub(crate) const SNAPSHOT_LEASE: Duration = Duration::from_secs(60);
+/// How long a pin stays unless a `Keep` entry renews it.
+pub(crate) const PIN_LEASE: Duration = Duration::from_secs(60);
+/// The pin of a client's snapshot ends at this age, counted from the pause or the last restart.
+pub(crate) const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The store writes such a pin to disk after this time. Most snapshots end earlier.
+pub(crate) const SNAPSHOT_WRITTEN_AFTER: Duration = Duration::from_secs(5);
 
-const _: () = assert!(ms(PAUSE_MAX) < ms(SNAPSHOT_LEASE), "a snapshot must outlast the pause in which it was pinned");
+const _: () = assert!(ms(PAUSE_MAX) < ms(PIN_LEASE), "a pin must outlast its pause");
 
 // ---- expiry ----
 

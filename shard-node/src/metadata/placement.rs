@@ -26,7 +26,7 @@ use fulcrum_os::Clock;
 use fulcrum_server::routing::{Backends, RoutingTable, isolated_nodes};
 use fulcrum_server::timers::ISOLATION_TIMEOUT;
 use fulcrum_types::{GroupId, Mono, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -189,8 +189,11 @@ impl Placer {
         // An unknown disk counts as unlimited, so each check asks such a node again.
         survey.reports.retain(|node, _| cluster_state.is_alive(*node));
         let is_unknown = |node: &NodeId| survey.reports.get(node).is_none_or(|report| report.disk.is_none());
-        let asked =
-            cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node) && (is_due || is_unknown(node)));
+        // The removal of a member depends on the present change history of all members.
+        let oversized = cluster_state.groups.values().filter(|group| group.configuration.in_sync.len() > group.wanted);
+        let replacing: BTreeSet<&NodeId> = oversized.flat_map(|group| &group.configuration.replicas).collect();
+        let live = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
+        let asked = live.filter(|node| is_due || is_unknown(node) || replacing.contains(node));
         let reports = futures::future::join_all(asked.map(|node| self.status_of(*node))).await;
         survey.reports.extend(reports.into_iter().flatten());
     }

@@ -289,12 +289,20 @@ impl<B: Backend> Backend for WatchedBackend<B> {
         self.backend.queued_bytes()
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
-        self.backend.pin(id, newer);
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
+        self.backend.pin(id, newer, delay);
+    }
+
+    fn pin_room(&self) -> fulcrum_storage::PinRoom {
+        self.backend.pin_room()
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         self.backend.unpin(group, label);
+    }
+
+    fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
+        self.backend.written_pin(id)
     }
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
@@ -315,6 +323,10 @@ impl<B: Backend> Backend for WatchedBackend<B> {
 
     fn spare_bytes(&self) -> u64 {
         self.backend.spare_bytes()
+    }
+
+    fn limits(&self) -> fulcrum_storage::DiskLimits {
+        self.backend.limits()
     }
 
     fn want_space(&mut self) {

@@ -93,6 +93,27 @@ impl v1::kv_server::Kv for KvService {
         only_at_routers("batch")
     }
 
+    async fn begin_snapshot(
+        &self,
+        _: Request<v1::BeginSnapshotRequest>,
+    ) -> Result<Response<v1::BeginSnapshotResponse>, Status> {
+        only_at_routers("snapshot")
+    }
+
+    async fn keep_snapshot(
+        &self,
+        _: Request<v1::KeepSnapshotRequest>,
+    ) -> Result<Response<v1::KeepSnapshotResponse>, Status> {
+        only_at_routers("snapshot")
+    }
+
+    async fn end_snapshot(
+        &self,
+        _: Request<v1::EndSnapshotRequest>,
+    ) -> Result<Response<v1::EndSnapshotResponse>, Status> {
+        only_at_routers("snapshot")
+    }
+
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
 
     async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {

@@ -5,9 +5,9 @@ use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::status_response::{Group, Node, Replica};
+use fulcrum_api::wire::v1::status_response::{Group, History, Node, Replica};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_node::{GroupStatus, NodeStatus};
+use fulcrum_node::{GroupStatus, HistoryStatus, NodeStatus};
 use fulcrum_types::{GroupId, Mono, NodeId, Release, Role, Traffic};
 
 /// Assembles the whole report of a node. `map` must not be newer than the sizes in `groups`.
@@ -84,6 +84,12 @@ fn role_to_wire(role: Role, is_damaged: bool) -> v1::Role {
     if is_damaged { v1::Role::Unspecified } else { v1::Role::from(role) }
 }
 
+fn history_to_wire(history: HistoryStatus) -> Option<History> {
+    let HistoryStatus { is_kept, kept_after, bytes, age, is_backfilling, lacks_space } = history;
+    let age_ms = age.map_or(0, millis);
+    is_kept.then_some(History { kept_after: kept_after.0, age_ms, bytes, is_backfilling, lacks_space })
+}
+
 /// Describes a group as its replica on `node` sees it.
 fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group {
     let core = &status.core;
@@ -101,6 +107,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         keys: status.size.keys,
         data_bytes: status.size.bytes,
         has_foreign_keys: status.has_foreign_keys,
+        history: history_to_wire(status.history),
         cluster_version: status.cluster_version.map(|version| version.0),
         traffic: if status.traffic == Traffic::default() { None } else { Some((&status.traffic).into()) },
         ..Replica::default()

@@ -109,6 +109,11 @@ fulcrum_server::declare_metrics! {
             "Number of keys, per replica on this node. Expired keys count until they are removed.",
         data_bytes: IntGaugeVec[keyspace, group] =
             "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
+        history_age_seconds: IntGaugeVec[keyspace, group] =
+            "Age of the oldest change from which a watch can resume, per replica on this node that keeps a history.",
+        history_bytes: IntGaugeVec[keyspace] = "Size of the change history of all replicas on this node.",
+        history_lacks_space: IntGaugeVec[keyspace] =
+            "Replicas on this node whose change history has given way to a lack of disk space in the last minute.",
         disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
         disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
         disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
@@ -130,7 +135,7 @@ fulcrum_server::declare_metrics! {
         staged_bytes: IntGauge = "Bytes written to the storage engine that are not yet durable.",
 
         quiescent_replicas: IntGauge = "Replicas of idle groups. They share one heartbeat per peer.",
-        backup_snapshots: IntGauge = "Snapshots pinned for backups, over all replicas on this node.",
+        backup_snapshots: IntGauge = "States pinned for backups and snapshots, over all replicas on this node.",
         pub(crate) info: IntGaugeVec[shard_node] = "Always 1. Dashboards take the name of the node from its label.",
         map_version: IntGauge = "Version of the cluster map that this node uses.",
     }
@@ -230,6 +235,7 @@ impl NodeMetrics {
             | Observation::SnapshotInstalled { .. }
             | Observation::SnapshotLacksSpace { .. }
             | Observation::Damaged { .. }
+            | Observation::HistoryDamaged { .. }
             | Observation::NewData { .. }
             | Observation::MembersLostData { .. }
             | Observation::MajorityChanged { .. }
@@ -318,6 +324,7 @@ mod tests {
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
             has_foreign_keys: false,
+            history: Default::default(),
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
             cluster_version: None,

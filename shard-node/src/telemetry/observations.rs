@@ -85,6 +85,9 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             );
         }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
+        Observation::HistoryDamaged { group } => {
+            tracing::warn!(%group, keyspace, "deleted unreadable change history; copying it from a peer");
+        }
         Observation::DataDiscarded { group } => {
             tracing::warn!(
                 %group,
@@ -130,6 +133,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::SnapshotLacksSpace { group, .. }
         | Observation::SnapshotInstalled { group, .. }
         | Observation::Damaged { group, .. }
+        | Observation::HistoryDamaged { group }
         | Observation::Rebuilding { group, .. }
         | Observation::NewData { group, .. }
         | Observation::DataDiscarded { group }

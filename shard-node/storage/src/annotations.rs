@@ -5,55 +5,54 @@
 //! annotation. Annotations are not part of the replicated state, because replicas retain different parts of the log.
 
 use super::error::StorageError;
-use super::keys::annotation_key;
-use super::reader::Reader;
+use super::keys::{index_of, log_key, log_range};
+use super::reader::{Reader, Record};
 use super::record::{add_checksum, strip_checksum};
 use super::space::Space;
 use super::store::Store;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use fulcrum_types::codec::Malformed;
-use fulcrum_types::{GroupId, Index, KeyRange};
+use fulcrum_types::{Direction, GroupId, Index};
 use std::collections::BTreeMap;
 
 /// Stages the annotation of an entry.
 pub fn put_annotation(store: &mut Store, group: GroupId, index: Index, content: &[u8]) {
-    store.put(Space::Meta, annotation_key(group, index), add_checksum(content));
+    store.put_annotation(log_key(group, index), add_checksum(content));
 }
 
 /// Returns the annotations of the entries from `first` through `last`.
 pub fn annotations(
-    reader: &impl Reader,
+    store: &Store,
     group: GroupId,
     first: Index,
     last: Index,
 ) -> Result<BTreeMap<Index, Bytes>, StorageError> {
-    let start = annotation_key(group, first);
-    let end = annotation_key(group, last.next());
+    walk(store, group, first, last, Direction::Forward).collect()
+}
 
-    let mut by_index = BTreeMap::new();
-    for record in reader.range(Space::Meta, &start, &end) {
-        let (key, value) = record?;
-        let index = index_of(&key, start.len()).map_err(|error| corrupt(group, first, error))?;
-        let content = strip_checksum(&value).map_err(|error| corrupt(group, index, error))?;
-        by_index.insert(index, content);
-    }
-    Ok(by_index)
+/// Like [`annotations`], but reads the records as the iterator advances.
+pub(super) fn walk(
+    store: &Store,
+    group: GroupId,
+    first: Index,
+    last: Index,
+    direction: Direction,
+) -> impl Iterator<Item = Result<(Index, Bytes), StorageError>> {
+    let decode = move |Record { key, value, .. }| {
+        let Some(value) = value else { return Ok(None) };
+        let index = index_of(&key).ok_or_else(|| corrupt(group, first, Malformed::TooShort))?;
+        Ok(Some((index, strip_checksum(&value).map_err(|error| corrupt(group, index, error))?)))
+    };
+    let keys = log_range(group, first, last);
+    let records = store.walk(Space::Annotations, &keys.start, &keys.end, direction);
+    records.filter_map(move |record| record.and_then(decode).transpose())
 }
 
 /// Removes the annotations of the entries from `first` through `last`.
 pub(super) fn forget(store: &mut Store, group: GroupId, first: Index, last: Index) {
     if first <= last {
-        store.clear(Space::Meta, KeyRange::new(annotation_key(group, first), annotation_key(group, last.next())));
+        store.clear(Space::Annotations, log_range(group, first, last));
     }
-}
-
-/// Returns the index at the end of an annotation's key, which must have `length` bytes.
-fn index_of(key: &Bytes, length: usize) -> Result<Index, Malformed> {
-    if key.len() != length {
-        return Err(Malformed::TooLong);
-    }
-    let mut index = key.slice(length - size_of::<u64>()..);
-    Ok(Index(index.get_u64()))
 }
 
 fn corrupt(group: GroupId, index: Index, reason: Malformed) -> StorageError {

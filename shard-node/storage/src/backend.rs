@@ -6,13 +6,13 @@
 //! - As a *deferred* change ([`Backend::checkpoint`]), which bypasses the journal. The store defers only changes that a
 //!   restart can rebuild from the log.
 //!
-//! A *pin* is a snapshot of one group's state that survives a restart. Backups use pins.
+//! A *pin* is a snapshot of one group's state that survives a restart. Consistent cuts use pins.
 
 use super::batch::Batch;
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
 use super::keys::Generation;
-use super::pins::PinId;
+use super::pins::{PinId, PinRoom};
 use super::reader::Reader;
 use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
@@ -58,6 +58,15 @@ pub struct BatchDone {
     pub sync: Option<Duration>,
 }
 
+/// The sizes that a backend has chosen for its disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskLimits {
+    /// The space that no new data may use.
+    pub reserve_bytes: u64,
+    /// The size from which changes need a checkpoint.
+    pub checkpoint_bytes: u64,
+}
+
 /// Callback for completed batches. The backend calls it from its own thread, so it must not block.
 pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 
@@ -100,8 +109,13 @@ pub trait Backend: Reader + Send {
     }
 
     /// Keeps the current state of a group across restarts. `newer` has the changes above the backend, newest first.
-    /// A backend may lose a pin, for example on a full disk. By default, it keeps none.
-    fn pin(&mut self, _: PinId, _newer: Vec<Batch>) {}
+    /// A backend may lose a pin, for example on a full disk or in a crash within `delay`. By default, it keeps none.
+    fn pin(&mut self, _: PinId, _newer: Vec<Batch>, _delay: Duration) {}
+
+    /// Whether there is room for pins.
+    fn pin_room(&self) -> PinRoom {
+        if self.fullness() == Fullness::Normal { PinRoom::Ample } else { PinRoom::LacksSpace }
+    }
 
     /// Releases one pin of a group, or all of them if `label` is `None`.
     fn unpin(&mut self, _: GroupId, _label: Option<&[u8]>) {}
@@ -109,6 +123,11 @@ pub trait Backend: Reader + Send {
     /// Returns the pins of a group. Unlike the other reads of a backend, they hide their foreign keys.
     fn pins(&self, _: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
         Vec::new()
+    }
+
+    /// Like [`Backend::pins`], for one pin that needs no changes in memory.
+    fn written_pin(&self, _: &PinId) -> Option<Box<dyn Reader + Send>> {
+        None
     }
 
     /// The part of the backend that serves splits.
@@ -123,13 +142,19 @@ pub trait Backend: Reader + Send {
     /// The bytes that new data can take until the disk is full.
     fn spare_bytes(&self) -> u64;
 
+    /// The sizes for this disk. The default suits a disk in memory.
+    fn limits(&self) -> DiskLimits {
+        DiskLimits { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX }
+    }
+
     /// Tells the backend that the node waits for space, so that even a little garbage is worth removing for a while.
     fn want_space(&mut self) {}
 
     /// The bytes that all generations of a group's state take, including their garbage.
     fn state_bytes(&self, group: GroupId) -> u64;
 
-    /// Returns a [`StorageError::Unreadable`] for each table that was found to be damaged since the last call.
+    /// Returns a [`StorageError::Unreadable`] or [`StorageError::UnreadableEntries`] for each table that was found to
+    /// be damaged since the last call.
     fn take_damage(&mut self) -> Vec<StorageError>;
 
     /// Counts for metrics.

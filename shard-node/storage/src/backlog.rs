@@ -1,68 +1,136 @@
-//! Log records before the base of the log, kept for watches and peers that lag behind.
+//! The index of the log entries that exist only on disk, for watches and lagging peers.
 //!
-//! By default nothing is kept. [`Backlog::keep_for_watches`] sets how many bytes to keep. The kept records are stored
-//! only on disk.
+//! The backlog consists of at most 128 *segments*, whatever its size. One record stores them, so a restart reads no old
+//! entry. Entries are deleted one segment at a time.
 //!
-//! While entries are appended, the backlog periodically records a mark: an index and the total bytes appended up to it.
-//! The backlog can therefore choose which records to drop without reading them.
-//!
-//! The *base* is the last entry that a compaction has removed from the log in memory:
+//! A snapshot or damage leaves a *gap*, which a peer can fill. Watches read only the entries after the last gap.
 //!
 //! ```text
-//!    deleted   |   backlog: only on disk   |   log: on disk and in memory
-//!          kept_after                     base
+//!  deleted | segment | gap | segment | segment | log: on disk and in memory
+//!                      kept_after             end
 //! ```
 
-use fulcrum_types::{Entry, Index};
+use fulcrum_types::{Index, ReplicatedTime, SLOTS};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
-/// Approximate distance between two marks, in bytes.
-const MARK_BYTES: u64 = 64 * 1024;
+const SEGMENTS_MAX: usize = 128;
 
-/// A point of the log, and the bytes that were appended through it since the log was opened.
-#[derive(Debug)]
-struct Mark {
-    index: Index,
-    bytes: u64,
+/// How much backlog a group keeps for watches. Each limit applies by itself. The default keeps nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// Limit for the size of this backlog.
+    pub group_bytes: u64,
+    /// Limit for the backlogs of the whole keyspace. Groups share it by their slots.
+    pub keyspace_bytes: u64,
+    /// The number of slots that the group has now.
+    pub slots: usize,
+    /// Older entries have expired.
+    pub since: ReplicatedTime,
+    /// Entries from this time on stay despite the limits.
+    pub protected_since: Option<ReplicatedTime>,
 }
 
-/// Tracks the log records that are kept before the log's base.
-#[derive(Debug)]
+/// Consecutive runs of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Segment {
+    pub(super) after: Index,
+    pub(super) last: Index,
+    pub(super) oldest: ReplicatedTime,
+    pub(super) newest: ReplicatedTime,
+    /// Size of the entries and their annotations.
+    pub(super) bytes: u64,
+    /// `bytes`, scaled from the group's slots at that time to all slots. A split thus does not shorten the backlog.
+    pub(super) keyspace_bytes: u64,
+}
+
+/// The stored index of a backlog.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Backlog {
-    /// All entries after this index are stored.
-    kept_after: Index,
-    /// In index order.
-    marks: VecDeque<Mark>,
-    appended_bytes: u64,
-    /// How many bytes before the base to keep for watches.
-    limit_bytes: u64,
+    /// Oldest first.
+    segments: VecDeque<Segment>,
+    /// The first run of the log in memory follows this index.
+    end: Index,
     /// Peers need the entries after this index.
     needed_after: Option<Index>,
+    /// The last entry that was given up, and its time. A backfill does not ask for it once it has expired.
+    given_up: (Index, ReplicatedTime),
+}
+
+impl Retention {
+    /// Scales a size from the group's slots to all slots.
+    pub(super) fn scale(&self, bytes: u64) -> u64 {
+        bytes.saturating_mul(SLOTS.into()) / self.slots.max(1) as u64
+    }
+
+    fn is_filled_by<'a>(&self, segments: impl Iterator<Item = &'a Segment> + Clone) -> bool {
+        let sum = |size: fn(&Segment) -> u64| segments.clone().map(size).fold(0, u64::saturating_add);
+        sum(|segment| segment.bytes) >= self.group_bytes || sum(|segment| segment.keyspace_bytes) >= self.keyspace_bytes
+    }
 }
 
 impl Backlog {
-    /// Creates the backlog of a log that was just opened and has records after `kept_after`.
-    pub(super) fn new(kept_after: Index, base: Index, log: &[Entry]) -> Self {
-        let mut backlog = Backlog {
-            kept_after,
-            marks: VecDeque::from([Mark { index: base, bytes: 0 }]),
-            appended_bytes: 0,
-            limit_bytes: 0,
-            needed_after: None,
-        };
-        for entry in log {
-            backlog.append(entry);
+    pub(super) fn empty(end: Index) -> Self {
+        Self { end, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.segments.is_empty()
+    }
+
+    pub(super) fn end(&self) -> Index {
+        self.end
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.bytes).sum()
+    }
+
+    /// No entry through this index is kept.
+    pub(super) fn deleted_through(&self) -> Index {
+        self.segments.front().map_or(self.end, |segment| segment.after)
+    }
+
+    /// The segments that lead up to the entry `last` without a gap, newest first.
+    fn leading_to(&self, last: Index) -> impl Iterator<Item = &Segment> + Clone {
+        let begun = self.segments.partition_point(|segment| segment.after < last);
+        self.segments.range(..begun).rev().scan(last.min(self.end), |wanted, segment| {
+            (segment.last >= std::mem::replace(wanted, segment.after)).then_some(segment)
+        })
+    }
+
+    /// The index after which all entries through `last` are kept. It is `last` if that entry is missing.
+    pub(super) fn kept_after(&self, last: Index) -> Index {
+        self.leading_to(last).last().map_or(last.min(self.end), |segment| segment.after)
+    }
+
+    /// The time of the oldest entry after the last gap.
+    pub(super) fn oldest(&self) -> Option<ReplicatedTime> {
+        self.leading_to(self.end).last().map(|segment| segment.oldest)
+    }
+
+    pub(super) fn segment_of(&self, index: Index) -> Option<&Segment> {
+        self.leading_to(index).next().filter(|segment| index <= segment.last)
+    }
+
+    /// The newest entries that are missing, unless the later ones already reach a limit.
+    pub(super) fn missing(&self, retention: &Retention) -> Option<RangeInclusive<Index>> {
+        let last = self.kept_after(self.end);
+        let (given_up, time) = self.given_up;
+        let time = if given_up == last { Some(time) } else { self.oldest() };
+        let has_expired = time.is_some_and(|time| time < retention.since);
+        if has_expired || retention.is_filled_by(self.leading_to(self.end)) {
+            return None;
         }
-        backlog
+        Some(self.gap_at(last)).filter(|gap| !gap.is_empty())
     }
 
-    pub(super) fn kept_after(&self) -> Index {
-        self.kept_after
-    }
-
-    /// Sets how many bytes to keep, approximately.
-    pub(super) fn keep_for_watches(&mut self, bytes: usize) {
-        self.limit_bytes = bytes as u64;
+    /// The whole gap around a missing entry.
+    fn gap_at(&self, index: Index) -> RangeInclusive<Index> {
+        let next = self.segments.partition_point(|segment| segment.after < index);
+        let after = self.segments.range(..next).next_back().map_or(Index::ZERO, |segment| segment.last);
+        after.next()..=self.segments.get(next).map_or(self.end, |segment| segment.after)
     }
 
     /// Keeps the entries after this index, whatever their size. `None` releases them.
@@ -70,101 +138,143 @@ impl Backlog {
         self.needed_after = after;
     }
 
-    /// Counts an entry that was appended to the log.
-    pub(super) fn append(&mut self, entry: &Entry) {
-        self.appended_bytes += entry.size() as u64;
+    /// Whether replication needs an entry up to `last`.
+    pub(super) fn is_needed(&self, last: Index) -> bool {
+        last > self.end || self.needed_after.is_some_and(|after| last > after)
+    }
 
-        if self.appended_bytes >= self.marked_bytes() + MARK_BYTES {
-            self.marks.push_back(Mark { index: entry.position.index, bytes: self.appended_bytes });
+    /// The segments that peers need, each with the index before it and its size.
+    pub(super) fn needed_by_peers(&self) -> Vec<(Index, usize)> {
+        let needed = self.leading_to(self.end).take_while(|segment| self.is_needed(segment.last));
+        let mut ranges: Vec<_> = needed.map(|segment| (segment.after, segment.bytes as usize)).collect();
+        ranges.reverse();
+        ranges
+    }
+
+    /// Continues after a gap that ends at `end`.
+    pub(super) fn skip_to(&mut self, end: Index) {
+        self.end = end;
+    }
+
+    /// Adds a segment at the end or within a gap.
+    pub(super) fn insert(&mut self, segment: Segment) {
+        let position = self.segments.partition_point(|older| older.after < segment.after);
+        self.segments.insert(position, segment);
+        self.end = self.end.max(segment.last);
+        if self.segments.len() > SEGMENTS_MAX {
+            self.join_smallest_pair();
         }
     }
 
-    fn marked_bytes(&self) -> u64 {
-        self.marks.back().map_or(0, |mark| mark.bytes)
-    }
-
-    /// Removes the marks of the entries from index `from` on.
-    pub(super) fn truncate(&mut self, from: Index) {
-        while self.marks.back().is_some_and(|mark| mark.index >= from) {
-            self.marks.pop_back();
-        }
-        self.appended_bytes = self.marked_bytes();
-    }
-
-    /// Advances `kept_after` as far as watches and peers allow, and returns it. The log can delete its records through
-    /// that index.
-    pub(super) fn trim(&mut self, base: Index) -> Index {
-        let deletable = self.unneeded_by_watches_through(base).min(self.needed_after.unwrap_or(base));
-        self.kept_after = self.kept_after.max(deletable);
-
-        while self.marks.get(1).is_some_and(|mark| mark.index <= self.kept_after) {
-            self.marks.pop_front();
-        }
-        self.kept_after
-    }
-
-    /// Returns the index through which entries must be dropped to bring the backlog within its size limit.
-    fn unneeded_by_watches_through(&self, base: Index) -> Index {
-        if self.limit_bytes == 0 {
-            return base;
-        }
-
-        // Measure the log up to the base. The oldest bytes beyond the limit are the surplus.
-        let mark_at_base = self.marks.iter().take_while(|mark| mark.index <= base).last();
-        let bytes_before_base = mark_at_base.map_or(0, |mark| mark.bytes);
-        let Some(surplus_bytes) = bytes_before_base.checked_sub(self.limit_bytes) else {
-            return Index::ZERO;
+    fn join_smallest_pair(&mut self) {
+        let segments = &mut self.segments;
+        let adjacent = (1..segments.len()).filter(|second| segments[second - 1].last == segments[*second].after);
+        let Some(second) = adjacent.min_by_key(|second| segments[second - 1].bytes + segments[*second].bytes) else {
+            segments.pop_front();
+            return;
         };
 
-        let last_dropped = self.marks.iter().take_while(|mark| mark.bytes <= surplus_bytes).last();
-        last_dropped.map_or(Index::ZERO, |mark| mark.index)
+        let newer = segments[second];
+        let older = &mut segments[second - 1];
+        older.last = newer.last;
+        older.newest = newer.newest;
+        older.bytes += newer.bytes;
+        older.keyspace_bytes = older.keyspace_bytes.saturating_add(newer.keyspace_bytes);
+        segments.remove(second);
+    }
+
+    /// Removes the segments that lie wholly beyond a limit. Returns whether there were any.
+    pub(super) fn trim(&mut self, retention: &Retention) -> bool {
+        let count = self.segments.len();
+        while let Some(oldest) = self.segments.front() {
+            let is_surplus = oldest.newest < retention.since || retention.is_filled_by(self.segments.range(1..));
+            let is_protected = retention.protected_since.is_some_and(|since| oldest.newest >= since);
+            if !is_surplus || is_protected || self.remove_oldest().is_none() {
+                break;
+            }
+        }
+        self.segments.len() < count
+    }
+
+    /// Removes the oldest segment, unless a peer needs it.
+    pub(super) fn remove_oldest(&mut self) -> Option<Segment> {
+        let oldest = *self.segments.front().filter(|oldest| !self.is_needed(oldest.last))?;
+        self.give_up(&oldest);
+        self.segments.pop_front()
+    }
+
+    pub(super) fn give_up(&mut self, segment: &Segment) {
+        self.given_up = (segment.last, segment.newest);
+    }
+
+    /// Removes the segments that have any of these entries, and returns the resulting gap.
+    pub(super) fn remove(&mut self, entries: &RangeInclusive<Index>) -> RangeInclusive<Index> {
+        self.segments.retain(|segment| segment.last < *entries.start() || segment.after >= *entries.end());
+        self.gap_at(*entries.start())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{LogPosition, Payload, ReplicatedTime};
 
-    fn entry(index: u64) -> Entry {
-        Entry {
-            position: LogPosition::new(1, index),
-            time: ReplicatedTime(0),
-            payload: Payload::Command(vec![0; 32 * 1024 - 32].into()),
+    const UNLIMITED: Retention = Retention {
+        group_bytes: u64::MAX,
+        keyspace_bytes: u64::MAX,
+        slots: 1024,
+        since: ReplicatedTime(0),
+        protected_since: None,
+    };
+
+    /// Adds a segment of 10 bytes for each index, which is also its time.
+    fn add(backlog: &mut Backlog, retention: &Retention, indexes: RangeInclusive<u64>) {
+        for index in indexes {
+            let time = ReplicatedTime(index);
+            let last = Index(index);
+            let keyspace_bytes = retention.scale(10);
+            backlog.insert(Segment { after: last.prev(), last, oldest: time, newest: time, bytes: 10, keyspace_bytes });
+            backlog.trim(retention);
         }
     }
 
-    fn appended(entries: u64) -> Backlog {
-        let log: Vec<Entry> = (1..=entries).map(entry).collect();
-        Backlog::new(Index::ZERO, Index::ZERO, &log)
-    }
-
     #[test]
-    fn without_watches_no_backlog_is_kept() {
-        let mut backlog = appended(100);
-        assert_eq!(backlog.trim(Index(40)), Index(40));
-        assert_eq!(backlog.trim(Index(70)), Index(70));
-    }
-
-    #[test]
-    fn the_backlog_keeps_about_the_requested_size() {
-        let mut backlog = appended(100);
-        backlog.keep_for_watches(1024 * 1024);
-        assert_eq!(backlog.trim(Index(20)), Index(0), "the backlog is still below its limit");
-        assert_eq!(backlog.trim(Index(60)), Index(28), "32 entries have 1 MiB");
-        assert_eq!(backlog.trim(Index(61)), Index(28));
-        backlog.keep_for_watches(0);
-        assert_eq!(backlog.trim(Index(62)), Index(62));
-    }
-
-    #[test]
-    fn truncated_entries_do_not_count_towards_the_backlog() {
-        let mut backlog = appended(100);
-        backlog.truncate(Index(51));
-        for index in 51..=60 {
-            backlog.append(&entry(index));
+    fn a_long_backlog_has_few_segments_and_stays_just_above_its_limit() {
+        let retention = Retention { group_bytes: 20_000, ..UNLIMITED };
+        let mut backlog = Backlog::default();
+        add(&mut backlog, &retention, 1..=2_000);
+        for index in 2_001..7_000 {
+            add(&mut backlog, &retention, index..=index);
+            assert!((20_000..=20_400).contains(&backlog.bytes()) && backlog.segments.len() <= SEGMENTS_MAX);
         }
-        backlog.keep_for_watches(1024 * 1024);
-        assert_eq!(backlog.trim(Index(60)), Index(28));
+        assert_eq!(backlog.missing(&retention), None);
+    }
+
+    #[test]
+    fn after_a_split_only_new_writes_shrink_the_backlog_to_its_new_share() {
+        let whole = Retention { keyspace_bytes: 1_000, ..UNLIMITED };
+        let half = Retention { slots: 512, ..whole };
+        let mut backlog = Backlog::default();
+        add(&mut backlog, &whole, 1..=100);
+        assert!(!backlog.trim(&half));
+        add(&mut backlog, &half, 101..=110);
+        assert_eq!(backlog.deleted_through(), Index(20));
+        add(&mut backlog, &half, 111..=200);
+        assert_eq!(backlog.bytes(), 500);
+    }
+
+    #[test]
+    fn gaps_hide_older_entries_until_they_are_filled() {
+        let mut backlog = Backlog::default();
+        add(&mut backlog, &UNLIMITED, 1..=10);
+        assert_eq!(backlog.remove(&(Index(4)..=Index(5))), Index(4)..=Index(5));
+        backlog.skip_to(Index(20));
+        assert_eq!([3, 4, 10, 11, 20, 25].map(|last| backlog.kept_after(Index(last)).0), [0, 4, 5, 11, 20, 20]);
+
+        for (first, last) in [(11, 20), (4, 5)] {
+            assert_eq!(backlog.missing(&UNLIMITED), Some(Index(first)..=Index(last)));
+            add(&mut backlog, &UNLIMITED, first..=last);
+        }
+        assert_eq!(backlog.missing(&UNLIMITED), None);
+        assert_eq!(backlog.kept_after(Index(25)), Index::ZERO);
     }
 }

@@ -9,6 +9,7 @@ use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Changes in the direction of a walk: a key, and its new value or `None` for a removal.
 pub(super) type ChangeIter<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
@@ -23,7 +24,8 @@ pub struct Batch {
 /// The changes of one space, partitioned by group id (the first 8 bytes of each key). The partitions are in key order.
 #[derive(Clone, Debug, Default)]
 struct SpaceChanges {
-    by_group: BTreeMap<u64, Changes>,
+    /// Copies of a batch share a partition until one of them changes it.
+    by_group: BTreeMap<u64, Arc<Changes>>,
     bytes: usize,
     len: usize,
     /// Number of cleared ranges.
@@ -33,7 +35,7 @@ struct SpaceChanges {
 impl SpaceChanges {
     /// Changes the partition of a group, and keeps the totals up to date.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
-        let part = self.by_group.entry(group).or_default();
+        let part = Arc::make_mut(self.by_group.entry(group).or_default());
         self.bytes -= part.bytes();
         self.len -= part.len();
         self.clears -= part.cleared().len();
@@ -44,7 +46,7 @@ impl SpaceChanges {
     }
 
     /// Returns the partitions that can have keys from `start` to `end`. An empty `end` means no end.
-    fn within(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, u64, Changes> {
+    fn within(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, u64, Arc<Changes>> {
         let last_group = if end.is_empty() { u64::MAX } else { group_of(end.max(start)) };
         self.by_group.range(group_of(start)..=last_group)
     }
@@ -114,7 +116,12 @@ impl Batch {
     pub(super) fn state_of(&self, group: GroupId) -> Batch {
         let mut copy = Batch::default();
         if let Some(part) = self.spaces[Space::State as usize].by_group.get(&group.0) {
-            copy.spaces[Space::State as usize].update(group.0, |empty| empty.clone_from(part));
+            copy.spaces[Space::State as usize] = SpaceChanges {
+                by_group: [(group.0, part.clone())].into(),
+                bytes: part.bytes(),
+                len: part.len(),
+                clears: part.cleared().len(),
+            };
         }
         copy
     }
@@ -192,7 +199,7 @@ impl Batch {
     pub(super) fn absorb(&mut self, later: Batch) {
         for (ours, theirs) in self.spaces.iter_mut().zip(later.spaces) {
             for (group, part) in theirs.by_group {
-                ours.update(group, |ours| ours.absorb(part));
+                ours.update(group, |ours| ours.absorb(Arc::unwrap_or_clone(part)));
             }
         }
     }

@@ -10,7 +10,7 @@
 mod snapshots;
 mod splits;
 
-use super::backend::{Backend, BatchId, Notifier};
+use super::backend::{Backend, BatchId, DiskLimits, Notifier};
 use super::batch::Batch;
 use super::directory::{DataDirectoryOwner, Directory};
 use super::engine::{DiskOptions, Engine};
@@ -20,7 +20,7 @@ use super::kept_slots::SlotFilters;
 use super::keys::Generation;
 use super::layers::{get_through, records_through};
 use super::os::os;
-use super::pins::{Pin, PinId};
+use super::pins::{Pin, PinId, PinRoom};
 use super::reader::{Reader, RecordIter};
 use super::salvage::set_aside_folder;
 use super::snapshot::{IncomingTables, StoredState};
@@ -36,6 +36,7 @@ use splits::Forks;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// This many checkpoints follow the last write. The first frees the space of deleted data, and the others shrink the
 /// two files of the journal.
@@ -118,8 +119,9 @@ impl CheckpointSchedule {
             return true;
         }
 
-        // An operator may be waiting for the disk space.
-        let is_urgent = self.has_cleared || reserve.is_full();
+        // An operator may be waiting for the disk space. The source of backfilled entries may soon delete them.
+        let frees_space = self.has_cleared || reserve.is_full() || (deferred.has_clears() && reserve.is_short());
+        let is_urgent = frees_space || deferred.bytes_in(Space::Log) > 0;
         let idle_after = engine.idle_after;
         let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_IDLE_PERIODS };
         let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
@@ -267,16 +269,32 @@ impl Backend for DiskBackend {
         self.snapshots.queued_bytes()
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
         let own = self.layers().map(|layer| layer.state_of(id.group));
         let layers = newer.into_iter().chain(own).map(Arc::new).collect();
         let trees = self.tables.snapshot(Some(id.group)).trees;
-        self.engine.pins.lock().insert(id, Pin { layers, trees });
+        self.engine.pins.lock().insert(id, Pin { layers, trees, due_at: os().now() + delay });
+    }
+
+    fn pin_room(&self) -> PinRoom {
+        if self.engine.reserve.is_almost_full() {
+            return PinRoom::LacksSpace;
+        }
+        if self.engine.pins.lock().lacks_memory(os().now()) { PinRoom::LacksMemory } else { PinRoom::Ample }
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
-        let is_released = |id: &PinId| id.group == group && label.is_none_or(|label| id.label == label);
-        self.engine.pins.lock().retain(|id, _| !is_released(id));
+        let mut pins = self.engine.pins.lock();
+        let ids = pins.of_group(group).map(|(id, _)| id).filter(|id| label.is_none_or(|label| id.label == label));
+        let released: Vec<Pin> = ids.cloned().collect::<Vec<_>>().iter().filter_map(|id| pins.remove(id)).collect();
+        drop(pins);
+        drop(released);
+    }
+
+    fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
+        let trees = self.engine.pins.lock().written(id)?.clone();
+        let filters = SlotFilters::of(&trees, std::iter::empty());
+        Some(Box::new(StoreSnapshot::new(Vec::new(), Box::new(self.engine.tables(trees)), filters)))
     }
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
@@ -286,7 +304,7 @@ impl Backend for DiskBackend {
             Box::new(StoreSnapshot::new(layers, Box::new(self.engine.tables(pin.trees.clone())), filters))
         };
         let pins = self.engine.pins.lock();
-        pins.iter().filter(|(id, _)| id.group == group).map(|(id, pin)| (id.clone(), open(pin))).collect()
+        pins.of_group(group).map(|(id, pin)| (id.clone(), open(pin))).collect()
     }
 
     fn splits(&self) -> &dyn Splits {
@@ -309,6 +327,11 @@ impl Backend for DiskBackend {
         self.engine.reserve.spare_bytes()
     }
 
+    fn limits(&self) -> DiskLimits {
+        let reserve = &self.engine.reserve;
+        DiskLimits { reserve_bytes: reserve.bytes(), checkpoint_bytes: reserve.checkpoint_bytes() }
+    }
+
     fn want_space(&mut self) {
         self.engine.reserve.want_space_until(os().now() + self.engine.idle_after);
     }
@@ -327,12 +350,14 @@ impl Backend for DiskBackend {
             for (id, tree) in &self.tables.trees {
                 let is_cleared =
                     |table: &Table| self.layers().any(|layer| layer.has_cleared(id.space, &table.keys.start));
-                if tree.tables().any(|table| table.id() == damaged && !is_cleared(table)) {
+                for table in tree.tables().filter(|table| table.id() == damaged && !is_cleared(table)) {
                     let file = report.file.clone();
-                    errors.push(StorageError::Unreadable { group: id.group, file, reason: report.reason.clone() });
+                    let error = StorageError::Unreadable { group: id.group, file, reason: report.reason.clone() };
+                    errors.push(error.within(id.space, &table.keys.start, &table.keys.end));
                 }
             }
         }
+        errors.dedup();
         errors
     }
 

@@ -9,12 +9,11 @@ use super::fetch::Pool;
 use super::maintenance::ForkQueue;
 use super::os::os;
 use super::pace::{FULL_SPEED, Urgency};
-use super::pins::{Pin, PinId};
+use super::pins::Pins;
 use super::reserve::{Claim, Reserve};
 use super::tables::{FileSummary, TableFiles, Tables, Trees};
 use parking_lot::Mutex;
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -62,12 +61,11 @@ pub(super) struct Engine {
     pub(super) is_temporary: bool,
     /// Passes the newest tables from the maintenance thread to the event loop, which takes them out.
     pub(super) published: Mutex<Option<Tables>>,
-    /// The pins that the manifest should list.
-    pub(super) pins: Mutex<BTreeMap<PinId, Pin>>,
+    pub(super) pins: Mutex<Pins>,
     pub(super) forks: ForkQueue,
     /// The number of the next table file.
     pub(super) next_file: AtomicU64,
-    /// The synced files of incoming snapshots. `maintenance` lists them, or deletes them once they are unused.
+    /// The synced files of incoming snapshots and long logs. `maintenance` lists them, or deletes the unused ones.
     pub(super) received_files: Mutex<Vec<(u64, FileSummary)>>,
     /// Number of checkpoints that were finished since the start. Their tables are published.
     pub(super) checkpoints_finished: AtomicU64,

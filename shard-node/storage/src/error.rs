@@ -1,7 +1,9 @@
 //! Storage errors. Each message tells the operator what to do.
 
+use super::keys::index_of;
 use super::space::Space;
 use fulcrum_types::{GroupId, Index, NodeId, UnsupportedVersion};
+use std::ops::RangeInclusive;
 
 /// Why a storage operation failed.
 ///
@@ -81,6 +83,16 @@ pub enum StorageError {
         path: String,
         /// What is wrong with the file.
         reason: String,
+    },
+    /// An unreadable table has only log entries or annotations. Reads report it as [`StorageError::Unreadable`].
+    #[error("{message}")]
+    UnreadableEntries {
+        /// The group.
+        group: GroupId,
+        /// The indexes that the table can have.
+        entries: RangeInclusive<Index>,
+        /// Names the file.
+        message: String,
     },
     /// A read within an attempt of a [`Fetch`](super::Fetch) needs the disk. The attempt discards its result.
     #[error("the data is not in memory")]
@@ -169,4 +181,16 @@ pub enum StorageError {
         /// Error message of the operating system.
         reason: String,
     },
+}
+
+impl StorageError {
+    /// Adds the entries to the report of an unreadable table, if its keys from `first` to `last` are log indexes.
+    pub(super) fn within(self, space: Space, first: &[u8], last: &[u8]) -> Self {
+        match (&self, index_of(first), index_of(last)) {
+            (Self::Unreadable { group, .. }, Some(first), Some(last)) if space.is_sequential() => {
+                Self::UnreadableEntries { group: *group, entries: first..=last, message: self.to_string() }
+            }
+            _ => self,
+        }
+    }
 }

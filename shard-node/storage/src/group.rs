@@ -13,17 +13,17 @@
 use super::annotations;
 use super::applied::Applied;
 use super::backend::Durability;
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Retention};
 use super::certificates::{self, EpochNeverLed, Opening};
 use super::error::StorageError;
 use super::keys::{Generation, MetaField, generation_range, group_range, meta_key};
-use super::log::{LoadedLog, Log, LogBase};
+use super::log::{Log, LogBase};
 use super::reader::Reader;
 use super::record::{decode_record, encode_record};
 use super::snapshot::{Staging, StagingProgress};
 use super::space::Space;
 use super::store::Store;
-use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
+use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{Entry, GroupId, Index};
 use serde::de::DeserializeOwned;
 
@@ -59,6 +59,12 @@ pub struct GroupStore {
     pub(super) log: Log,
     /// Entries before the base, kept for watches and peers.
     pub(super) backlog: Backlog,
+    /// Whether a crash may have lost the index of the backlog, but not its records.
+    pub(super) has_unlisted_entries: bool,
+    pub(super) retention: Retention,
+    /// Size of the annotations that the backlog has not counted yet.
+    pub(super) annotation_bytes: u64,
+    is_watched: bool,
     /// A copy of the last record, so that the removal of a replica reads nothing.
     hard_state: Option<HardState>,
     /// The snapshot that is being received.
@@ -68,7 +74,7 @@ pub struct GroupStore {
 }
 
 impl GroupStore {
-    /// Opens a group's storage and checks every record of its log.
+    /// Opens a group's storage and checks every record of its log, except for the backlog.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] concerns only this replica. Call [`GroupStore::reset`] and rebuild the replica with a
@@ -85,7 +91,10 @@ impl GroupStore {
         }
 
         // The log must have every committed entry, and reach the applied state.
-        let LoadedLog { log, entries, evicted } = Log::read(store, group, base)?;
+        let backlog: Option<Backlog> = read_meta(store, group, MetaField::Backlog)?;
+        let has_unlisted_entries = backlog.is_none() && base.position.index > Index::ZERO;
+        let mut backlog = backlog.unwrap_or_else(|| Backlog::empty(base.position.index));
+        let (log, entries) = Log::read(store, group, backlog.end(), base)?;
         let last = log.last();
         if let Some(state) = &hard_state
             && state.commit > last
@@ -104,16 +113,22 @@ impl GroupStore {
         // Records in the next generation belong to a snapshot that was never installed.
         let staged = generation_range(group, generation.next());
         let first_staged = store.range(Space::State, &staged.start, &staged.end).next();
-        let kept_after = match log.first() {
-            Some(first) => first.prev().min(base.position.index),
-            None => base.position.index,
-        };
+
+        // The core learns only of the entries that it has kept. A snapshot is cheaper than the history for watches.
+        let mut evicted = backlog.needed_by_peers();
+        backlog.keep_for_peers(evicted.first().map(|(after, _)| *after));
+        let partly_compacted = log.first_run().filter(|run| run.first <= base.position.index);
+        evicted.extend(partly_compacted.map(|run| (run.first.prev(), run.bytes)));
 
         let storage = GroupStore {
             group,
             generation,
             base,
-            backlog: Backlog::new(kept_after, base.position.index, &entries),
+            backlog,
+            has_unlisted_entries,
+            retention: Retention::default(),
+            annotation_bytes: 0,
+            is_watched: read_meta(store, group, MetaField::Watched)?.unwrap_or(false),
             log,
             hard_state: hard_state.clone(),
             staging: None,
@@ -196,9 +211,24 @@ impl GroupStore {
 
     /// Records the last applied index. The index is written with the next batch. The applied state itself may be
     /// written much later.
-    pub fn note_applied(&self, store: &mut Store, through: Index) {
+    pub fn note_applied(&mut self, store: &mut Store, through: Index) {
+        self.annotation_bytes += store.take_annotation_bytes();
         let record = encode_record(&through);
         store.put(Space::Meta, meta_key(self.group, MetaField::AppliedThrough), record);
+    }
+
+    /// Whether the group counts as watched.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.is_watched
+    }
+
+    /// Stores whether the group counts as watched. The record precedes all later entries, so their replay keeps them.
+    pub fn set_watched(&mut self, store: &mut Store, is_watched: bool) {
+        if std::mem::replace(&mut self.is_watched, is_watched) != is_watched {
+            store.put(Space::Meta, meta_key(self.group, MetaField::Watched), encode_record(&is_watched));
+            store.require(Durability::Written);
+        }
     }
 
     /// The last index of the log.
@@ -211,7 +241,7 @@ impl GroupStore {
     pub fn change(&mut self, store: &mut Store, change: &LogChange) -> Result<(), StorageError> {
         match change {
             LogChange::HardState(state) => self.put_hard_state(store, state),
-            LogChange::Append(entries) => self.append(store, entries),
+            LogChange::Append(entries) => self.log.append(store, entries),
             LogChange::Truncate { from } => self.truncate(store, *from),
             LogChange::Compact { through, time } => self.compact(store, LogBase { position: *through, time: *time }),
 
@@ -232,12 +262,12 @@ impl GroupStore {
                 let base = LogBase { position: meta.position, time: meta.time };
                 let staging = self.staging.take();
                 let generation = Staging::finish(staging, store, self.group, *transfer, base)?;
-                self.replace_state(store, generation, base);
+                self.replace_state(store, generation, base, self.is_continued_by(meta));
                 self.put_hard_state(store, hard_state);
-                self.append(store, kept);
+                self.log.append(store, kept);
             }
             LogChange::DropState { hard_state } => {
-                self.replace_state(store, self.generation, LogBase::default());
+                self.replace_state(store, self.generation, LogBase::default(), false);
                 self.put_hard_state(store, hard_state);
             }
         }
@@ -249,18 +279,10 @@ impl GroupStore {
         store.put(Space::Meta, meta_key(self.group, MetaField::HardState), encode_record(state));
     }
 
-    fn append(&mut self, store: &mut Store, entries: &[Entry]) {
-        self.log.append(store, entries);
-        for entry in entries {
-            self.backlog.append(entry);
-        }
-    }
-
     fn truncate(&mut self, store: &mut Store, from: Index) {
         // Delete the annotations of the truncated entries, which the replica may have applied before a restart. The
         // replacement entries get their own annotations.
         annotations::forget(store, self.group, from, self.log.last());
-        self.backlog.truncate(from);
         self.log.truncate(store, from);
     }
 
@@ -270,30 +292,26 @@ impl GroupStore {
             return;
         }
         store.deferring(|store| self.set_base(store, base));
-        self.trim_backlog(store);
+        self.extend_backlog(store);
     }
 
-    /// Removes the entries before the base that neither watches nor peers need.
-    pub fn trim_backlog(&mut self, store: &mut Store) {
-        let through = self.backlog.trim(self.base.position.index);
-        store.deferring(|store| {
-            // Entries that remain keep all their annotations.
-            if let Some(last) = self.log.drop_through(store, through) {
-                annotations::forget(store, self.group, Index::ZERO, last);
-            }
-        });
+    /// Whether the history of a snapshot has all compacted entries. Otherwise a failover has lost some of them.
+    fn is_continued_by(&self, snapshot: &SnapshotMeta) -> bool {
+        let base = self.base.position;
+        let start = snapshot.epoch_starts.iter().rfind(|(_, first)| *first <= base.index);
+        base.index <= snapshot.position.index && start.is_some_and(|(epoch, _)| *epoch == base.epoch)
     }
 
     /// Clears the log, the hard state and the current state, and continues with `generation`. That also removes their
     /// damaged tables. These changes do not depend on any deferred change, which a crash may undo.
-    fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) {
+    fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase, keeps_backlog: bool) {
         let group = self.group;
-        store.clear(Space::Log, group_range(group));
         store.clear(Space::Meta, group_range(group));
         store.clear(Space::State, generation_range(group, self.generation));
+        self.restart_log(store, base.position.index, keeps_backlog);
 
-        self.log = Log::empty(group, base.position.index);
-        self.backlog = Backlog::new(base.position.index, base.position.index, &[]);
+        let is_watched = std::mem::take(&mut self.is_watched);
+        self.set_watched(store, is_watched);
         self.generation = generation;
         store.put(Space::Meta, meta_key(group, MetaField::Generation), encode_record(&generation.0));
         self.set_base(store, base);

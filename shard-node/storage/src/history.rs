@@ -1,15 +1,24 @@
-//! Reads stored log entries: with their annotations for watches, and without them for lagging peers.
+//! Keeps and reads old log entries: with their annotations for watches, and without them for lagging peers.
+//!
+//! All changes of the [backlog](super::backlog) are deferred, like the annotations. One checkpoint thus writes its index
+//! and its records. Records that the index does not list are never read.
 
-use super::annotations;
+use super::annotations::{self, put_annotation};
+use super::backlog::{Backlog, Retention, Segment};
 use super::error::StorageError;
 use super::group::GroupStore;
+use super::keys::{MetaField, group_range, log_key, log_range, meta_key};
+use super::log::Log;
+use super::record::encode_record;
+use super::space::Space;
 use super::store::Store;
 use bytes::Bytes;
-use fulcrum_types::{Entry, Index};
-use std::collections::BTreeMap;
+use fulcrum_types::{Direction, Entry, Index, ReplicatedTime};
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 
 /// A log entry and its annotation, if it has one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnotatedEntry {
     /// The entry.
     pub entry: Entry,
@@ -17,21 +26,203 @@ pub struct AnnotatedEntry {
     pub annotation: Option<Bytes>,
 }
 
-impl GroupStore {
-    /// Index after which all log entries are still stored.
+impl AnnotatedEntry {
+    /// Approximate size in bytes.
     #[must_use]
-    pub fn kept_after(&self) -> Index {
-        self.backlog.kept_after()
+    pub fn size(&self) -> usize {
+        self.entry.size() + self.annotation.as_ref().map_or(0, Bytes::len)
     }
+}
 
-    /// Sets how many bytes of log to keep for watches, in addition to what replication needs. The limit is approximate.
-    pub fn keep_for_watches(&mut self, bytes: usize) {
-        self.backlog.keep_for_watches(bytes);
+/// Consecutive entries that one replica copies to the backlog of another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryPage {
+    /// Oldest first.
+    pub entries: Vec<AnnotatedEntry>,
+    /// How much they count towards [`Retention::keyspace_bytes`].
+    keyspace_bytes: u64,
+}
+
+/// Changes of the backlog.
+impl GroupStore {
+    /// Sets how much to keep for watches, and removes the entries that neither they nor peers need.
+    pub fn retain(&mut self, store: &mut Store, retention: Retention) {
+        self.retention = retention;
+        let has_unlisted_entries = std::mem::take(&mut self.has_unlisted_entries);
+        if self.backlog.trim(&retention) || has_unlisted_entries {
+            self.stage_backlog(store);
+        }
     }
 
     /// Keeps the entries after this index for lagging peers. `None` releases them.
     pub fn keep_for_peers(&mut self, after: Option<Index>) {
         self.backlog.keep_for_peers(after);
+    }
+
+    /// Removes the oldest part of the backlog, unless a peer needs it. Returns its size.
+    pub fn shorten_backlog(&mut self, store: &mut Store) -> Option<u64> {
+        let removed = self.backlog.remove_oldest()?;
+        self.stage_backlog(store);
+        Some(removed.bytes)
+    }
+
+    /// Removes entries from the backlog. Returns whether replication can do without all of them.
+    pub fn discard_entries(&mut self, store: &mut Store, entries: &RangeInclusive<Index>) -> bool {
+        let gap = self.backlog.remove(entries);
+        self.clear_entries(store, *gap.start(), *gap.end());
+        self.stage_backlog(store);
+        !self.backlog.is_needed(*entries.end())
+    }
+
+    /// Stores a page if it has the newest [missing entries](Self::missing_entries). Returns whether it has done so.
+    pub fn backfill(&mut self, store: &mut Store, page: HistoryPage) -> bool {
+        let Some(segment) = self.segment_for(&page) else { return false };
+        if segment.newest < self.retention.since {
+            self.backlog.give_up(&segment);
+            return false;
+        }
+
+        self.clear_entries(store, segment.after.next(), segment.last);
+        store.deferring(|store| {
+            let mut entries = Vec::new();
+            for AnnotatedEntry { entry, annotation } in page.entries {
+                if let Some(annotation) = annotation {
+                    put_annotation(store, self.group(), entry.position.index, &annotation);
+                }
+                entries.push(entry);
+            }
+            Log::empty(self.group(), segment.after).append(store, &entries);
+        });
+
+        // The segment already counts these annotations.
+        store.take_annotation_bytes();
+        self.backlog.insert(segment);
+        self.stage_backlog(store);
+        true
+    }
+
+    fn segment_for(&self, page: &HistoryPage) -> Option<Segment> {
+        let missing = self.missing_entries()?;
+        let oldest = &page.entries.first()?.entry;
+        let newest = &page.entries.last()?.entry;
+        let expected = (missing.start().0..=missing.end().0).rev().take(page.entries.len());
+        let fits = page.entries.iter().rev().map(|annotated| annotated.entry.position.index.0).eq(expected);
+
+        fits.then(|| Segment {
+            after: oldest.position.index.prev(),
+            last: newest.position.index,
+            oldest: oldest.time,
+            newest: newest.time,
+            bytes: page.entries.iter().map(|annotated| annotated.size() as u64).sum(),
+            keyspace_bytes: page.keyspace_bytes,
+        })
+    }
+
+    /// Moves the compacted runs to the backlog.
+    pub(super) fn extend_backlog(&mut self, store: &mut Store) {
+        let base = self.base();
+        if let Some((run, last)) = self.log.take_through(base.position.index) {
+            let after = run.first.prev();
+            let bytes = run.bytes as u64 + std::mem::take(&mut self.annotation_bytes);
+            let keyspace_bytes = self.retention.scale(bytes);
+            self.backlog.insert(Segment { after, last, oldest: run.time, newest: base.time, bytes, keyspace_bytes });
+        }
+        self.backlog.trim(&self.retention);
+        self.stage_backlog(store);
+    }
+
+    /// Continues with an empty log after `base`. The caller has cleared the index of the backlog, so a crash before the
+    /// next checkpoint loses the backlog.
+    pub(super) fn restart_log(&mut self, store: &mut Store, base: Index, keeps_backlog: bool) {
+        self.log = Log::empty(self.group(), base);
+        self.backlog.keep_for_peers(None);
+        self.backlog.trim(&self.retention);
+
+        let mut cleared = group_range(self.group());
+        if keeps_backlog && !self.backlog.is_empty() {
+            cleared.start = log_key(self.group(), self.backlog.end().next());
+            self.backlog.skip_to(base);
+            self.stage_backlog(store);
+        } else {
+            self.backlog = Backlog::empty(base);
+        }
+        for space in Space::SEQUENTIAL {
+            store.clear(space, cleared.clone());
+        }
+    }
+
+    /// Stages the index, and deletes the entries before it.
+    fn stage_backlog(&self, store: &mut Store) {
+        self.clear_entries(store, Index(1), self.backlog.deleted_through());
+        let key = meta_key(self.group(), MetaField::Backlog);
+        store.deferring(|store| store.put(Space::Meta, key, encode_record(&self.backlog)));
+    }
+
+    fn clear_entries(&self, store: &mut Store, first: Index, last: Index) {
+        if first > last {
+            return;
+        }
+        for space in Space::SEQUENTIAL {
+            store.deferring(|store| store.clear(space, log_range(self.group(), first, last)));
+        }
+    }
+}
+
+/// Reads.
+impl GroupStore {
+    /// Index after which all log entries are still stored.
+    #[must_use]
+    pub fn kept_after(&self) -> Index {
+        self.backlog.kept_after(self.backlog.end())
+    }
+
+    /// Replicated time of the first of these entries.
+    #[must_use]
+    pub fn oldest_time(&self) -> Option<ReplicatedTime> {
+        self.backlog.oldest().or_else(|| Some(self.log.first_run()?.time))
+    }
+
+    /// Size of the entries that exist only on disk, with their annotations.
+    #[must_use]
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog.bytes()
+    }
+
+    /// The newest consecutive entries that this replica lacks, if its retention has room for them.
+    #[must_use]
+    pub fn missing_entries(&self) -> Option<RangeInclusive<Index>> {
+        self.backlog.missing(&self.retention)
+    }
+
+    /// Whether an entry is stored, even before a gap.
+    #[must_use]
+    pub fn has_entry(&self, index: Index) -> bool {
+        index <= self.last() && self.backlog.kept_after(index) < index
+    }
+
+    /// Reads about `bytes` of the entries after `after`, backwards from `last`. That entry must be applied.
+    pub fn read_page(&self, store: &Store, after: Index, last: Index, bytes: u64) -> Result<HistoryPage, StorageError> {
+        let first = after.max(self.backlog.kept_after(last)).min(last).next();
+        let annotations = annotations::walk(store, self.group(), first, last, Direction::Reverse);
+        let mut stored = annotate(self.log.entries_back_from(store, last), annotations);
+
+        let mut entries = Vec::new();
+        let mut size = 0;
+        let mut index = last;
+        while index >= first && size < bytes {
+            let annotated = stored.next().transpose()?.filter(|found| found.entry.position.index == index);
+            let annotated = annotated.ok_or_else(|| self.log.missing(index))?;
+            size += annotated.size() as u64;
+            entries.push(annotated);
+            index = index.prev();
+        }
+        entries.reverse();
+
+        let keyspace_bytes = match self.backlog.segment_of(last) {
+            Some(segment) => (size as f64 * segment.keyspace_bytes as f64 / segment.bytes as f64) as u64,
+            None => self.retention.scale(size),
+        };
+        Ok(HistoryPage { entries, keyspace_bytes })
     }
 
     /// Adds about `bytes` of the entries from `first` up to the base to `entries`. Adds none if `first` is not kept.
@@ -65,12 +256,20 @@ impl GroupStore {
         first: Index,
         last: Index,
     ) -> Result<impl Iterator<Item = Result<AnnotatedEntry, StorageError>> + use<'a>, StorageError> {
-        let mut annotations: BTreeMap<Index, Bytes> = annotations::annotations(store, self.group(), first, last)?;
-        let entries = self.log.entries(store, first, last)?;
-        Ok(entries.map(move |entry| {
-            let entry = entry?;
-            let annotation = annotations.remove(&entry.position.index);
-            Ok(AnnotatedEntry { entry, annotation })
-        }))
+        let annotations = annotations::walk(store, self.group(), first, last, Direction::Forward);
+        Ok(annotate(self.log.entries(store, first, last)?, annotations))
     }
+}
+
+/// Pairs consecutive entries with their annotations. Both come in the same order.
+fn annotate(
+    entries: impl Iterator<Item = Result<Entry, StorageError>>,
+    annotations: impl Iterator<Item = Result<(Index, Bytes), StorageError>>,
+) -> impl Iterator<Item = Result<AnnotatedEntry, StorageError>> {
+    let mut annotations = annotations.peekable();
+    entries.map(move |entry| {
+        let entry = entry?;
+        let found = annotations.next_if(|next| !matches!(next, Ok((index, _)) if *index != entry.position.index));
+        Ok(AnnotatedEntry { entry, annotation: found.transpose()?.map(|(_, annotation)| annotation) })
+    })
 }

@@ -2,10 +2,11 @@
 //!
 //! | space | key |
 //! | --- | --- |
-//! | `Meta` | group (8 bytes), [`MetaField`] (1), and for an annotation its log index (8) |
+//! | `Meta` | group (8 bytes), [`MetaField`] (1) |
 //! | `Log` | group (8), index of the first entry in the record (8) |
 //! | `State` | group (8), [`Generation`] (4), [`StateKind`] (1), key within the kind |
 //! | `Certificates` | group (8), epoch (8), record number (8) |
+//! | `Annotations` | group (8), log index (8) |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::range::after_prefix;
@@ -183,7 +184,7 @@ pub(super) fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item =
     [before, after].into_iter().flatten().filter(|part| !part.is_empty())
 }
 
-/// Key of a log entry.
+/// Key of a log entry, and of its annotation.
 pub(super) fn log_key(group: GroupId, index: Index) -> Bytes {
     let mut buffer = BytesMut::with_capacity(16);
     buffer.put_u64(group.0);
@@ -191,12 +192,22 @@ pub(super) fn log_key(group: GroupId, index: Index) -> Bytes {
     buffer.freeze()
 }
 
+/// Returns the index in a [`log_key`].
+pub(super) fn index_of(key: &[u8]) -> Option<Index> {
+    Some(Index(u64::from_be_bytes(*key.get(GROUP_BYTES..)?.first_chunk()?)))
+}
+
+/// Returns the keys of the entries from `first` through `last`.
+pub(super) fn log_range(group: GroupId, first: Index, last: Index) -> KeyRange {
+    KeyRange::new(log_key(group, first), log_key(group, last.next()))
+}
+
 /// Kind of a group's record in [`Space::Meta`](super::Space::Meta).
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(super) enum MetaField {
-    /// Annotation of a log entry, by index.
-    EntryAnnotation = 1,
+    /// The index of the backlog. Absent until the first compaction.
+    Backlog = 1,
     /// Position before the first entry of the log.
     LogBase = 2,
     /// Hard state of the replication core.
@@ -205,15 +216,8 @@ pub(super) enum MetaField {
     Generation = 4,
     /// Last applied index. The applied state itself may not be written yet.
     AppliedThrough = 5,
-}
-
-/// Key of an entry's annotation.
-pub(super) fn annotation_key(group: GroupId, index: Index) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(17);
-    buffer.put_u64(group.0);
-    buffer.put_u8(MetaField::EntryAnnotation as u8);
-    buffer.put_u64(index.0);
-    buffer.freeze()
+    /// Whether the group counts as watched.
+    Watched = 6,
 }
 
 /// Key of a group's meta record.

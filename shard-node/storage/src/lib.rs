@@ -14,10 +14,11 @@
 //! log. A checkpoint writes it to the tables, together with the compactions of the log that depend on it. A leaderless
 //! group has no log, so its state is part of each batch.
 //!
-//! **Spaces.** All groups share four ordered maps. [`GroupStore`] is one group's view of them.
+//! **Spaces.** All groups share five ordered maps. [`GroupStore`] is one group's view of them.
 //!
-//! - [`Space::Meta`] - hard state and other metadata of a group, and annotations of its log entries.
+//! - [`Space::Meta`] - hard state and other metadata of a group.
 //! - [`Space::Log`] - log entries.
+//! - [`Space::Annotations`] - their effects, where the commands do not show them.
 //! - [`Space::State`] - applied state, by generation.
 //! - [`Space::Certificates`] - entries that a failover lost.
 //!
@@ -90,7 +91,8 @@ mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub use applied::Applied;
-pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier};
+pub use backend::{Backend, BatchDone, BatchId, DiskLimits, Durability, Notifier};
+pub use backlog::Retention;
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
@@ -102,13 +104,13 @@ pub use error::StorageError;
 pub use fetch::Fetch;
 pub use group::{GroupStore, KeptRecords, OpenedGroup};
 pub use health::{DiskSpace, Fullness, StorageCounts};
-pub use history::AnnotatedEntry;
+pub use history::{AnnotatedEntry, HistoryPage};
 pub use kept_slots::{KeptSlots, SlotFilters};
 pub use keys::{Generation, StateKind, state_key, state_range};
 pub use keys::{STATE_PREFIX, StatePrefix, generation_range, group_range, state_prefix};
 pub use log::LogBase;
 pub use memory::{MemoryBackend, MemoryDisk};
-pub use pins::PinId;
+pub use pins::{PinId, PinRoom};
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use salvage::{salvage, set_aside_folder};
 #[cfg(feature = "simulation")]

@@ -15,8 +15,8 @@
 //! Entry 6 is still stored, but the run with key 6 hides it. The next append replaces that empty run.
 
 use super::error::StorageError;
-use super::keys::{GROUP_BYTES, group_range, group_until, log_key};
-use super::reader::Reader;
+use super::keys::{group_range, group_until, index_of, log_key};
+use super::reader::{RangeIter, Reader};
 use super::record::{decode_record, encode_record};
 use super::space::Space;
 use super::store::Store;
@@ -24,6 +24,7 @@ use bytes::Bytes;
 use fulcrum_types::{Direction, Entry, GroupId, Index, LogPosition, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::iter::Peekable;
 use std::ops::Range;
 
 /// Maximum number of entries in a run.
@@ -40,22 +41,27 @@ pub struct LogBase {
     pub time: ReplicatedTime,
 }
 
-/// In-memory index of the runs in a group's log.
+/// In-memory index of the runs that follow the [backlog](super::backlog).
 #[derive(Debug)]
 pub(super) struct Log {
     group: GroupId,
-    /// First index of each run, in order.
-    runs: VecDeque<Index>,
+    runs: VecDeque<Run>,
     last: Index,
 }
 
-/// The result of reading a log.
-pub(super) struct LoadedLog {
-    pub(super) log: Log,
-    /// The entries after the base.
-    pub(super) entries: Vec<Entry>,
-    /// The runs that begin at or before the base, each with the index before it and its size.
-    pub(super) evicted: Vec<(Index, usize)>,
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Run {
+    pub(super) first: Index,
+    /// Replicated time of the first entry.
+    pub(super) time: ReplicatedTime,
+    pub(super) bytes: usize,
+}
+
+impl Run {
+    fn new(first: Index, entries: &[Entry]) -> Self {
+        let time = entries.first().map(|entry| entry.time).unwrap_or_default();
+        Self { first, time, bytes: entries.iter().map(Entry::size).sum() }
+    }
 }
 
 impl Log {
@@ -64,21 +70,14 @@ impl Log {
         Log { group, runs: VecDeque::new(), last: base }
     }
 
-    /// Reads a log. Checks that it has no gaps, and that epochs and times never decrease. Entries before the base are
-    /// not returned.
-    pub(super) fn read(store: &Store, group: GroupId, base: LogBase) -> Result<LoadedLog, StorageError> {
-        match Self::read_from(store, group, base, &group_range(group).start) {
-            // Only watches and lagging peers need the runs before the base, so the replica can do without them.
-            Err(StorageError::Unreadable { .. }) => {
-                let start = key_of_run(store, group, base.position.index.next())?;
-                Self::read_from(store, group, base, &start)
-            }
-            loaded => loaded,
-        }
-    }
-
-    /// Like [`Log::read`], but ignores the runs before the key `start`.
-    fn read_from(store: &Store, group: GroupId, base: LogBase, start: &[u8]) -> Result<LoadedLog, StorageError> {
+    /// Reads the runs after the index `after`, and returns their entries after the base. Checks that they have no gaps,
+    /// and that epochs and times never decrease.
+    pub(super) fn read(
+        store: &Store,
+        group: GroupId,
+        after: Index,
+        base: LogBase,
+    ) -> Result<(Self, Vec<Entry>), StorageError> {
         let mut loader = LogLoader {
             log: Self::empty(group, base.position.index),
             base: base.position.index,
@@ -86,41 +85,20 @@ impl Log {
             time: base.time,
             entries: Vec::new(),
         };
-        let end = group_range(group).end;
 
-        // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
-        // before the log's base.
-        let mut pending: Option<(Index, Bytes)> = None;
-        let mut evicted = Vec::new();
-        for record in store.range(Space::Log, start, &end) {
-            let (key, record) = record?;
-            let expected = loader.previous.index.next();
-            let first =
-                first_index_of(&key).ok_or_else(|| loader.log.corrupt(expected, "a key has the wrong length"))?;
-            if first <= base.position.index {
-                evicted.push((first.prev(), record.len()));
-            }
-
-            let previous = pending.replace((first, record));
-            if let Some((run, record)) = previous
-                && first > expected
-            {
-                loader.add_run(run..first, &record)?;
-            }
-            loader.log.runs.push_back(first);
-        }
-
-        // The last run ends with its last entry.
-        if let Some((run, record)) = pending {
-            loader.add_run(run..Index(u64::MAX), &record)?;
+        let mut runs = store.range(Space::Log, &log_key(group, after.next()), &group_range(group).end).peekable();
+        while let Some((key, record)) = runs.next().transpose()? {
+            let first = loader.log.first_index_of(&key)?;
+            let end = loader.log.next_run(&mut runs)?;
+            loader.add_run(first..end, &record)?;
         }
         loader.log.last = loader.previous.index;
-        Ok(LoadedLog { log: loader.log, entries: loader.entries, evicted })
+        Ok((loader.log, loader.entries))
     }
 
-    /// First index that is still stored.
-    pub(super) fn first(&self) -> Option<Index> {
-        self.runs.front().copied()
+    /// The oldest run, if it has entries.
+    pub(super) fn first_run(&self) -> Option<Run> {
+        self.runs.front().copied().filter(|run| run.first <= self.last)
     }
 
     pub(super) fn last(&self) -> Index {
@@ -144,8 +122,8 @@ impl Log {
         if from > self.last {
             return;
         }
-        while let Some(first) = self.runs.pop_back_if(|first| *first >= from) {
-            store.delete(Space::Log, log_key(self.group, first));
+        while let Some(run) = self.runs.pop_back_if(|run| run.first >= from) {
+            store.delete(Space::Log, log_key(self.group, run.first));
         }
         self.put_run(store, from, &[]);
     }
@@ -153,76 +131,125 @@ impl Log {
     /// Stages the last run. It replaces an empty run with the same key.
     fn put_run(&mut self, store: &mut Store, first: Index, run: &[Entry]) {
         store.put(Space::Log, log_key(self.group, first), encode_record(run));
-        if self.runs.back() != Some(&first) {
-            self.runs.push_back(first);
-        }
+        self.runs.pop_back_if(|empty| empty.first == first);
+        self.runs.push_back(Run::new(first, run));
         self.last = Index(first.0 + run.len() as u64 - 1);
     }
 
-    /// Removes the runs that end at or before `through`. Returns the last removed index.
-    pub(super) fn drop_through(&mut self, store: &mut Store, through: Index) -> Option<Index> {
-        let mut last_dropped = None;
-        while !self.runs.is_empty() {
-            let end = self.runs.get(1).map_or(self.last, |next| next.prev());
+    /// Forgets the runs that end at or before `through`. Returns them as one run, and its last index.
+    pub(super) fn take_through(&mut self, through: Index) -> Option<(Run, Index)> {
+        let mut taken = Run { bytes: 0, ..self.first_run()? };
+        let mut last = None;
+        while let Some(run) = self.first_run() {
+            let end = self.runs.get(1).map_or(self.last, |next| next.first.prev());
             if end > through {
                 break;
             }
             self.runs.pop_front();
-            last_dropped = Some(end);
+            taken.bytes += run.bytes;
+            last = Some(end);
         }
-
-        let last_dropped = last_dropped?;
-        store.clear(Space::Log, group_until(self.group, log_key(self.group, last_dropped.next())));
-        Some(last_dropped)
+        Some((taken, last?))
     }
 
     /// Returns the entries from `first` through `last`, in order and without gaps. Records are read as the iterator
-    /// advances.
+    /// advances. It ends after an error.
     pub(super) fn entries<'a>(
         &'a self,
         store: &'a Store,
         first: Index,
         last: Index,
     ) -> Result<impl Iterator<Item = Result<Entry, StorageError>> + use<'a>, StorageError> {
-        let group = self.group;
-        let start = log_key(group, self.run_of(first)?);
-        let end = log_key(group, last.next());
+        let start = match self.runs.partition_point(|run| run.first <= first) {
+            0 => self.runs_back_from(store, first).next().ok_or_else(|| self.missing(first))??.0,
+            next_run => self.runs[next_run - 1].first,
+        };
+        let end = last.next();
+        let mut records = store.range(Space::Log, &log_key(self.group, start), &log_key(self.group, end)).peekable();
 
-        let mut expected = first;
-        let runs = store.range(Space::Log, &start, &end).map(move |record| {
-            let (_, record) = record?;
-            let mut run = decode_record::<Vec<Entry>>(&record).map_err(|error| self.corrupt(expected, error))?;
-
-            // A run can still hold entries that a truncation has replaced.
-            let wanted = first..=last.min(self.end_of_run(expected));
-            run.retain(|entry| wanted.contains(&entry.position.index));
-            for entry in &run {
-                if entry.position.index != expected {
-                    return Err(self.corrupt(expected, "the entry is missing"));
-                }
-                expected = expected.next();
-            }
-            Ok(run)
+        let mut next = first;
+        let runs = std::iter::from_fn(move || {
+            let run = (next < end).then(|| self.read_run(&mut records, next..end))?;
+            next = run.as_ref().map_or(end, |entries| Index(next.0 + entries.len() as u64));
+            Some(run)
         });
-
         Ok(runs.flat_map(|run| match run {
             Ok(run) => run.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         }))
     }
 
-    /// Finds the run that contains the entry at `index`, and returns the first index of that run.
-    fn run_of(&self, index: Index) -> Result<Index, StorageError> {
-        match self.runs.partition_point(|first| *first <= index) {
-            0 => Err(self.corrupt(index, "the entry is missing")),
-            next_run => Ok(self.runs[next_run - 1]),
+    /// Returns the `wanted` entries of the next record, at least one.
+    fn read_run(
+        &self,
+        records: &mut Peekable<RangeIter<'_>>,
+        mut wanted: Range<Index>,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let (_, record) = records.next().ok_or_else(|| self.missing(wanted.start))??;
+        let run = self.decode(wanted.start, &record)?;
+        // A truncation can have replaced all entries of a run but the first.
+        if run.len() > 1 {
+            wanted.end = wanted.end.min(self.next_run(records)?);
+        }
+        self.select(run, wanted)
+    }
+
+    /// Returns the entries through `last`, newest first. The caller must stop at the first gap or error.
+    pub(super) fn entries_back_from<'a>(
+        &'a self,
+        store: &'a Store,
+        last: Index,
+    ) -> impl Iterator<Item = Result<Entry, StorageError>> + use<'a> {
+        let mut end = last.next();
+        let runs = self.runs_back_from(store, last).map(move |run| {
+            let (first, record) = run?;
+            self.select(self.decode(first, &record)?, first..std::mem::replace(&mut end, first))
+        });
+        runs.flat_map(|run| match run {
+            Ok(run) => run.into_iter().rev().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        })
+    }
+
+    /// Returns the records of the runs that begin at or before `index`, newest first, each with its first index.
+    fn runs_back_from<'a>(
+        &'a self,
+        store: &'a Store,
+        index: Index,
+    ) -> impl Iterator<Item = Result<(Index, Bytes), StorageError>> + use<'a> {
+        let keys = group_until(self.group, log_key(self.group, index.next()));
+        store.walk(Space::Log, &keys.start, &keys.end, Direction::Reverse).filter_map(|record| match record {
+            Ok(record) => record.value.map(|value| Ok((self.first_index_of(&record.key)?, value))),
+            Err(error) => Some(Err(error)),
+        })
+    }
+
+    /// Keeps the `wanted` entries of a run. They must be consecutive, and include the first wanted one.
+    fn select(&self, mut run: Vec<Entry>, wanted: Range<Index>) -> Result<Vec<Entry>, StorageError> {
+        run.retain(|entry| wanted.contains(&entry.position.index));
+        let is_consecutive = run.iter().zip(wanted.start.0..).all(|(entry, index)| entry.position.index.0 == index);
+        if is_consecutive && !run.is_empty() { Ok(run) } else { Err(self.missing(wanted.start)) }
+    }
+
+    /// The first index of the next record, at which the previous run ends. Without one, the highest index.
+    fn next_run(&self, records: &mut Peekable<RangeIter<'_>>) -> Result<Index, StorageError> {
+        match records.peek() {
+            Some(Ok((key, _))) => self.first_index_of(key),
+            Some(Err(error)) => Err(error.clone()),
+            None => Ok(Index(u64::MAX)),
         }
     }
 
-    /// Returns the last index of the run that contains the entry at `index`.
-    fn end_of_run(&self, index: Index) -> Index {
-        let next_run = self.runs.partition_point(|first| *first <= index);
-        self.runs.get(next_run).map_or(self.last, |next| next.prev())
+    fn first_index_of(&self, key: &[u8]) -> Result<Index, StorageError> {
+        index_of(key).ok_or_else(|| self.corrupt(self.last, "a key is too short"))
+    }
+
+    fn decode(&self, index: Index, record: &Bytes) -> Result<Vec<Entry>, StorageError> {
+        decode_record(record).map_err(|error| self.corrupt(index, error))
+    }
+
+    pub(super) fn missing(&self, index: Index) -> StorageError {
+        self.corrupt(index, "the entry is missing")
     }
 
     fn corrupt(&self, index: Index, reason: impl ToString) -> StorageError {
@@ -248,10 +275,11 @@ impl LogLoader {
         let expected = self.previous.index.next();
         // Only the first run may begin before the base.
         if first > expected || (first < expected && !self.entries.is_empty()) {
-            return Err(self.log.corrupt(expected, "the entry is missing"));
+            return Err(self.log.missing(expected));
         }
 
-        let run = decode_record::<Vec<Entry>>(record).map_err(|error| self.log.corrupt(expected, error))?;
+        let run = self.log.decode(expected, record)?;
+        self.log.runs.push_back(Run::new(first, &run));
         if run.first().is_some_and(|entry| entry.position.index != first) {
             return Err(self.log.corrupt(expected, "an entry is missing or out of order"));
         }
@@ -277,18 +305,6 @@ impl LogLoader {
     }
 }
 
-/// Returns the key of the last run that begins at or before `index`, or else the key of `index`.
-fn key_of_run(store: &Store, group: GroupId, index: Index) -> Result<Bytes, StorageError> {
-    let earlier = group_until(group, log_key(group, index.next()));
-    for record in store.walk(Space::Log, &earlier.start, &earlier.end, Direction::Reverse) {
-        let record = record?;
-        if record.value.is_some() {
-            return Ok(record.key);
-        }
-    }
-    Ok(log_key(group, index))
-}
-
 /// Returns how many of these entries go into the next record. At least one, unless `entries` is empty.
 fn run_length(entries: &[Entry]) -> usize {
     let mut bytes = 0;
@@ -299,12 +315,6 @@ fn run_length(entries: &[Entry]) -> usize {
         bytes += entry.size();
     }
     entries.len()
-}
-
-/// Returns the index in the key of a run, or `None` if the key has the wrong length.
-fn first_index_of(key: &[u8]) -> Option<Index> {
-    let index = key.get(GROUP_BYTES..)?.try_into().ok()?;
-    Some(Index(u64::from_be_bytes(index)))
 }
 
 /// Returns the key of the record that holds a log entry, among all records of [`Space::Log`].

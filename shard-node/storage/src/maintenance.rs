@@ -1,6 +1,6 @@
 //! The only thread that changes the tables. It writes checkpoints, merges runs, frees disk space and scrubs files.
 //!
-//! Each change is an [`Edit`]: at most one new file, and a delta of the manifest. The order of the writes is the file,
+//! Each change is an [`Edit`]: usually one new file, and a delta of the manifest. The order of the writes is the file,
 //! its folder, the manifest, and only then the deletion of unused files. A crash leaves the old or the new tables.
 //!
 //! An edit writes about as much as a checkpoint. A merge of any size therefore needs little free space, and delays a
@@ -10,7 +10,7 @@
 //!
 //! | state | meaning |
 //! | --- | --- |
-//! | received | it belongs to an incoming snapshot that is not complete |
+//! | received | it belongs to an incoming snapshot or a checkpoint that is not complete |
 //! | listed | a tree or a pin in the manifest has a table in it |
 //! | obsolete | the manifest no longer lists it, but a snapshot or a running read may use it |
 //! | unused | nothing refers to it, and it waits for the deleter thread |
@@ -129,7 +129,9 @@ impl Maintenance {
             }
         }
 
-        engine.pins.lock().extend(manifest.pins.iter().map(|(id, trees)| (id.clone(), Pin::durable(trees))));
+        for (id, trees) in &manifest.pins {
+            engine.pins.lock().insert(id.clone(), Pin::durable(trees));
+        }
         let now = os().now();
         *engine.files.counters.scrubbed_at.lock() = now;
         let next_file = unlisted.iter().chain(manifest.files.keys()).max().map_or(0, |last| last + 1);
@@ -193,12 +195,15 @@ impl Maintenance {
         }
 
         // `guard` records the error, so that the store does not count as closed cleanly.
-        let _ = engine.guard(|| self.tend_blocked_checkpoint());
+        let _ = engine.guard(|| {
+            self.tend_blocked_checkpoint()?;
+            self.store_pins(Mono(u64::MAX))
+        });
     }
 
     /// Does one step of background work. Returns whether more may be due.
     fn background_step(&mut self) -> Result<bool, StorageError> {
-        self.store_pins()?;
+        self.store_pins(os().now())?;
         self.delete_obsolete();
         self.tend_blocked_checkpoint()?;
         let now = os().now();

@@ -498,7 +498,7 @@ impl Backend for MemoryBackend {
         for unreadable in &mut self.disk.lock().unreadable {
             if !unreadable.is_reported && unreadable.is_found.load(Ordering::Relaxed) {
                 unreadable.is_reported = true;
-                errors.push(unreadable.error());
+                errors.push(unreadable.error().within(unreadable.space, &unreadable.key, &unreadable.key));
             }
         }
         errors

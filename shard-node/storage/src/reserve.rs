@@ -168,12 +168,21 @@ impl Reserve {
 
     /// Whether even a little garbage is worth removing: the disk is almost full, or the node waits for space.
     pub(super) fn is_short(&self) -> bool {
-        self.spare_bytes() < self.bytes || os().now() < self.state().wanted_until
+        self.is_almost_full() || os().now() < self.state().wanted_until
+    }
+
+    /// Whether new data has less room than the reserve has.
+    pub(super) fn is_almost_full(&self) -> bool {
+        self.spare_bytes() < self.bytes
     }
 
     /// Whether the disk has so much room that unused files can wait.
     pub(super) fn is_ample(&self) -> bool {
         !self.is_short() && space(&self.directory).is_none_or(|space| space.free / AMPLE_FACTOR >= self.bytes)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(super) fn available_bytes(&self) -> u64 {

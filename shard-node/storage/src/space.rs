@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// One of a node's ordered maps. All groups share them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Space {
-    /// Metadata of a group: hard state, generation, base of its log, and annotations of its entries.
+    /// Metadata of a group: hard state, generation, and the extent of its log.
     Meta,
     /// Log entries.
     Log,
@@ -13,9 +13,17 @@ pub enum Space {
     State,
     /// Entries that a failover lost.
     Certificates,
+    /// Annotations of log entries.
+    Annotations,
 }
 
 impl Space {
     /// All spaces.
-    pub const ALL: [Space; 4] = [Space::Meta, Space::Log, Space::State, Space::Certificates];
+    pub const ALL: [Space; 5] = [Space::Meta, Space::Log, Space::State, Space::Certificates, Space::Annotations];
+    /// The spaces whose keys are log indexes. They grow at one end, and are cleared from the other.
+    pub(super) const SEQUENTIAL: [Space; 2] = [Space::Log, Space::Annotations];
+
+    pub(super) fn is_sequential(self) -> bool {
+        Self::SEQUENTIAL.contains(&self)
+    }
 }

@@ -26,7 +26,7 @@ use super::kept_slots::SlotFilters;
 use super::keys::{StatePrefix, generation_range};
 use super::layers::{get_through, records_through};
 use super::maintenance::NoRecords;
-use super::pins::PinId;
+use super::pins::{PinId, PinRoom};
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
 use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
@@ -36,6 +36,7 @@ use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The work of starting a walk. A small record counts 1.
 pub const SEEK_WORK: usize = 32;
@@ -75,6 +76,8 @@ pub struct Store {
     has_unsynced_writes: bool,
     /// Number of records added to loss certificates since the store was opened.
     certificate_writes: u64,
+    /// See [`Store::take_annotation_bytes`].
+    annotation_bytes: u64,
 
     filters: SlotFilters,
     /// The child of each fork, and the batch that must be synced before the fork.
@@ -110,6 +113,7 @@ impl Store {
             in_flight: None,
             has_unsynced_writes: false,
             certificate_writes: 0,
+            annotation_bytes: 0,
             deleted_gaps: RefCell::default(),
             hidden_gaps: RefCell::default(),
             work: Cell::default(),
@@ -224,6 +228,16 @@ impl Store {
         let records = self.filters.hide(records, space, start, end);
         self.add_work(SEEK_WORK);
         Box::new(records.inspect(|record| self.add_work(record.as_ref().map_or(0, Record::work))))
+    }
+
+    pub(super) fn put_annotation(&mut self, key: Bytes, record: Bytes) {
+        self.annotation_bytes += (key.len() + record.len()) as u64;
+        self.put(Space::Annotations, key, record);
+    }
+
+    /// Returns the size of the annotations that were staged since the last call.
+    pub(super) fn take_annotation_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.annotation_bytes)
     }
 
     /// Sets a record of a loss certificate, and counts the write.
@@ -364,6 +378,18 @@ impl Store {
         self.backend.spare_bytes()
     }
 
+    /// The disk space that no new data may use.
+    #[must_use]
+    pub fn reserve_bytes(&self) -> u64 {
+        self.backend.limits().reserve_bytes
+    }
+
+    /// Whether the deferred changes fill a checkpoint. Work that adds only such changes must then wait.
+    #[must_use]
+    pub fn is_checkpoint_due(&self) -> bool {
+        self.deferred.footprint() >= self.backend.limits().checkpoint_bytes
+    }
+
     /// See [`Backend::want_space`].
     pub fn want_space(&mut self) {
         self.backend.want_space();
@@ -422,15 +448,28 @@ impl Store {
     }
 
     /// Like [`Store::snapshot_of`]. Until [`Store::unpin`], [`Store::pins`] returns the snapshot even after a restart.
-    pub fn pin(&mut self, id: PinId) -> StoreSnapshot {
+    /// The backend waits for `delay` before it writes the pin.
+    pub fn pin(&mut self, id: PinId, delay: Duration) -> StoreSnapshot {
         let snapshot = self.snapshot_of(id.group);
-        self.backend.pin(id, snapshot.layers.clone());
+        self.backend.pin(id, snapshot.layers.clone(), delay);
         snapshot
+    }
+
+    /// See [`Backend::pin_room`].
+    #[must_use]
+    pub fn pin_room(&self) -> PinRoom {
+        self.backend.pin_room()
     }
 
     /// See [`Backend::unpin`].
     pub fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         self.backend.unpin(group, label);
+    }
+
+    /// Returns a pin once it is written. Unlike the result of [`Store::pin`], it holds no changes in memory.
+    #[must_use]
+    pub fn written_pin(&self, id: &PinId) -> Option<StoreSnapshot> {
+        Some(StoreSnapshot::new(Vec::new(), self.backend.written_pin(id)?, SlotFilters::default()))
     }
 
     /// Returns the pinned snapshots of a group.

@@ -43,8 +43,10 @@ use table::Lookup;
 
 /// After a miss, the pool reads twice as far ahead as the walk has come, up to this many bytes.
 ///
-/// There is no minimum. The kernel takes adjacent blocks for the start of a long read, and then reads about 100 kB.
+/// A state has no minimum. The kernel takes adjacent blocks for the start of a long read, and then reads about 100 kB.
 const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
+/// Readers of a log want whole pages, so their walks count as having come this far at their start.
+const SEQUENTIAL_HEAD_START_BYTES: usize = 128 * 1024;
 
 /// Names the tree that holds a key. The ids have the order of their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -124,10 +126,16 @@ impl Tables {
     }
 
     /// Returns the records of one tree. If the walk misses a block, the pool loads the blocks from there on.
-    fn walk_tree<'a>(&'a self, tree: &'a Arc<Tree>, range: KeyRange, direction: Direction) -> RecordIter<'a> {
+    fn walk_tree<'a>(
+        &'a self,
+        space: Space,
+        tree: &'a Arc<Tree>,
+        range: KeyRange,
+        direction: Direction,
+    ) -> RecordIter<'a> {
         let mut records = walk_runs(tree.runs(), &self.files, &range, direction, Access::Request);
         let mut last_key: Option<Bytes> = None;
-        let mut bytes = 0;
+        let mut bytes = if space.is_sequential() { SEQUENTIAL_HEAD_START_BYTES } else { 0 };
 
         Box::new(std::iter::from_fn(move || {
             let record = records.next()?;
@@ -190,6 +198,6 @@ impl Reader for Tables {
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let trees = direction.order(self.trees.range(TreeId::within(space, start, end)));
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        Box::new(trees.flat_map(move |(_, tree)| self.walk_tree(tree, range.clone(), direction)))
+        Box::new(trees.flat_map(move |(_, tree)| self.walk_tree(space, tree, range.clone(), direction)))
     }
 }

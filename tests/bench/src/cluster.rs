@@ -14,6 +14,7 @@ pub(crate) mod growth;
 pub(crate) mod levels;
 pub(crate) mod rebuild;
 pub(crate) mod scale_out;
+pub(crate) mod snapshots;
 pub(crate) mod split;
 pub(crate) mod ycsb;
 

@@ -15,6 +15,8 @@
 //!
 //! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB, and [`cluster::growth`] with many keys.
 //!
+//! The scenario [`cluster::snapshots`] measures snapshots and the history of changes.
+//!
 //! The scenario [`cost`] counts work instead of measuring time.
 
 mod cluster;
@@ -26,7 +28,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, split, ycsb};
+use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, snapshots, split, ycsb};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -60,7 +62,7 @@ struct Options {
     /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
     data_factor: u64,
-    /// Change the defaults to 100,000 keys and 1 round. The scenarios `day` and `scale-out` get less data.
+    /// Change the defaults to 100,000 keys and 1 round. `day`, `scale-out` and `snapshots` get less data.
     #[arg(long)]
     short: bool,
     /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `ycsb` also accepts async and leaderless.
@@ -86,6 +88,8 @@ struct Options {
     cost: cost::CostOptions,
     #[command(flatten)]
     advice: advice::AdviceOptions,
+    #[command(flatten)]
+    snapshots: snapshots::SnapshotsOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -98,6 +102,8 @@ enum Scenario {
     Split,
     /// Compares the rebuild of a node, with --keys of 1 kB, with a copy of its files
     Rebuild,
+    /// Measures transfers beside snapshots, the scan of a snapshot, and the writes and reads of a long history
+    Snapshots,
     /// Measures an ordinary day: the rate of maintenance, and the latency of the clients beside it
     Day,
     /// Compares latencies across three zones with the round trips that each request needs
@@ -155,6 +161,7 @@ fn main() -> Result<ExitCode> {
         Scenario::Cost => cost::run(&options.cost)?,
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
         Scenario::Rebuild => rebuild::run(plan, cluster)?,
+        Scenario::Snapshots => snapshots::run(plan, cluster, &options.snapshots)?,
         Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
     };
     if options.json {

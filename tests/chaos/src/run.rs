@@ -27,7 +27,8 @@ use tokio::task::JoinSet;
 const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
 const TRANSFER_EVERY: Duration = Duration::from_millis(100);
-const STATEMENTS: u64 = 2;
+const STATEMENTS: u64 = 3;
+const SNAPSHOT_EVERY: Duration = Duration::from_millis(500);
 const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const APPENDERS: u64 = 3;
 /// Clients that connect only to the first router are numbered from this value up. All other clients have lower numbers.
@@ -268,6 +269,10 @@ impl LoadClients {
             let bank = grounds.bank.clone();
             if teller < TRANSFERS {
                 load.tellers.spawn(bank.transfers(client, number + teller, TRANSFER_EVERY));
+            } else if teller == TRANSFERS {
+                // Only later snapshots can meet a fault, so this one must succeed.
+                bank.statement(&client, number + teller, Statement::AtCut).await?;
+                load.tellers.spawn(bank.statements(client, number + teller, SNAPSHOT_EVERY, Statement::AtCut));
             } else {
                 load.tellers.spawn(bank.statements(client, number + teller, STATEMENT_EVERY, Statement::Snapshot));
             }

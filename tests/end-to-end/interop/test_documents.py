@@ -160,6 +160,10 @@ def test_the_code_of_the_readme_runs(start):
     run(sys.executable, "-c", code[: code.index("written = ")] + "shop.put(('order', 1002), 'milk')")
     program.expect(r"put \('order', 1002\) milk")
 
+    program.process.send_signal(signal.SIGINT)
+    assert program.process.wait(TIMEOUT) == 0
+    assert program.log.read_text().endswith("milk\n")
+
 
 def test_a_generic_client_can_follow_the_guide(start, monkeypatch):
     run("fulcrum", "cert", "dev", "--dir", "certs")

@@ -2,6 +2,7 @@
 
 mod alter;
 mod backup;
+mod change_history;
 mod client_calls;
 mod client_scenarios;
 mod clocks;
@@ -27,6 +28,7 @@ mod scale_watch;
 mod scans;
 mod sessions;
 mod siblings;
+mod snapshots;
 mod staleness;
 pub mod support;
 mod transactions;

@@ -7,14 +7,16 @@ mod resume_token;
 use crate::golden_bytes;
 use bytes::Bytes;
 use fulcrum_api::secret;
+use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
 use fulcrum_client::Session;
 use fulcrum_replication::leaderless::context_entries;
-use fulcrum_types::{Direction, KeyRange, KeyspaceId, SessionToken, WatchToken};
+use fulcrum_types::{Direction, KeyRange, KeyspaceId, SessionToken};
 use prost::Message;
 
 const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
-const WATCH: &str = "w1;3;1=2.7+1~6b,2=1.9;5";
+/// A position within an entry and within the current values, a slot, and an included transaction.
+const WATCH: &str = "CAMSDwgBEgsKBAgCEAcQARoBaxgFIgQIARAG";
 /// A position in group 1, and a clock of two actors in group 2.
 const SESSION: &str = "CAMSCAgBEgQIAhAHGh4IAhIaCgsJBQAAAAAAAAAQCQoLCQYAAAAAAAAAEAE";
 
@@ -27,7 +29,7 @@ pub(crate) fn read(input: &[u8]) -> bool {
         secret::parse(&text).is_some_and(|(id, _)| secret::id_of(id).is_some()),
         text.parse().is_ok_and(|token| check_watch(&token)),
         Session::import(&text).is_ok_and(|session| check_session(&session)),
-        watch.is_ok_and(|token| check_watch(&token)),
+        watch.is_ok_and(|token| !token.groups.is_empty() && check_watch(&token)),
         session.is_ok_and(|token| check_session(&Session::from_token(token))),
         check_scan(input, Direction::Forward),
         check_scan(input, Direction::Reverse),

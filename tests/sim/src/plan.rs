@@ -286,6 +286,8 @@ impl Plan {
             Feature::StoreLoss => has_faults && self.nodes.len() > 1,
             Feature::ModeChanges => self.mode.is_voting(),
             Feature::Watches => self.profile != Profile::BeyondBound,
+            // In `async`, only a lease keeps an old primary from making a cut.
+            Feature::Snapshots => self.profile != Profile::BeyondBound || !self.mode.may_lose_writes(),
             Feature::ClockSteps => self.profile == Profile::Swarm,
             Feature::Backups | Feature::ReadLocks | Feature::LimitedLocks => self.transactions.is_some(),
             Feature::CompetingCuts => self.has(Feature::Backups) && !self.has_only_distance(),
@@ -307,8 +309,24 @@ impl Plan {
             Feature::LastingFaults => self.options.failover_pause_max = Duration::from_secs(4),
             // Jumps become as likely as all other faults together.
             Feature::ClockSteps => self.faults.extend(vec![Fault::WallJump; self.faults.len().max(1)]),
+            Feature::History => self.set_history(feature.rng(self.seed).fork().one_of(&[0, 0, 0, 20_000])),
             _ => {}
         }
+    }
+
+    fn set_history(&mut self, bytes: u64) {
+        let map = Arc::make_mut(&mut self.map);
+        for mut keyspace in map.keyspaces().clone().into_values().map(Arc::unwrap_or_clone) {
+            keyspace.options.history = Duration::from_secs(86_400);
+            keyspace.options.history_bytes = bytes;
+            map.insert_keyspace(keyspace);
+        }
+    }
+
+    /// Returns whether no change reaches a limit of the history. With clock steps, a run can last for days.
+    pub(crate) fn keeps_all_history(&self) -> bool {
+        let has_byte_limit = self.map.keyspaces()[&KeyspaceId(1)].options.history_bytes > 0;
+        self.has(Feature::History) && !has_byte_limit && !self.has(Feature::ClockSteps)
     }
 
     /// Returns whether the run has a feature.

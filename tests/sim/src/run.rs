@@ -91,11 +91,14 @@ fn run_phases(world: &mut World) -> u64 {
         leaderless::checks::finish(world);
         return 0;
     }
-    if world.plan.transactions.is_some() {
+    let lost = if world.plan.transactions.is_some() {
         transactions::checks::finish(world);
-        return 0;
-    }
-    recovery::finish(world)
+        0
+    } else {
+        recovery::finish(world)
+    };
+    world.check_kept_history();
+    lost
 }
 
 thread_local! {

@@ -1,6 +1,7 @@
 //! The simulated clients. Each [`Workload`](crate::plan::Workload) has a module, and so has the mode `leaderless`.
 
 pub mod applications;
+pub mod cuts;
 pub mod leaderless;
 pub mod single_keys;
 pub mod splits;

@@ -33,6 +33,7 @@ use crate::plan::features::Feature;
 use crate::run::record::RunRecord;
 use crate::run::situations::Situation;
 use crate::workloads::applications::Applications;
+use crate::workloads::cuts::Cuts;
 use crate::workloads::leaderless::Leaderless;
 use crate::workloads::single_keys::{Process, Session};
 use crate::workloads::splits::Splits;
@@ -41,7 +42,7 @@ use crate::workloads::watches::Watcher;
 use fulcrum_types::{ClientId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 use group_calls::GroupCalls;
 use scripts::ScriptRequests;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of scheduled events. The limit ends a run in which the number of messages grows without bound.
 const QUEUED_MAX: usize = 100_000;
@@ -98,8 +99,10 @@ pub struct World {
     pub(crate) processes: Vec<Process>,
     /// The watches. As callers, they are numbered after the sessions.
     pub(crate) watchers: Vec<Watcher>,
-    /// Coordinators, their clients, and backups.
+    /// Coordinators and their clients.
     pub transactions: Transactions,
+    /// Backups and snapshots.
+    pub(crate) cuts: Cuts,
     /// Cluster maps, splits, and their clients.
     pub(crate) splits: Splits,
     /// The clients that use ranges, counters and locks.
@@ -129,6 +132,8 @@ pub struct World {
     pub(crate) invariants: InvariantChecker,
     /// When each group last got a new primary.
     pub(crate) took_over: BTreeMap<GroupId, Time>,
+    /// The replicas that have discarded their state, or replaced it by a copy.
+    pub(crate) rebuilt: BTreeSet<(GroupId, NodeId)>,
     /// The first violation.
     pub failure: Option<RunFailure>,
 }
@@ -157,6 +162,7 @@ impl World {
             has_load: true,
             watchers: Watcher::all_of(&plan),
             transactions: Transactions::new(&plan),
+            cuts: Cuts::new(&plan),
             splits: Splits::new(&plan),
             applications: Applications::new(&plan),
             leaderless: Leaderless::new(&plan),
@@ -171,6 +177,7 @@ impl World {
             record,
             invariants: InvariantChecker::default(),
             took_over: BTreeMap::new(),
+            rebuilt: BTreeSet::new(),
             failure: None,
             plan,
         }
@@ -189,6 +196,7 @@ impl World {
         }
 
         self.begin_transactions();
+        self.begin_cuts();
         self.begin_splits();
         self.begin_applications();
         self.change_modes();

@@ -45,6 +45,8 @@ impl Declaration {
             wait_after_restart: spec.wait_after_restart,
             primary_zone: spec.primary_zone,
             max_groups: spec.max_groups,
+            history: spec.history,
+            history_bytes: spec.history_bytes,
             ..KeyspaceSpec::default()
         }
     }

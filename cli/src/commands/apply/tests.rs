@@ -121,6 +121,15 @@ fn a_scale_in_progress_is_compared_by_its_target() {
 }
 
 #[test]
+fn the_history_takes_sizes_as_text_or_numbers() {
+    let mut keyspace = existing(Mode::Sync);
+    let set = plan(&keyspace, "history = '2h', history_bytes = '10GB'").unwrap().1;
+    assert_eq!(set, "~ a: history unset -> 2h, history_bytes unset -> 10GB");
+    keyspace.options.history_bytes = 1_001;
+    assert_eq!(plan(&keyspace, "history = 0, history_bytes = 0").unwrap().1, "~ a: history_bytes 1001B -> unset");
+}
+
+#[test]
 fn groups_is_a_minimum_and_max_groups_a_limit() {
     let mut keyspace = existing(Mode::Sync);
     keyspace.options.max_groups = 10;

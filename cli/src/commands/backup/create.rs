@@ -245,7 +245,7 @@ impl BackupError {
     /// Decides whether a failed request is worth a new cut. An unreachable cluster is not.
     fn classify(what: &str, error: &Error) -> Self {
         let failure = CliError::client(what, error);
-        let is_cut_lost = matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. }));
+        let is_cut_lost = matches!(error.request_error(), Some(RequestError::SnapshotLost { .. }));
         let is_reachable = !matches!(error, Error::Unreachable { .. });
         match error.action() {
             ErrorAction::Retry if is_reachable => BackupError::Temporary(failure),

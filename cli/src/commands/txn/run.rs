@@ -165,7 +165,7 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
     };
 
     if !reads.is_empty() {
-        let mut table = Table::new(&["keyspace", "key", "value"]);
+        let mut table = Table::new(&["keyspace"]).whole("key").left(&["value"]);
         for ReadValue { keyspace, key, value } in reads {
             let value = value.as_ref().map_or("(none)".to_owned(), |value| values.visible(value));
             table.row([keyspace.clone(), show_key(key), value]);

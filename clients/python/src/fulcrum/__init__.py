@@ -9,8 +9,8 @@ from fulcrum._keys import Key, Partition, decode_key, encode_key, partition
 from fulcrum._keyspace import DELETE_KEY, DeleteKey
 from fulcrum._results import Batch, Change, Counter, Deleted, Entry, Receipt, Row, Written
 from fulcrum._settings import Tls
-from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Transaction, Watch, connect
-from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, WriteOptions
+from fulcrum._sync import Client, Keyspace, Lease, Lock, Scan, Snapshot, Transaction, Watch, connect
+from fulcrum._wire import Condition, Range, ReadOptions, ScanOptions, SnapshotScanOptions, WriteOptions
 from fulcrum.errors import (
     BatchError,
     CompactedError,
@@ -28,9 +28,11 @@ from fulcrum.errors import (
 # The reference lists the names in this order.
 # fmt: off
 __all__ = [  # noqa: RUF022
-    "aio", "errors", "connect", "Tls", "Client", "Keyspace", "Transaction", "Scan", "Watch", "Lease", "Lock",
+    "aio", "errors", "connect", "Tls",
+    "Client", "Keyspace", "Transaction", "Snapshot", "Scan", "Watch", "Lease", "Lock",
     "Key", "partition", "Partition", "encode_key", "decode_key", "Codec", "BYTES", "TEXT", "JSON",
-    "ReadOptions", "Range", "ScanOptions", "Condition", "WriteOptions", "DELETE_KEY", "DeleteKey",
+    "ReadOptions", "Range", "ScanOptions", "SnapshotScanOptions",
+    "Condition", "WriteOptions", "DELETE_KEY", "DeleteKey",
     "Row", "Entry", "Written", "Counter", "Batch", "Deleted", "Change", "Receipt",
     "FulcrumError", "InvalidError", "CompactedError", "UnavailableError", "UnknownOutcomeError",
     "TransactionAbortedError", "ConditionFailedError", "ConflictError", "DecodeError", "BatchError", "LeaseLostError",

@@ -197,6 +197,25 @@ class Access:
             raise wire.condition_failed(self.name, request.key, response.outcome.condition_failed.current_version)
         return response
 
+    async def write_entry(self, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
+        """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
+        rejections = Retries(deadline, False, self.session)
+        while True:
+            request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
+            response, retries = await self.send(wire.BATCH_WRITE, request, deadline)
+            self.session.observe(response.receipts)
+            errors = [wire.error_of(item.error) for item in response.items if item.HasField("error")]
+            if not errors:
+                return [item.outcome for item in response.items]
+
+            retries.is_in_doubt |= len(errors) < len(writes) or not errors[0].nothing_applied
+            if retries.is_in_doubt:
+                raise retries.final(errors[0])
+            if errors[0].code == "OUTCOME_EXPIRED":
+                # The cluster's time has jumped. The next attempt has a new client id.
+                errors[0] = UnavailableError(str(errors[0]), code=errors[0].code)
+            await rejections.after(errors[0])
+
     async def write_many(self, request: kv.BatchWriteRequest, deadline: float) -> Batch[int]:
         """Sends puts or deletes in as many requests as they need, and returns their versions."""
         writes = request.writes

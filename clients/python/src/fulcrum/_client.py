@@ -12,9 +12,10 @@ from fulcrum._access import Access
 from fulcrum._codecs import BYTES, Codec, M, V, codec_of
 from fulcrum._core import Core, Retries
 from fulcrum._keyspace import Keyspace
-from fulcrum._runtime import Pending
+from fulcrum._runtime import Opening, Pending
 from fulcrum._settings import Credentials, File, Tls, addresses_of
-from fulcrum._transaction import Transaction, look_up, transact
+from fulcrum._snapshot import Snapshot, begin
+from fulcrum._transaction import Handle, Transaction, look_up, transact
 from fulcrum._wire import Seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
@@ -129,8 +130,16 @@ class Client:
             return None
         return await look_up(self._core, error._commit, error._sessions, self._core.deadline())
 
+    def snapshot(self, *keyspaces: Handle[Any] | str, timeout: Seconds = None) -> Opening[Snapshot]:
+        """Takes a snapshot of keyspaces, for reads of any size. Use it in a `with` block, or close it.
+
+        It contains every write that was acknowledged before the call, and each transaction wholly or not at all.
+        Raises `InvalidError` with `NOT_IN_MODE` for a `leaderless` keyspace, and `UnavailableError` after the timeout.
+        """
+        return Opening(lambda: begin(self._core, keyspaces, timeout))
+
     async def close(self) -> None:
-        """Closes the connections. Leases and locks that were not released expire. Raises nothing."""
+        """Closes the connections. Leases, locks and snapshots that were not released expire. Raises nothing."""
         self._core.close()
         # The event loop closes the sockets in its next iterations.
         await asyncio.sleep(0.001)

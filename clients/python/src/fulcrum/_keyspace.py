@@ -4,7 +4,7 @@ import enum
 import inspect
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
 from fulcrum._access import Access, until_unchanged
@@ -17,6 +17,9 @@ from fulcrum._session import Session
 from fulcrum._watch import Watch
 from fulcrum._wire import Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
+
+if TYPE_CHECKING:
+    from fulcrum._snapshot import Snapshot
 
 K = TypeVar("K", bound=Key)
 W = TypeVar("W")
@@ -299,23 +302,30 @@ class Keyspace(Generic[V]):
         *,
         key: Key = OMITTED,
         include_current: bool = False,
-        resume_token: bytes | None = None,
+        after: "Snapshot | None" = None,
+        resume_token: str | None = None,
+        progress: bool = False,
     ) -> Watch[V]:
         """Yields each change of a prefix or of one key once, and resumes after failures.
 
-        With `include_current`, the current values come first, followed by the event `current_complete`. With the
-        `resume_token` of an earlier watch, the watch continues from there. Raises the errors of `Watch.poll`.
+        With `include_current`, the current values come first, followed by the event `current_complete`. `after` a
+        snapshot, the watch reports exactly the changes that it lacks. The `resume_token` of an earlier watch overrides
+        both. With `progress`, an event of that kind follows each batch of changes, and at least every 10 s. Store the
+        token then, or that of quiet keys becomes older than the history. Raises the errors of `Watch.poll`.
         """
         if key is not OMITTED and prefix:
             raise errors.InvalidError("a watch has either a prefix or a key; omit one")
+        if after is not None and not isinstance(getattr(after, "_token", None), bytes):
+            raise TypeError(f"`after` must be a snapshot, not {type(after).__name__}; pass a token as `resume_token`")
 
         request = kv.WatchRequest(
             keyspace=self.name,
             key=None if key is OMITTED else encode_key(key),
             prefix=encode_key(prefix) or None,
             include_current=wire.flag("include_current", include_current),
+            after_snapshot=after._token if after else None,
         )
-        return Watch(self._core, request, wire.opaque("resume_token", resume_token or b""), self.codec)
+        return Watch(self._core, request, resume_token or "", self.codec, wire.flag("progress", progress))
 
     def lease(self, ttl: float = DEFAULT_TTL) -> Lease:
         """Returns a lease: keys that the client renews, and that expire `ttl` after it stops.

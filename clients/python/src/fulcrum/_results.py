@@ -180,18 +180,22 @@ class Deleted:
 
 @dataclass(slots=True, unsafe_hash=True)
 class Change(Generic[V]):
-    """An event of a watch. `current_complete` follows the last `current` value, and has no key."""
+    """An event of a watch. `current_complete` follows the last `current` value. Like `progress`, it has no key."""
 
-    kind: Literal["current", "current_complete", "put", "deleted", "expired"]
+    kind: Literal["current", "current_complete", "put", "deleted", "expired", "progress"]
     key: bytes
     version: int
     _data: bytes
     _codec: Codec[V] = field(compare=False, repr=False)
+    transaction: str | None = None
+    """The id of the transaction that made the change. It is the same in all groups, and `None` for a plain write."""
+    ends_entry: bool = False
+    """Whether this is the last change of its log entry that the watch reports."""
     _decoded: tuple[V] | None = field(default=None, compare=False, repr=False)
 
     @property
     def parts(self) -> tuple[Any, ...]:
-        """The parts of a tuple key, or `()` for `current_complete`. Raises `InvalidError` for any other key."""
+        """The parts of a tuple key, or `()` for an event without a key. Raises `InvalidError` for any other key."""
         return decode_key(self.key) if self.key else ()
 
     @property

@@ -5,7 +5,7 @@ import contextlib
 import re
 from collections.abc import Iterable
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from fulcrum._runtime import now
 from fulcrum.errors import FulcrumError, InvalidError
@@ -16,6 +16,20 @@ RENEW_ID_AFTER = 60.0
 CONTEXT_BYTES_MAX = 8 << 20
 CONTEXT_OVERHEAD_BYTES = 200
 BASE64URL = re.compile(r"[A-Za-z0-9_-]*")
+
+
+def format_token(token: Message) -> str:
+    """The text form of session tokens and watch tokens that all packages share."""
+    return base64.urlsafe_b64encode(token.SerializeToString(deterministic=True)).rstrip(b"=").decode()
+
+
+def parse_token(text: str, token: Message) -> bool:
+    """Fills `token` from its text form. Returns whether the text has that form."""
+    with contextlib.suppress(ValueError, DecodeError):
+        if BASE64URL.fullmatch(text):
+            token.MergeFromString(base64.urlsafe_b64decode(text + "=="))
+            return True
+    return False
 
 
 class ClientId:
@@ -82,19 +96,15 @@ class Session:
         token.CopyFrom(self.seen)
         for group in list(self.unknown_groups):
             token.groups[group].Clear()
-        return base64.urlsafe_b64encode(token.SerializeToString(deterministic=True)).rstrip(b"=").decode()
+        return format_token(token)
 
     @staticmethod
     def parse(text: str) -> "Session":
         session = Session()
         seen = session.seen
-        is_valid = False
-        with contextlib.suppress(ValueError, DecodeError):
-            if BASE64URL.fullmatch(text):
-                seen.ParseFromString(base64.urlsafe_b64decode(text + "=="))
-                seen.DiscardUnknownFields()
-                is_valid = bool(seen.ByteSize()) or not text
-        if not is_valid:
+        is_valid = parse_token(text, seen)
+        seen.DiscardUnknownFields()
+        if not is_valid or (text and not seen.ByteSize()):
             raise InvalidError("the session token is malformed; pass the result of `session_token`, or None")
 
         session.unknown_groups = {group for group, position in seen.groups.items() if not position.ByteSize()}

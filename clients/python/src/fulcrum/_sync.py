@@ -18,7 +18,7 @@ from fulcrum._results import Batch, Change, Entry, Row, Written
 from fulcrum._runtime import Pending
 from fulcrum._threads import in_caller, run
 from fulcrum._transaction import Handle, Scope
-from fulcrum._wire import Data, Range, ReadOptions, ScanOptions, Seconds, WriteOptions
+from fulcrum._wire import Data, Range, ReadOptions, ScanOptions, Seconds, SnapshotScanOptions, WriteOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,7 +82,7 @@ class Watch(_Wrapper, Generic[V]):
     close = _plain(aio.Watch.close)
 
     @property
-    def resume_token(self) -> bytes:
+    def resume_token(self) -> str:
         return self._inner.resume_token
 
     def __iter__(self) -> Self:
@@ -198,9 +198,18 @@ class Keyspace(_Wrapper, Generic[V]):
         *,
         key: Key = OMITTED,
         include_current: bool = False,
-        resume_token: bytes | None = None,
+        after: "Snapshot | None" = None,
+        resume_token: str | None = None,
+        progress: bool = False,
     ) -> Watch[V]:
-        watch = self._inner.watch(prefix, key=key, include_current=include_current, resume_token=resume_token)
+        watch = self._inner.watch(
+            prefix,
+            key=key,
+            include_current=include_current,
+            after=after._inner if isinstance(after, Snapshot) else after,
+            resume_token=resume_token,
+            progress=progress,
+        )
         return Watch(run(watch.__aenter__()))
 
     session_token = _plain(aio.Keyspace.session_token)
@@ -245,6 +254,30 @@ class Transaction(_Wrapper):
     fence = _plain(aio.Transaction.fence)
 
 
+class Snapshot(_Wrapper):
+    def __init__(self, inner: aio.Snapshot) -> None:
+        self._inner = inner
+        self._token = inner._token
+
+    def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Row[V] | None:
+        return run(self._inner.get(keyspace, key, timeout=timeout))
+
+    def get_many(
+        self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
+    ) -> list[Row[V] | None]:
+        return run(self._inner.get_many(keyspace, encode_keys(keys), timeout=timeout))
+
+    def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
+        return Scan(self._inner.scan(keyspace, prefix, **options))
+
+    count = _blocking(aio.Snapshot.count)
+    close = _blocking(aio.Snapshot.close)
+    __exit__ = _blocking(aio.Snapshot.__aexit__)
+
+    def __enter__(self) -> Self:
+        return self
+
+
 class Client(_Wrapper):
     """Connections to the routers of one cluster. Threads, greenlets and forked children can share a client."""
 
@@ -273,6 +306,7 @@ class Client(_Wrapper):
 
     drop_keyspace = _blocking(aio.Client.drop_keyspace)
     outcome = _blocking(aio.Client.outcome)
+    snapshot = _derive(aio.Client.snapshot, lambda opening: Snapshot(run(opening.start(), aio.Snapshot.close)))
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Seconds = None) -> T:
         def attempt(t: aio.Transaction) -> T:

@@ -5,12 +5,11 @@ import math
 from collections.abc import AsyncGenerator, Iterator
 from typing import Any, Generic, Self
 
-from google.protobuf.message import DecodeError
-
 from fulcrum._codecs import Codec, V
 from fulcrum._core import Core, Retries
 from fulcrum._results import Change
 from fulcrum._runtime import Closing, cancel, now, spawn
+from fulcrum._session import format_token, parse_token
 from fulcrum._wire import WATCH, Seconds, patience
 from fulcrum.errors import InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -25,7 +24,10 @@ class Watch(Generic[V]):
     Both raise the errors of `poll`.
     """
 
-    def __init__(self, core: Core, request: kv.WatchRequest, resume_token: bytes, codec: Codec[V]) -> None:
+    def __init__(
+        self, core: Core, request: kv.WatchRequest, resume_token: str, codec: Codec[V], progress: bool
+    ) -> None:
+        self._reports_progress = progress
         self._codec = codec
         self._core = core
         self._request = request
@@ -34,10 +36,11 @@ class Watch(Generic[V]):
         # The token is part of the request, so a new stream continues after the last change that was returned.
         self._token: pb.WatchToken = getattr(request, "from")
         if resume_token:
-            try:
-                self._token.MergeFromString(resume_token)
-            except DecodeError:
-                raise InvalidError("the resume token is malformed; use the `resume_token` of a watch") from None
+            if not isinstance(resume_token, str):
+                raise TypeError(f"`resume_token` must be a str, not {type(resume_token).__name__}")
+            if not parse_token(resume_token, self._token) or not self._token.groups:
+                raise InvalidError("the resume token is malformed; use the `resume_token` of a watch")
+            request.after_snapshot = b""
             request.include_current = False
 
         self._changes: Iterator[Change[V]] = iter(())
@@ -48,9 +51,9 @@ class Watch(Generic[V]):
         self._is_closed = False
 
     @property
-    def resume_token(self) -> bytes:
+    def resume_token(self) -> str:
         """Continues after the last change that was returned. A resumed watch can repeat `current` values."""
-        return self._token.SerializeToString()
+        return format_token(self._token)
 
     async def poll(self, timeout: Seconds) -> Change[V] | None:
         """Returns the next change, or `None` after the timeout or if the watch is closed.
@@ -106,14 +109,14 @@ class Watch(Generic[V]):
                     position.CopyFrom(response.position)
                     position.position.CopyFrom(change.position)
                     position.part = change.ordinal + 1
-                kind: Any = change.WhichOneof("kind")
-                version = change.put.version or change.deleted or change.expired
-                yield Change(kind, change.key, version, change.put.value, self._codec)
+                yield _decode(change, self._codec)
             position.CopyFrom(response.position)
 
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
             yield Change("current_complete", b"", 0, b"", self._codec)
+        if self._reports_progress:
+            yield Change("progress", b"", 0, b"", self._codec)
 
     def close(self) -> None:
         """Ends the watch, and any iteration in another thread or task. Raises nothing."""
@@ -140,6 +143,15 @@ class Watch(Generic[V]):
         raise StopAsyncIteration
 
 
+def _decode(change: pb.Change, codec: Codec[V]) -> Change[V]:
+    kind: Any = change.WhichOneof("kind")
+    version = change.put.version or change.deleted or change.expired
+    transaction = None
+    if change.HasField("transaction"):
+        transaction = f"{change.transaction.begun_at_ms}-{change.transaction.client}-{change.transaction.sequence}"
+    return Change(kind, change.key, version, change.put.value, codec, transaction, change.ends_entry)
+
+
 async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:
     retries = Retries(core.deadline())
     is_first = True
@@ -148,6 +160,7 @@ async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.
             is_start = response.HasField("start")
             if is_start:
                 getattr(request, "from").CopyFrom(response.start)
+                request.after_snapshot = b""
                 request.include_current = False
 
             paused_at = now()

@@ -46,6 +46,9 @@ SCAN = Method("Kv/Scan", kv.ScanPage)
 DELETE_RANGE = Method("Kv/DeleteRange", kv.DeleteRangeProgress)
 AWAIT_LOCK = Method("Kv/AwaitLock", kv.AwaitLockResponse)
 WATCH = Method("Kv/Watch", kv.WatchResponse)
+BEGIN_SNAPSHOT = Method("Kv/BeginSnapshot", kv.BeginSnapshotResponse)
+KEEP_SNAPSHOT = Method("Kv/KeepSnapshot", kv.KeepSnapshotResponse)
+END_SNAPSHOT = Method("Kv/EndSnapshot", kv.EndSnapshotResponse)
 
 TRANSACTION_PIPELINE = Method("Transactions/Pipeline", txn.TransactionPipelineResponse)
 READ = Method("Transactions/Read", txn.TransactionReadResponse, TRANSACTION_PIPELINE, "read")
@@ -83,6 +86,13 @@ class Range(TypedDict, total=False):
 class ScanOptions(Range, ReadOptions, total=False):
     keys_only: bool
     """Returns empty values."""
+
+
+class SnapshotScanOptions(Range, total=False):
+    keys_only: bool
+    """Returns empty values."""
+    timeout: float
+    """Seconds for each page with all its retries."""
 
 
 class Condition(TypedDict, total=False):

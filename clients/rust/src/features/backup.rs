@@ -143,17 +143,8 @@ impl Cut {
         let keyspaces: Vec<_> =
             wire.keyspaces.iter().cloned().map(KeyspaceInfo::from_wire).collect::<Result<_, _>>()?;
 
-        // The cut can also cover groups of keyspaces that the caller did not ask for.
-        let mut groups = Vec::new();
-        for group in &wire.groups {
-            let is_requested = keyspaces.iter().any(|keyspace| keyspace.groups.contains(&GroupId(group.id)));
-            if is_requested {
-                groups.push(CutGroup::from_wire(group)?);
-            }
-        }
-
         Ok(Self {
-            groups,
+            groups: wire.groups.iter().map(CutGroup::from_wire).collect::<Result<_, _>>()?,
             cluster_id: wire.cluster_id.clone(),
             map_version: MapVersion(wire.map_version),
             keyspaces,

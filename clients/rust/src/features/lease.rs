@@ -281,12 +281,12 @@ impl LeaseState {
     /// Sends one batch. Its short deadline leaves time to try another router if this one is silent.
     async fn send_renewals(&self, keys: &[(Bytes, Version)]) -> Result<Vec<Outcome>, Error> {
         let deadline = self.ttl / timers::RENEWAL_DEADLINE_DIVISOR;
-        self.send_batches(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(deadline)).await
+        self.send_batch(writes_if_unchanged(keys, &Mutation::Renew { ttl: self.ttl }), Some(deadline)).await
     }
 
     /// Returns whether all keys were unchanged.
     async fn delete_keys(&self) -> Result<bool, Error> {
-        let outcomes = self.send_batches(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
+        let outcomes = self.send_batch(writes_if_unchanged(&self.versions(), &Mutation::Delete), None).await?;
         let is_unchanged = outcomes.iter().all(is_applied);
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             return Err(Error::Request(error));
@@ -296,17 +296,15 @@ impl LeaseState {
         Ok(is_unchanged)
     }
 
-    async fn send_batches(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
-        let mut outcomes = Vec::with_capacity(ops.len());
-        // Concurrent puts can exceed the limit of the lease by a few keys.
-        for batch in ops.chunks(MAX_BATCH_OPS) {
-            let mut request = self.keyspace.batch_write(batch.to_vec());
-            if let Some(deadline) = deadline {
-                request = request.within(deadline);
-            }
-            outcomes.extend(request.await?.items);
+    async fn send_batch(&self, ops: Vec<WriteOp>, deadline: Option<Duration>) -> Result<Vec<Outcome>, Error> {
+        if ops.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(outcomes)
+        let mut request = self.keyspace.batch_write(ops);
+        if let Some(deadline) = deadline {
+            request = request.within(deadline);
+        }
+        Ok(request.await?.items)
     }
 
     /// Checks that the lease can take a key. A put without a condition ends the renewal of the old version.

@@ -30,7 +30,7 @@ mod reader;
 mod scan;
 mod typed;
 
-pub use answer::{ConditionFailed, PhaseTimes, Snapshot, TransactionResult};
+pub use answer::{ConditionFailed, PhaseTimes, TransactionResult, TransactionSnapshot};
 pub use handle::{Increment, Put, Transaction};
 pub use look_up::TransactionLookUp;
 pub use one_shot::Commit;
@@ -223,7 +223,7 @@ impl Transactions {
     pub async fn snapshot<S: Into<String>, K: IntoBytes>(
         &self,
         keys: impl IntoIterator<Item = (S, K)>,
-    ) -> Result<Snapshot, Error> {
+    ) -> Result<TransactionSnapshot, Error> {
         self.snapshot_with_ranges(keys, Vec::<(String, RangeRead)>::new()).await
     }
 
@@ -244,7 +244,7 @@ impl Transactions {
         &self,
         keys: impl IntoIterator<Item = (impl Into<String>, impl IntoBytes)>,
         ranges: impl IntoIterator<Item = (impl Into<String>, impl Into<RangeRead>)>,
-    ) -> Result<Snapshot, Error> {
+    ) -> Result<TransactionSnapshot, Error> {
         let keys: Vec<NamedKey> = keys.into_iter().map(|(keyspace, key)| handle::named_key(keyspace, key)).collect();
         let ranges: Vec<InKeyspace<RangeRead>> = ranges
             .into_iter()
@@ -262,7 +262,7 @@ impl Transactions {
         loop {
             let reader = controller.begin_reads(&self.client, &self.options).await?;
             match reader.fetch(wanted.clone(), ReadMode::Snapshot).await {
-                Ok(values) => return Ok(Snapshot::new(values)),
+                Ok(values) => return Ok(TransactionSnapshot::new(values)),
                 Err(Error::Request(error)) if attempt::requires_restart(&error) => {
                     controller.prepare_retry(&self.client, error).await?
                 }

@@ -151,7 +151,7 @@ impl<C: Codec> TypedKeyspace<C> {
         Typed::new(self.keyspace.get(key), &self.codec)
     }
 
-    /// Reads up to 1024 keys. The result has an [`Entry`] or `None` for each.
+    /// Reads any number of keys. The result has an [`Entry`] or `None` for each.
     ///
     /// # Errors
     /// As for [`TypedKeyspace::get`]. The failure of one key fails the call.
@@ -195,7 +195,7 @@ impl<C: Codec> TypedKeyspace<C> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
 
-    /// Returns the request that sets up to 1024 keys. See [`Keyspace::batch_write`].
+    /// Returns the request that sets any number of keys. See [`Keyspace::batch_write`].
     ///
     /// # Errors
     /// [`Error::Codec`] if a value cannot be encoded.

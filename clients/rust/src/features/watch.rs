@@ -11,22 +11,25 @@ use crate::connection::routers::{ChosenRouter, may_be_router_fault};
 use crate::connection::rpc;
 use crate::dispatch::backoff;
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
+use crate::features::snapshot::Snapshot;
 use crate::handles::keyspace::Keyspace;
 use crate::requests::scan::Row;
 use crate::timers::{WATCH_QUIET_MAX, WATCH_STALL_TIMEOUT};
 use crate::values::error::Error;
 use crate::values::into_bytes::IntoBytes;
+use bytes::Bytes;
 use fulcrum_api::error::AttemptError;
+use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_api::wire::{Malformed, v1};
-use fulcrum_types::{Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, WatchPosition, WatchToken};
+use fulcrum_types::{Change, Cursor, GroupId, MapVersion, NodeId, ReplicatedTime, WatchPosition};
 use futures::stream::{self, BoxStream, Stream};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Streaming};
@@ -52,6 +55,7 @@ pub enum WatchEvent {
         change: Change,
     },
     /// The watch has reported all changes up to this position. This event is sent even if there were no changes.
+    /// Store the token here too, or that of quiet keys becomes older than the history.
     Progress(WatchProgress),
 }
 
@@ -92,9 +96,17 @@ pub struct WatchProgress {
 pub struct Watch {
     keyspace: Keyspace,
     keys: Option<Keys>,
-    from: Option<WatchToken>,
-    include_current: bool,
+    start: Start,
     stall_timeout: Duration,
+}
+
+/// Where a watch starts.
+#[derive(Clone)]
+enum Start {
+    Now,
+    CurrentValues,
+    Token(WatchToken),
+    Snapshot(Bytes),
 }
 
 impl Keyspace {
@@ -109,7 +121,7 @@ impl Keyspace {
 
 impl Watch {
     fn new(keyspace: Keyspace) -> Self {
-        Self { keyspace, keys: None, from: None, include_current: false, stall_timeout: WATCH_STALL_TIMEOUT }
+        Self { keyspace, keys: None, start: Start::Now, stall_timeout: WATCH_STALL_TIMEOUT }
     }
 
     /// Watches only this key.
@@ -126,15 +138,19 @@ impl Watch {
 
     /// Resumes with the token of an earlier watch of the same keys.
     pub fn from(mut self, token: WatchToken) -> Self {
-        self.from = Some(token);
-        self.include_current = false;
+        self.start = Start::Token(token);
+        self
+    }
+
+    /// Reports exactly the changes that a snapshot lacks. The snapshot may end before the watch opens.
+    pub fn after(mut self, snapshot: &Snapshot) -> Self {
+        self.start = Start::Snapshot(snapshot.token().clone());
         self
     }
 
     /// Reports all current values first, then their changes.
     pub fn with_current(mut self) -> Self {
-        self.include_current = true;
-        self.from = None;
+        self.start = Start::CurrentValues;
         self
     }
 
@@ -152,23 +168,25 @@ impl Watch {
     /// with [`Error::Unreachable`] after the [stall timeout](Watch::stall_timeout).
     #[must_use]
     pub fn events(self) -> WatchEvents {
-        let token = Arc::new(Mutex::new(self.from.clone()));
+        let token = if let Start::Token(token) = &self.start { Some(token.clone()) } else { None };
+        let is_loading = token.as_ref().map_or(matches!(self.start, Start::CurrentValues), WatchToken::is_loading);
+        let token = Arc::new(Mutex::new(token));
         let active = ActiveWatch {
             last_contact: Instant::now(),
             token: token.clone(),
-            is_loading: self.include_current || self.from.as_ref().is_some_and(WatchToken::is_loading),
+            is_loading,
             watch: self,
             stream: None,
+            last_progress: None,
             router: None,
             retries: Retries::for_read(),
-            ready: VecDeque::new(),
         };
 
-        let events = stream::try_unfold(active, |mut active| async move {
-            let event = active.next().await?;
-            Ok(Some((event, active)))
+        let messages = stream::try_unfold(active, |mut active| async move {
+            let events = active.next().await?;
+            Ok(Some((events, active)))
         });
-        WatchEvents { events: Box::pin(events), token }
+        WatchEvents { messages: Box::pin(messages), ready: VecDeque::new(), token }
     }
 
     /// The request that opens a stream. After a break, the token says which current values are still missing.
@@ -176,7 +194,11 @@ impl Watch {
         v1::WatchRequest {
             keyspace: self.keyspace.name.clone(),
             keys: self.keys.clone(),
-            include_current: self.include_current && token.is_none(),
+            include_current: matches!(self.start, Start::CurrentValues) && token.is_none(),
+            after_snapshot: match &self.start {
+                Start::Snapshot(snapshot) if token.is_none() => snapshot.clone(),
+                _ => Bytes::new(),
+            },
             from: token.map(Into::into),
         }
     }
@@ -184,7 +206,9 @@ impl Watch {
 
 /// The event stream of a watch. It ends only with an error.
 pub struct WatchEvents {
-    events: BoxStream<'static, Result<WatchEvent, Error>>,
+    /// The events of each message. It resumes from the token, so it may be polled only while `ready` is empty.
+    messages: BoxStream<'static, Result<Vec<PendingEvent>, Error>>,
+    ready: VecDeque<PendingEvent>,
     token: Arc<Mutex<Option<WatchToken>>>,
 }
 
@@ -196,13 +220,31 @@ impl WatchEvents {
     pub fn token(&self) -> Option<WatchToken> {
         self.token.lock().clone()
     }
+
+    /// Advances the token past an event.
+    fn deliver(&self, pending: PendingEvent) -> WatchEvent {
+        if let Some((group, position)) = pending.advances_to
+            && let Some(token) = self.token.lock().as_mut()
+        {
+            token.groups.insert(group, position);
+        }
+        pending.event
+    }
 }
 
 impl Stream for WatchEvents {
     type Item = Result<WatchEvent, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.events.as_mut().poll_next(context)
+        loop {
+            if let Some(pending) = self.ready.pop_front() {
+                return Poll::Ready(Some(Ok(self.deliver(pending))));
+            }
+            match ready!(self.messages.as_mut().poll_next(context)?) {
+                Some(events) => self.ready = events.into(),
+                None => return Poll::Ready(None),
+            }
+        }
     }
 }
 
@@ -223,40 +265,26 @@ struct ActiveWatch {
     retries: Retries,
     /// When the last message arrived from a server, or the caller began to wait.
     last_contact: Instant,
-    ready: VecDeque<PendingEvent>,
     /// Whether [`WatchEvent::CurrentComplete`] is still to come.
     is_loading: bool,
+    /// The progress in the previous message of this stream.
+    last_progress: Option<WatchProgress>,
 }
 
 impl ActiveWatch {
-    /// Returns the next event. Reads from the router, and reconnects, until there is one.
-    async fn next(&mut self) -> Result<WatchEvent, Error> {
+    /// Returns the events of the next message. Reconnects until one arrives.
+    async fn next(&mut self) -> Result<Vec<PendingEvent>, Error> {
         // The time in which the caller did not read is no stall.
         self.last_contact = Instant::now();
         loop {
-            if let Some(pending) = self.ready.pop_front() {
-                return Ok(self.deliver(pending));
-            }
-
             match self.read().await {
                 Ok(response) => {
-                    self.last_contact = Instant::now();
                     self.retries.reset();
-                    self.queue_events(response)?;
+                    return self.events_of(response);
                 }
                 Err(failure) => self.recover(failure).await?,
             }
         }
-    }
-
-    /// Advances the token past an event.
-    fn deliver(&self, pending: PendingEvent) -> WatchEvent {
-        if let Some((group, position)) = pending.advances_to
-            && let Some(token) = self.token.lock().as_mut()
-        {
-            token.groups.insert(group, position);
-        }
-        pending.event
     }
 
     /// Reads the next message. Opens a stream first if there is none.
@@ -305,8 +333,8 @@ impl ActiveWatch {
         Err(failure)
     }
 
-    /// Converts a message to the events in `ready`. A message with a whole token replaces the current token instead.
-    fn queue_events(&mut self, mut response: v1::WatchResponse) -> Result<(), Error> {
+    /// Converts a message to events. A message with a whole token replaces the current token instead.
+    fn events_of(&mut self, mut response: v1::WatchResponse) -> Result<Vec<PendingEvent>, Error> {
         // The caller learns only once that the current values are complete.
         response.current_complete &= self.is_loading;
         if response.current_complete {
@@ -316,22 +344,27 @@ impl ActiveWatch {
         // This is the first message, or a split may have added a group to the token.
         if let Some(start) = response.start {
             *self.token.lock() = Some(start.into());
-            if response.current_complete {
-                self.ready.push_back(PendingEvent { event: WatchEvent::CurrentComplete, advances_to: None });
-            }
-            return Ok(());
+            // A busy router reports most groups only in this way. The caller needs an event to store the token at.
+            let progress = self.last_progress.take().map(|last| WatchProgress { staleness: None, ..last });
+            let complete = response.current_complete.then_some(WatchEvent::CurrentComplete);
+            let events = complete.into_iter().chain(progress.map(WatchEvent::Progress));
+            return Ok(events.map(|event| PendingEvent { event, advances_to: None }).collect());
         }
 
         if let Some(token) = self.token.lock().as_mut() {
             token.map_version = token.map_version.max(MapVersion(response.map_version));
         }
-        self.ready = events_from_wire(response)?.into();
-        Ok(())
+        let events = events_from_wire(response)?;
+        if let Some(PendingEvent { event: WatchEvent::Progress(progress), .. }) = events.last() {
+            self.last_progress = Some(progress.clone());
+        }
+        Ok(events)
     }
 
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
+        self.last_progress = None;
         if let Some(router) = self.router
             && may_be_router_fault(&failure)
         {

@@ -51,6 +51,7 @@ impl Keyspace {
             acceptable: Vec::new(),
             latency_target: None,
             session: None,
+            snapshot: None,
             deadline: None,
             read_quorum: 0,
             write_quorum: 0,

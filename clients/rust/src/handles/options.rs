@@ -12,6 +12,14 @@ use fulcrum_api::wire::v1;
 use fulcrum_types::{Level, Receipt};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The snapshot that a request reads.
+pub(crate) struct OpenSnapshot {
+    pub(crate) token: Bytes,
+    /// A message stops the task that keeps the snapshot. Dropping the sender makes that task end the snapshot.
+    pub(crate) stop: mpsc::Sender<()>,
+}
 
 /// Options that every request can override.
 #[derive(Clone)]
@@ -21,6 +29,7 @@ pub(crate) struct RequestOptions {
     pub(crate) acceptable: Vec<Level>,
     pub(crate) latency_target: Option<Duration>,
     pub(crate) session: Option<Session>,
+    pub(crate) snapshot: Option<Arc<OpenSnapshot>>,
     pub(crate) deadline: Option<Duration>,
     /// 0 selects the keyspace's quorum.
     pub(crate) read_quorum: u32,
@@ -34,7 +43,7 @@ impl RequestOptions {
     /// Returns `None` if the keyspace's defaults apply.
     pub(crate) fn read_options(&self) -> Option<v1::ReadOptions> {
         let has_levels = self.level.is_some() || !self.acceptable.is_empty();
-        if !has_levels && self.session.is_none() && self.read_quorum == 0 {
+        if !has_levels && self.session.is_none() && self.read_quorum == 0 && self.snapshot.is_none() {
             return None;
         }
 
@@ -44,6 +53,7 @@ impl RequestOptions {
             within_us: self.latency_target.map_or(0, |target| micros(target).max(1)),
             session: self.session_token(),
             read_quorum: self.read_quorum,
+            snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.token.clone()).unwrap_or_default(),
         })
     }
 

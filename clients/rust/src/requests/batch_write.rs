@@ -15,8 +15,10 @@ use crate::requests::causal::{check_ordered, context_read_options};
 use crate::values::answer::{BatchSiblingsResult, BatchWriteResult};
 use crate::values::error::Error;
 use crate::values::ttl::check_ttl_of;
+use crate::values::unfinished::UnfinishedWrite;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
+use fulcrum_cluster::key::{bytes_of, validate_batch};
 use fulcrum_types::{Condition, RequestError, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
@@ -28,7 +30,10 @@ use tokio::time::Instant;
 /// In a leaderless keyspace, the client first reads the contexts of all puts and deletes that have none. If several of
 /// these writes have the same key, it sends only the last one, and reports its result for all of them.
 ///
-/// The keys and values of a batch have at most 8 MiB. A batch can also extend expiries, with [`WriteOp::renew`].
+/// A batch above 1,024 writes or 8 MiB takes several requests, one after the other and within one deadline. If a
+/// request fails after the batch may have changed a key, the items of that request have the error.
+///
+/// A batch can also extend expiries, with [`WriteOp::renew`].
 ///
 /// ```no_run
 /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
@@ -60,17 +65,38 @@ impl<'a> BatchWrite<'a> {
         self
     }
 
-    /// Sends the batch. Only a leaderless keyspace needs the contexts first.
+    /// Sends the batch in as many requests as it needs.
     async fn send(self) -> Result<BatchWriteResult, Error> {
         self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
-        let is_leaderless = self.keyspace.is_leaderless(until).await?;
-        let lacks_contexts = self.ops.iter().any(|op| self.needs_context(op));
-        if is_leaderless && lacks_contexts {
-            return self.send_with_contexts(until).await;
+        if validate_batch(self.ops.len(), self.ops.iter().map(bytes_of).sum()).is_ok() {
+            return self.send_part(&self.ops, until).await;
         }
 
-        let written = self.send_ops(&self.ops, until).await?;
+        let mut total = BatchWriteResult::default();
+        while total.items.len() < self.ops.len() {
+            let part = first_part(&self.ops[total.items.len()..]);
+            let written = match self.send_part(part, until).await {
+                Ok(written) => written,
+                Err(error) if total.items.is_empty() && error.nothing_applied() => return Err(error),
+                Err(error) => failed_part(part, error),
+            };
+            total.items.extend(written.items);
+            total.receipts.extend(written.receipts);
+            total.unfinished.extend(written.unfinished);
+        }
+        Ok(total)
+    }
+
+    /// Sends writes that fit one request. Only a leaderless keyspace needs the contexts first.
+    async fn send_part(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
+        let is_leaderless = self.keyspace.is_leaderless(until).await?;
+        let lacks_contexts = ops.iter().any(|op| self.needs_context(op));
+        if is_leaderless && lacks_contexts {
+            return self.send_with_contexts(ops, until).await;
+        }
+
+        let written = self.send_ops(ops, until).await?;
         if lacks_contexts {
             // The keyspace may have been dropped and created again as leaderless.
             written.receipts.iter().try_for_each(check_ordered)?;
@@ -84,10 +110,10 @@ impl<'a> BatchWrite<'a> {
     }
 
     /// Reads the missing contexts, and sends the writes whose context could be read.
-    async fn send_with_contexts(&self, until: Instant) -> Result<BatchWriteResult, Error> {
+    async fn send_with_contexts(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
         // Each key is read once, however often the batch writes it.
         let mut last_positions = HashMap::new();
-        for (position, op) in self.ops.iter().enumerate() {
+        for (position, op) in ops.iter().enumerate() {
             if self.needs_context(op) {
                 last_positions.insert(&op.key, position);
             }
@@ -100,8 +126,8 @@ impl<'a> BatchWrite<'a> {
         // has its own result, and a condition can depend on an earlier write.
         let skips_replaced = read.receipts.iter().any(|receipt| !receipt.mode.is_ordered());
         let mut to_send = Vec::new();
-        let mut sources = Vec::with_capacity(self.ops.len());
-        for (position, op) in self.ops.iter().enumerate() {
+        let mut sources = Vec::with_capacity(ops.len());
+        for (position, op) in ops.iter().enumerate() {
             let mut op = op.clone();
             if self.needs_context(&op) {
                 let last_position = last_positions[&op.key];
@@ -174,6 +200,36 @@ impl<'a> BatchWrite<'a> {
     }
 }
 into_future!(BatchWrite -> BatchWriteResult);
+
+/// Returns the writes of the next request. An oversized write gets a request of its own.
+///
+/// The parts of a split batch use half of the limit for bytes, which leaves room for their causal contexts.
+fn first_part(ops: &[WriteOp]) -> &[WriteOp] {
+    let mut bytes = 0;
+    for (index, op) in ops.iter().enumerate() {
+        bytes += bytes_of(op);
+        if index > 0 && validate_batch(index + 1, 2 * bytes).is_err() {
+            return &ops[..index];
+        }
+    }
+    ops
+}
+
+/// Reports the failure of a request in the item of each of its writes.
+fn failed_part(ops: &[WriteOp], error: Error) -> BatchWriteResult {
+    let mut unfinished = Vec::new();
+    let error = match error {
+        Error::Request(error) => error,
+        Error::Unknown { reason, write } => {
+            unfinished.extend(ops.iter().map(|op| UnfinishedWrite { key: op.key.clone(), ..write.clone() }));
+            RequestError::Unknown { reason }
+        }
+        Error::Unreachable { .. } => RequestError::DeadlineExceeded,
+        other if other.nothing_applied() => RequestError::Invalid { reason: other.to_string() },
+        other => RequestError::Unknown { reason: other.to_string() },
+    };
+    BatchWriteResult { items: vec![Err(error); ops.len()], receipts: Vec::new(), unfinished }
+}
 
 /// Where the result of a caller's write comes from.
 enum ResultSource {

@@ -10,6 +10,7 @@ use crate::values::siblings::SiblingsResult;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
+use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::Level;
 use futures::future::BoxFuture;
 use std::time::Duration;
@@ -129,7 +130,7 @@ into_future!(GetSiblings -> SiblingsResult);
 
 /// A batch of gets. Await it to send it.
 ///
-/// The response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
+/// Each response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
 /// them in another batch.
 ///
 /// ```no_run
@@ -177,12 +178,18 @@ impl<'a> BatchGet<'a> {
 
     async fn fetch(&self) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
-        let request = v1::BatchGetRequest {
-            keyspace: self.keyspace.name.clone(),
-            keys: self.keys.clone(),
-            options: self.options.read_options(),
-        };
-        let answer = inner.call(&request, inner.until(self.options.deadline)).await?;
+        let until = inner.until(self.options.deadline);
+        let mut answer = v1::BatchGetResponse::default();
+        for keys in self.keys.chunks(MAX_BATCH_OPS) {
+            let request = v1::BatchGetRequest {
+                keyspace: self.keyspace.name.clone(),
+                keys: keys.to_vec(),
+                options: self.options.read_options(),
+            };
+            let part = inner.call(&request, until).await?;
+            answer.items.extend(part.items);
+            answer.receipts.extend(part.receipts);
+        }
 
         // A known context is outdated if the read has seen another one.
         for (key, item) in self.keys.iter().zip(&answer.items) {

@@ -152,7 +152,7 @@ impl WriteResult {
 pub struct BatchGetResult {
     /// One item per requested key, in the same order: its value, `None`, or why the key could not be read.
     pub items: Vec<Result<Option<VersionedValue>, RequestError>>,
-    /// One receipt per group.
+    /// One receipt per group and request.
     pub receipts: Vec<Receipt>,
 }
 
@@ -183,7 +183,7 @@ impl BatchGetResult {
 pub struct BatchSiblingsResult {
     /// One item per requested key, in the same order: its values and context, or why the key could not be read.
     pub items: Vec<Result<Siblings, RequestError>>,
-    /// One receipt per group.
+    /// One receipt per group and request.
     pub receipts: Vec<Receipt>,
 }
 
@@ -209,7 +209,7 @@ impl BatchSiblingsResult {
 pub struct BatchWriteResult {
     /// One item per requested write, in the same order: its outcome, or why it failed.
     pub items: Vec<Result<WriteOutcome, RequestError>>,
-    /// One receipt per group.
+    /// One receipt per group and request.
     pub receipts: Vec<Receipt>,
     /// Writes that failed with [`RequestError::Unknown`]. Look up their outcome with [`crate::Client::outcome`].
     pub unfinished: Vec<UnfinishedWrite>,

@@ -423,6 +423,27 @@ impl Kv for FakeServer {
         Ok(Response::new(answers.boxed()))
     }
 
+    async fn begin_snapshot(
+        &self,
+        _: Request<v1::BeginSnapshotRequest>,
+    ) -> Result<Response<v1::BeginSnapshotResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn keep_snapshot(
+        &self,
+        _: Request<v1::KeepSnapshotRequest>,
+    ) -> Result<Response<v1::KeepSnapshotResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
+    async fn end_snapshot(
+        &self,
+        _: Request<v1::EndSnapshotRequest>,
+    ) -> Result<Response<v1::EndSnapshotResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
     async fn get_outcome(
         &self,
         request: Request<v1::GetOutcomeRequest>,

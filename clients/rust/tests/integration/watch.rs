@@ -14,7 +14,7 @@ fn at(index: u64) -> LogPosition {
 }
 
 fn token(position: WatchPosition) -> WatchToken {
-    WatchToken { map_version: MapVersion(1), groups: [(GroupId(1), position)].into(), slot: None }
+    WatchToken { map_version: MapVersion(1), groups: [(GroupId(1), position)].into(), ..WatchToken::default() }
 }
 
 fn behind(index: u64) -> WatchPosition {
@@ -38,6 +38,8 @@ fn reported(index: u64, puts: u32) -> v1::WatchResponse {
             version: Version(index),
             expires_at_ms: 0,
         }),
+        transaction: None,
+        ends_entry: ordinal + 1 == puts,
     };
     v1::WatchResponse {
         group: 1,
@@ -96,6 +98,17 @@ async fn the_token_moves_past_each_event() {
     }
     assert!(matches!(events.try_next().await, Ok(Some(WatchEvent::Progress(_)))));
     assert_eq!(events.token(), Some(token(behind(5))));
+}
+
+#[tokio::test]
+async fn a_token_that_advances_as_a_whole_causes_an_event() {
+    let (fake, client) = connected().await;
+    fake.with(|state| state.scripts.push_back(vec![start(behind(4)), reported(5, 0), start(behind(9))]));
+    let mut events = client.keyspace("k").watch().events();
+    for index in [5, 9] {
+        assert!(matches!(events.try_next().await, Ok(Some(WatchEvent::Progress(_)))));
+        assert_eq!(events.token(), Some(token(behind(index))));
+    }
 }
 
 #[tokio::test]

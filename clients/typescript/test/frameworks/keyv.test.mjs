@@ -41,3 +41,10 @@ test.it('a single Keyv can change its namespace', async () => {
   await cache.set('home', 'html');
   test.expect(await new Keyv({ store: store(), namespace: 'renamed' }).get('home')).toBe('html');
 });
+
+test.it('a failed set leaves no outdated value', async () => {
+  const cache = store();
+  await cache.set('page', 'outdated');
+  await test.expect(cache.set('page', 'x'.repeat(2_000_000))).rejects.toThrow();
+  test.expect(await cache.get('page')).toBeUndefined();
+});

@@ -2,7 +2,7 @@
 
 use super::internal::NodeStatusResponse;
 use super::v1::status_response::Group;
-use fulcrum_cluster::placement::{Contents, DiskReport, Measurements, StoredReplica};
+use fulcrum_cluster::placement::{Contents, DiskReport, Measurements, StoredHistory, StoredReplica};
 use fulcrum_types::{GroupId, NodeId, Traffic};
 use std::collections::BTreeMap;
 
@@ -39,13 +39,19 @@ fn add_report(measured: &mut Measurements, node: NodeId, report: &NodeStatusResp
         let stored_bytes = report.disk.as_ref().and_then(|disk| disk.replica_bytes.get(&group.id));
         let bytes = stored_bytes.copied().unwrap_or(group.data().bytes);
         let is_member = group.in_sync.contains(&node.0);
-        replicas.insert(GroupId(group.id), StoredReplica { bytes, is_member });
+        let history = group.replicas.iter().find_map(|replica| replica.history).map(|history| StoredHistory {
+            bytes: history.bytes,
+            kept_after: history.kept_after,
+            is_backfilling: history.is_backfilling,
+        });
+        let with_history = |bytes: u64| bytes.saturating_add(history.map_or(0, |history| history.bytes));
+        replicas.insert(GroupId(group.id), StoredReplica { bytes: with_history(bytes), is_member, history });
 
         let usage = measured.groups.entry(GroupId(group.id)).or_default();
         usage.rate = usage.rate + group.traffic().total;
         if is_member {
             // The offer of a snapshot states the same size. It omits garbage, and allows for compression.
-            usage.bytes = usage.bytes.max(bytes.min(group.data().with_overhead()));
+            usage.bytes = usage.bytes.max(with_history(bytes.min(group.data().with_overhead())));
             add_contents(measured.contents.entry(GroupId(group.id)).or_default(), group, report);
         }
     }

@@ -238,15 +238,22 @@ mod tests {
         let ranges = vec![fulcrum_types::ObservedRange { rows: rows.clone(), ..Default::default() }];
         let observed = vec![Observed::default(), Observed { version: Version(3), value: Some(value.clone()) }];
         let (position, time, kind) = (LogPosition::default(), ReplicatedTime(1), ChangeKind::Put(value.clone()));
-        let changes = vec![Change { position, ordinal: 0, time, key: "secret".into(), kind }];
+        let changes = vec![Change {
+            position,
+            ordinal: 0,
+            time,
+            key: "secret".into(),
+            kind,
+            transaction: None,
+            ends_entry: false,
+        }];
         for answer in [
             Answer::Values(vec![None, Some(value)]),
-            Answer::Rows { rows: rows.clone(), next: Some("next".into()) },
+            Answer::Rows { rows, next: Some("next".into()) },
             Answer::Objects(vec![object.clone(), Siblings::default()]),
             Answer::ObjectRows { rows: vec![("secret".into(), object)], next: None },
             Answer::Changes { changes, reached: Cursor::default(), time, split: None },
             Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
-            Answer::Cut(CutAnswer::Page(CutPage { rows, ..CutPage::default() })),
         ] {
             let answered = Answered { answer, receipt: receipt() };
             let wire = response_to_wire(7, Ok(answered.clone()));

@@ -46,7 +46,7 @@ pub fn code(error: &RequestError) -> Code {
 
         RequestError::Overloaded
         | RequestError::Throttled { .. }
-        | RequestError::TooManyBackups { .. }
+        | RequestError::TooManySnapshots { .. }
         | RequestError::DiskFull { .. } => Code::ResourceExhausted,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
@@ -58,7 +58,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::NoTransactions { .. } => Code::InvalidArgument,
         RequestError::Aborted { .. } | RequestError::Locked { .. } => Code::Aborted,
         RequestError::UnknownKeyspace { .. } => Code::NotFound,
-        RequestError::OutcomeExpired | RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } => {
+        RequestError::OutcomeExpired | RequestError::Compacted { .. } | RequestError::SnapshotLost { .. } => {
             Code::OutOfRange
         }
         RequestError::Unauthenticated => Code::Unauthenticated,
@@ -139,9 +139,9 @@ fn add_details(wire: &mut v1::Error, error: &RequestError) {
             wire.seen = Some((*after).into());
             wire.kept_after = kept_after.0;
         }
-        RequestError::BackupCutExpired { group } => wire.group = group.0,
+        RequestError::SnapshotLost { group } => wire.group = group.0,
         RequestError::DiskFull { node } => wire.primary_hint = Some(node.0),
-        RequestError::TooManyBackups { group, most } => {
+        RequestError::TooManySnapshots { group, most } => {
             wire.group = group.0;
             wire.have = *most;
         }
@@ -261,9 +261,9 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "LOCKED" => RequestError::Locked { by: id() },
         "SLOT_MOVING" => RequestError::SlotMoving,
         "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
-        "BACKUP_CUT_EXPIRED" => RequestError::BackupCutExpired { group: GroupId(error.group) },
+        "SNAPSHOT_LOST" => RequestError::SnapshotLost { group: GroupId(error.group) },
         "DISK_FULL" => RequestError::DiskFull { node: NodeId(error.primary_hint.unwrap_or(0)) },
-        "TOO_MANY_BACKUPS" => RequestError::TooManyBackups { group: GroupId(error.group), most: error.have },
+        "TOO_MANY_SNAPSHOTS" => RequestError::TooManySnapshots { group: GroupId(error.group), most: error.have },
         "TRANSACTION_ID_REUSED" => RequestError::TransactionIdReused { id: id() },
         "NO_TRANSACTIONS" => RequestError::NoTransactions {
             keyspace: error.keyspace,
@@ -384,9 +384,9 @@ mod tests {
             RequestError::PausedForBackup,
             RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
-            RequestError::BackupCutExpired { group: GroupId(4) },
+            RequestError::SnapshotLost { group: GroupId(4) },
             RequestError::DiskFull { node: NodeId(2) },
-            RequestError::TooManyBackups { group: GroupId(4), most: 4 },
+            RequestError::TooManySnapshots { group: GroupId(4), most: 4 },
             RequestError::TransactionIdReused { id },
             RequestError::NoTransactions { keyspace: "sessions".into(), mode: Mode::Async },
             RequestError::Unauthenticated,

@@ -4,8 +4,9 @@
 //! key for each set of slots. `loading` is the lowest of these keys, and counts only if that list is empty.
 
 use super::{Malformed, v1};
+use crate::watch_token::WatchToken;
 use fulcrum_types::{
-    Change, ChangeKind, Cursor, GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Version, WatchPosition, WatchToken,
+    Change, ChangeKind, Cursor, GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Version, WatchPosition,
 };
 
 impl From<WatchPosition> for v1::WatchPosition {
@@ -45,20 +46,26 @@ impl From<v1::WatchPosition> for WatchPosition {
 
 impl From<WatchToken> for v1::WatchToken {
     fn from(token: WatchToken) -> Self {
+        let included = token.included.into_iter();
+        let included =
+            included.map(|(group, version)| v1::watch_token::Included { group: group.0, version: version.0 });
         Self {
             map_version: token.map_version.0,
             groups: token.groups.into_iter().map(|(group, position)| (group.0, position.into())).collect(),
             slot: token.slot.map(|slot| slot.0.into()),
+            included: included.collect(),
         }
     }
 }
 
 impl From<v1::WatchToken> for WatchToken {
     fn from(wire: v1::WatchToken) -> Self {
+        let included = wire.included.into_iter().map(|wire| (GroupId(wire.group), Version(wire.version)));
         Self {
             map_version: MapVersion(wire.map_version),
             groups: wire.groups.into_iter().map(|(group, position)| (GroupId(group), position.into())).collect(),
             slot: wire.slot.map(|slot| Slot(u16::try_from(slot).unwrap_or(u16::MAX))),
+            included: included.collect(),
         }
     }
 }
@@ -78,6 +85,8 @@ impl From<Change> for v1::Change {
             time_ms: change.time.0,
             key: change.key,
             kind: Some(kind),
+            transaction: change.transaction.map(Into::into),
+            ends_entry: change.ends_entry,
         }
     }
 }
@@ -99,6 +108,8 @@ impl TryFrom<v1::Change> for Change {
             time: ReplicatedTime(wire.time_ms),
             key: wire.key,
             kind,
+            transaction: wire.transaction.map(Into::into),
+            ends_entry: wire.ends_entry,
         })
     }
 }
@@ -107,7 +118,7 @@ impl TryFrom<v1::Change> for Change {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use fulcrum_types::{LogPosition, VersionedValue};
+    use fulcrum_types::{LogPosition, TransactionId, VersionedValue};
 
     fn position(index: u64) -> LogPosition {
         LogPosition::new(3, index)
@@ -125,6 +136,8 @@ mod tests {
             time: ReplicatedTime(99),
             key: Bytes::from_static(b"k"),
             kind,
+            transaction: (ordinal > 0).then_some(TransactionId::new(1, 2, 3)),
+            ends_entry: ordinal == 2,
         });
         made.collect()
     }
@@ -146,6 +159,7 @@ mod tests {
             map_version: MapVersion(5),
             groups: (1..).map(GroupId).zip(positions).collect(),
             slot: Some(Slot(0)),
+            included: [(GroupId(2), Version(6))].into(),
         };
         assert_eq!(WatchToken::from(v1::WatchToken::from(token.clone())), token);
     }

@@ -54,11 +54,14 @@ impl KeyspaceSpec {
             wait_after_restart: self.wait_after_restart,
             primary_zone: self.primary_zone.clone(),
             max_groups: self.max_groups,
+            history: self.history,
+            history_bytes: self.history_bytes,
             ..KeyspaceSpec::default()
         };
         if *self != changeable {
             let reason = "only mode, replication_factor, default_level, min_in_sync, wait_after_restart, \
-                          primary_zone and max_groups can be changed; `fulcrum keyspace scale` adds groups";
+                          history, history_bytes, primary_zone and max_groups can be changed; \
+                          `fulcrum keyspace scale` adds groups";
             return Err(invalid_value("options", reason));
         }
         Ok(())
@@ -108,6 +111,8 @@ impl KeyspaceSpec {
             wait_after_restart: self.wait_after_restart.unwrap_or(current.wait_after_restart),
             primary_zone: chosen.primary_zone,
             max_groups: chosen.max_groups,
+            history: self.history.unwrap_or(current.history),
+            history_bytes: self.history_bytes.unwrap_or(current.history_bytes),
             ..current.clone()
         };
         options
@@ -161,6 +166,8 @@ impl Keyspace {
         // This option applies at once, because an operator clears it to end the wait of a group without a primary.
         options.wait_after_restart = target.wait_after_restart;
         options.primary_zone.clone_from(&target.primary_zone);
+        options.history = target.history;
+        options.history_bytes = target.history_bytes;
 
         // Lower numbers apply at once, unless the keyspace is leaving `raft` or `paxos`. They could be invalid there.
         if !options.mode.is_voting() || target.mode.is_voting() {
@@ -371,6 +378,14 @@ mod tests {
                 assert_eq!(k, keyspace(from));
             }
         }
+    }
+
+    #[test]
+    fn each_limit_of_the_history_changes_at_once_and_by_itself() {
+        let mut k = keyspace(Mode::Sync);
+        alter(&mut k, |spec| spec.history = Some(std::time::Duration::from_secs(9))).unwrap();
+        alter(&mut k, |spec| spec.history_bytes = Some(7)).unwrap();
+        assert_eq!((k.options.history.as_secs(), k.options.history_bytes, &k.alteration.becoming), (9, 7, &None));
     }
 
     #[test]

@@ -44,6 +44,10 @@ impl KeyspaceOptions {
             let reason = "leaderless groups have no primary, and routers use the nearest replica; omit primary_zone";
             return Err(contradiction(mode(), "primary_zone", reason));
         }
+        if !self.mode.is_ordered() && self.has_history() {
+            let reason = "leaderless groups have no log and no watches; omit history and history_bytes";
+            return Err(contradiction(mode(), "history", reason));
+        }
         if !self.mode.is_ordered() && self.min_in_sync != 1 {
             let reason = "write_quorum sets the number of replicas that a write needs; omit min_in_sync";
             let min_in_sync = format!("min_in_sync = {}", self.min_in_sync);

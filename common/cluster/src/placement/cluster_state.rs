@@ -75,10 +75,35 @@ impl DiskReport {
 /// A replica on a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoredReplica {
-    /// Size of its state on the disk, with garbage.
+    /// Size of its state on the disk, with garbage, and of its change history.
     pub bytes: u64,
     /// Whether it was in sync at the time of the report. Otherwise it will grow to the size of its group.
     pub is_member: bool,
+    /// `None` unless it keeps a change history.
+    pub history: Option<StoredHistory>,
+}
+
+/// The change history of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredHistory {
+    /// Its part of the replica's size.
+    pub bytes: u64,
+    /// The replica has all log entries after this index.
+    pub kept_after: u64,
+    /// Whether the replica would copy older entries from a peer.
+    pub is_backfilling: bool,
+}
+
+impl StoredReplica {
+    fn history_bytes(&self) -> u64 {
+        self.history.map_or(0, |history| history.bytes)
+    }
+
+    /// Whether this replica may still need the change history of `source`.
+    pub(crate) fn awaits_history_of(&self, source: &Self) -> bool {
+        let Some(offered) = source.history else { return false };
+        !self.is_member || self.history.is_none_or(|own| own.is_backfilling && own.kept_after > offered.kept_after)
+    }
 }
 
 /// Size and load of a group.
@@ -109,6 +134,13 @@ impl Measurements {
     /// The space that a replica of the group needs.
     pub(crate) fn bytes_of(&self, group: GroupId) -> u64 {
         self.groups.get(&group).map_or(0, |usage| usage.bytes)
+    }
+
+    /// Like [`Self::bytes_of`], if the change histories of the group and of `node` give way.
+    pub(crate) fn least_bytes_on(&self, group: GroupId, node: NodeId) -> u64 {
+        let own = self.disks.keys().map(|holder| self.replica(group, *holder).history_bytes()).max().unwrap_or(0);
+        let others = self.disks.get(&node).into_iter().flat_map(|disk| disk.replicas.values());
+        others.map(StoredReplica::history_bytes).chain([own]).fold(self.bytes_of(group), u64::saturating_sub)
     }
 
     /// The space that a relocated replica needs in the long run. It collects as much garbage as on its old node.

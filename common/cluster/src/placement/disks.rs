@@ -141,7 +141,8 @@ impl<'a> Disks<'a> {
     /// Reserves space for what the node lacks of a group. A copy that cannot fit takes none: the node refuses it.
     pub(crate) fn add_replica(&mut self, group: GroupId, node: NodeId) {
         let replica = self.measured.replica(group, node);
-        if replica.is_member || self.fit_of_learner(group, node) == Fit::None {
+        let is_complete = replica.is_member && replica.history.is_none_or(|history| !history.is_backfilling);
+        if is_complete || self.fit_of_learner(group, node) == Fit::None {
             return;
         }
         let missing_bytes = self.measured.bytes_of(group).saturating_sub(replica.bytes);

@@ -8,7 +8,7 @@ mod primary_zone;
 mod splits;
 mod world;
 
-use crate::placement::{Effect, Reason, RebuildBlocked, assess};
+use crate::placement::{Effect, Reason, RebuildBlocked, StoredHistory, StoredReplica, assess};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
@@ -27,6 +27,23 @@ fn nothing_moves_in_a_healthy_cluster() {
             let mut world = create(nodes, zones, groups, wanted);
             assert_eq!(world.run_for(300), [], "{nodes} nodes");
         }
+    }
+}
+
+#[test]
+fn a_draining_member_stays_until_the_new_one_has_its_change_history() {
+    let mut world = World::new(3, 0, 1, 3);
+    world.add_node(None);
+    world.cluster_state.nodes.get_mut(&NodeId(1)).unwrap().draining = true;
+    for (new_after, replicas) in [(None, 1), (Some(9), 1), (Some(5), 0)] {
+        for (node, after) in (1..).map(NodeId).zip([Some(5), Some(5), Some(5), new_after]) {
+            let history = after.map(|kept_after| StoredHistory { bytes: 0, kept_after, is_backfilling: true });
+            let disk = world.cluster_state.measured.disks.entry(node).or_default();
+            disk.spare_bytes = 1 << 40;
+            disk.replicas.insert(GroupId(1), StoredReplica { bytes: 0, is_member: true, history });
+        }
+        world.run_for(100);
+        assert_eq!((world.replicas_of(1), world.replicas_of(4)), (replicas, 1), "{new_after:?}");
     }
 }
 

@@ -214,7 +214,8 @@ impl<'a> Turn<'a> {
     /// Whether a node could take a replica of the group with this fit, if it were not busy.
     fn is_eligible(&self, id: GroupId, node: NodeId, fit: Fit) -> bool {
         let stays = self.cluster_state.is_alive(node) && !self.leaving.contains(&node);
-        let bytes = self.cluster_state.measured.bytes_of(id);
+        let measured = &self.cluster_state.measured;
+        let bytes = if fit == Fit::Ample { measured.bytes_of(id) } else { measured.least_bytes_on(id, node) };
         stays && !self.cluster_state.groups[&id].involves(node) && self.disks.of(node).fit(bytes) >= fit
     }
 

@@ -57,6 +57,12 @@ impl Needs for v1::ScanRequest {
     }
 }
 
+impl Needs for v1::BeginSnapshotRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        self.keyspaces.iter().try_for_each(|keyspace| caller.may(Right::Read, keyspace))
+    }
+}
+
 impl Needs for v1::DeleteRangeRequest {
     /// The counts and the resume tokens reveal keys.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {

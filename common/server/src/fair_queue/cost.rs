@@ -77,9 +77,10 @@ impl Work {
             Operation::Outcome { .. } => Some(Self::new(Class::Requests, Path::Read, 1)),
             Operation::Transaction(step) => Self::of_transaction(step),
 
-            Operation::Cut(CutOperation::Read { max_bytes, .. }) => {
-                Some(Self::new(Class::Background, Path::LocalRead, page_cost(*max_bytes as usize)))
+            Operation::Cut(CutOperation::Read(read)) if read.is_background => {
+                Some(Self::new(Class::Background, Path::LocalRead, SCAN))
             }
+            Operation::Cut(CutOperation::Read(read)) => Self::of_query(&read.query, Path::LocalRead),
             Operation::Cut(_) => None,
         }
     }

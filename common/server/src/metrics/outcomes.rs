@@ -98,8 +98,8 @@ impl Cause {
             | RequestError::NoTransactions { .. }
             | RequestError::Unauthenticated
             | RequestError::Denied { .. }
-            | RequestError::BackupCutExpired { .. }
-            | RequestError::TooManyBackups { .. }
+            | RequestError::SnapshotLost { .. }
+            | RequestError::TooManySnapshots { .. }
             | RequestError::OutcomeExpired => Self::Request,
         }
     }

@@ -19,8 +19,6 @@ const ROW_BYTES: usize = 192;
 const GUESS_MAX: usize = 10 * 1024 * 1024;
 /// The least size that an estimate assumes for an encoded row.
 const ENCODED_ROW_BYTES_MIN: usize = 16;
-/// The size that a guess assumes for a row of a cut, whose pages have no limit in rows.
-const CUT_ROW_BYTES: u32 = 64;
 
 impl Account {
     /// Returns an allowance for the response to `operation` without waiting. Its size is a guess from the connection's
@@ -70,21 +68,23 @@ struct ResponseShape {
 impl ResponseShape {
     fn of(operation: &Operation) -> Option<Self> {
         match operation {
-            Operation::Read(read) => Some(match &read.query {
-                Query::Get { keys, .. } => Self::of_keys(keys.len()),
-                Query::Scan(scan) | Query::Current(scan) => Self::of_page(scan.limit, scan.max_bytes),
-                // Most polls of a watch wait long and find nothing, so they must not reserve a page.
-                Query::Changes(_) => Self::of_keys(1),
-            }),
+            Operation::Read(read) => Some(Self::of_query(&read.query)),
             Operation::Transaction(TransactionOperation::Read { keys, ranges, .. }) => {
                 let row_limits =
                     ranges.iter().map(|query| if query.limit == 0 { MAX_RANGE_ROWS } else { query.limit as usize });
                 Some(Self { keys: keys.len() + ranges.len(), page_bytes: 0, page_rows: row_limits.sum() })
             }
-            Operation::Cut(CutOperation::Read { max_bytes, .. }) => {
-                Some(Self::of_page(max_bytes / CUT_ROW_BYTES, *max_bytes))
-            }
+            Operation::Cut(CutOperation::Read(read)) => Some(Self::of_query(&read.query)),
             _ => None,
+        }
+    }
+
+    fn of_query(query: &Query) -> Self {
+        match query {
+            Query::Get { keys, .. } => Self::of_keys(keys.len()),
+            Query::Scan(scan) | Query::Current(scan) => Self::of_page(scan.limit, scan.max_bytes),
+            // Most polls of a watch wait long and find nothing, so they must not reserve a page.
+            Query::Changes(_) => Self::of_keys(1),
         }
     }
 

@@ -34,6 +34,8 @@ const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(20);
 const FAILOVER_PAUSES: u32 = 25;
 /// These pauses last about 1 s. A read waits that long for a stale replica that may still have removed data.
 const STALE_REPLICA_PAUSES: u32 = 14;
+/// The read of a cut pauses this often for a silent replica that may have the last pin. That takes up to 4 s.
+const SILENT_PIN_PAUSES: u32 = 44;
 /// After this time, a request that meets `NotReady` or `WrongGroup` also asks the other replicas. The node may lack the
 /// cluster map, and the group may have a new primary that the metadata store cannot report.
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
@@ -81,6 +83,8 @@ pub struct Attempts {
     has_fallback: bool,
     /// Whether the request fails after `PREPARE_WAITS_FOR_SEAL`.
     is_prepare: bool,
+    /// Whether data counts as removed only if every replica says so.
+    awaits_all_replicas: bool,
 
     // The choice of the next replica.
     round: Round,
@@ -120,7 +124,7 @@ struct History {
     first_node: Option<NodeId>,
     last_node: Option<NodeId>,
     last_error: Option<Box<RequestError>>,
-    /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
+    /// The last `Compacted` or `SnapshotLost` error. It becomes the final error if no other replica still has the
     /// requested data.
     data_removed_error: Option<Box<RequestError>>,
     /// The largest size that a [`RequestError::Throttled`] has named.
@@ -140,6 +144,8 @@ struct Round {
     has_other_response: bool,
     /// Whether a replica could not prove the level of the read, so that it has not looked for the data.
     has_stale_replica: bool,
+    /// How many replicas have removed the requested data.
+    replicas_without_data: usize,
 }
 
 impl Attempts {
@@ -152,6 +158,7 @@ impl Attempts {
             coalesced: false,
             has_fallback: false,
             is_prepare: false,
+            awaits_all_replicas: false,
             round: Round::default(),
             rotation,
             suspects: Vec::new(),
@@ -182,6 +189,12 @@ impl Attempts {
     #[must_use]
     pub fn with_fallback(self) -> Self {
         Self { has_fallback: true, ..self }
+    }
+
+    /// Sets whether a read of removed data waits until its deadline for the replicas that cannot answer.
+    #[must_use]
+    pub fn awaiting_all_replicas(self, awaits_all_replicas: bool) -> Self {
+        Self { awaits_all_replicas, ..self }
     }
 
     /// Sets whether an earlier attempt may have been applied. Use it for an operation that was sent before as part of a
@@ -301,8 +314,9 @@ impl Attempts {
         match error {
             RequestError::Throttled { bytes } => self.after_throttle(node, bytes as usize),
             // Another replica may still have the requested data: replicas remove old data at different times.
-            RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } => {
+            RequestError::Compacted { .. } | RequestError::SnapshotLost { .. } => {
                 self.history.data_removed_error = Some(Box::new(error));
+                self.round.replicas_without_data += 1;
                 self.try_another(view, node)
             }
             // This replica may be cut off by a partition, and the majority on the other side may have a primary.
@@ -496,6 +510,11 @@ impl Attempts {
     /// Returns the final error if every replica was asked and a retry would not help.
     fn take_lasting_error(&mut self) -> Option<RequestError> {
         if let Some(data_removed_error) = self.history.data_removed_error.take() {
+            let is_pin = matches!(*data_removed_error, RequestError::SnapshotLost { .. });
+            let awaits_all = self.awaits_all_replicas || (is_pin && self.waits.pauses < SILENT_PIN_PAUSES);
+            if awaits_all && self.round.replicas_without_data < self.round.failed_nodes.len() {
+                return None;
+            }
             // A relocated primary has a short log. Its backups have more, but prove no bound just after it took over.
             let may_find_data = self.round.has_stale_replica && self.waits.pauses < STALE_REPLICA_PAUSES;
             return (!may_find_data).then_some(*data_removed_error);

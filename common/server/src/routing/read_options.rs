@@ -39,10 +39,14 @@ impl ReadConsistency {
     /// Decodes the options of a read in `keyspace`.
     ///
     /// # Errors
-    /// A level is malformed, or there are too many levels or actors.
+    /// A level is malformed, or there are too many levels or actors. The read of a snapshot has no level.
     pub fn decode(keyspace: &Keyspace, options: Option<v1::ReadOptions>) -> Result<Self, RequestError> {
         let options = options.unwrap_or_default();
         check_limits(&options)?;
+        if !options.snapshot.is_empty() {
+            let reason = "only routers serve snapshots; nothing was read; send the request to a router".into();
+            return Err(RequestError::Invalid { reason });
+        }
 
         let level = match options.consistency {
             Some(consistency) => consistency.try_into()?,

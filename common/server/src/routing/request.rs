@@ -34,6 +34,8 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
+    /// Whether a read of removed data waits for the replicas that cannot answer, because they may still have it.
+    pub awaits_all_replicas: bool,
     /// The client's session. A one-key request takes the child's position from it after a split.
     pub session: Option<Arc<SessionToken>>,
     /// Set if this is a read that accepts weaker levels.
@@ -62,6 +64,7 @@ impl RoutedRequest {
             until,
             passthrough: false,
             in_doubt: false,
+            awaits_all_replicas: false,
             session: None,
             fallback: None,
             trace: None,

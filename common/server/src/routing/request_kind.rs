@@ -35,14 +35,11 @@ impl RequestKind {
             }
             Operation::Transaction(step) if step.is_read() => Self::ReadAtPrimary(Level::Linearizable),
 
-            // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect
-            // the request.
-            Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => Self::Read(Level::Eventual),
+            // Any replica with the pin can serve the read.
+            Operation::Cut(CutOperation::Read(_)) => Self::Read(Level::Eventual),
 
             // The group detects duplicates by the id of the transaction or the cut.
-            Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_) | CutOperation::Probe) => {
-                Self::Write { idempotent: true }
-            }
+            Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_)) => Self::Write { idempotent: true },
         }
     }
 

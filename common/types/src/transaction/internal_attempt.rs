@@ -12,14 +12,20 @@ impl TransactionId {
     pub fn internal_attempt(self, sequence: impl Into<Sequence>) -> Self {
         Self::new(self.begun_at_ms, !self.client.0, sequence)
     }
+
+    /// The id by which the client knows an attempt with this `priority`. It differs only for an internal attempt.
+    #[must_use]
+    pub fn of_client(self, priority: Priority) -> Self {
+        let Priority(attempt) = priority;
+        if self == attempt.internal_attempt(self.sequence) { attempt } else { self }
+    }
 }
 
 impl PrepareRequest {
     /// The client's attempt that this request decides, if it is the home group's prepare of an internal attempt.
     #[must_use]
     pub fn client_attempt(&self) -> Option<TransactionId> {
-        let Priority(attempt) = self.priority;
-        let is_internal = self.id == attempt.internal_attempt(self.id.sequence);
-        if is_internal && self.decides() { Some(attempt) } else { None }
+        let attempt = self.id.of_client(self.priority);
+        if attempt != self.id && self.decides() { Some(attempt) } else { None }
     }
 }

@@ -35,12 +35,12 @@ fn every_planted_bug_changes_the_output_of_a_script() {
 #[test]
 #[ignore = "long search"]
 fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
-    use fulcrum_types::{CutAnswer, CutId, CutPoint, Participant};
+    use fulcrum_types::{CutAnswer, CutId, CutPause, Participant};
     let _active = fulcrum_types::planted::activate("TrustLapsedPauses");
     let group = Participant::default();
-    let (mut cutting, _) =
-        fulcrum_two_phase::cut::CutAttempt::new(CutId(7), std::time::Duration::from_secs(1), [group]);
-    cutting.answered(group, Ok(CutAnswer::Paused(CutPoint::default())));
+    let pause = CutPause::of_backup(CutId(7), std::time::Duration::from_secs(1));
+    let (mut cutting, _) = fulcrum_two_phase::cut::CutAttempt::new(pause, [group]);
+    cutting.answered(group, Ok(CutAnswer::Paused(Box::default())));
     let ended = cutting.answered(group, Ok(CutAnswer::Lapsed)).ended;
     assert!(matches!(ended, Some(Ok(_))), "{ended:?}");
 }

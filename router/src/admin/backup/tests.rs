@@ -9,8 +9,9 @@ use fulcrum_metadata::{EmbeddedMetadata, SplitEnd};
 use fulcrum_os::SystemClock;
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
-    Answered, CutId, CutIntent, CutPage, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role,
-    StalenessBasis, TransactionId, Version, VersionedValue,
+    Answer, Answered, CutAnswer, CutOperation, CutStep, CutTransaction, CutVerdict, Epoch, Fingerprint, Index, Level,
+    Mode, NodeId, Operation, PausedGroup, Receipt, Role, SnapshotToken, StalenessBasis, TransactionId, Version,
+    VersionedValue,
 };
 use futures::StreamExt;
 use std::sync::Mutex;
@@ -31,8 +32,8 @@ struct FakeGroupClient {
     /// The groups that split just before a pause, starting with the last one.
     splits: Mutex<Vec<GroupId>>,
     table: Arc<RoutingTable>,
-    /// Whether every snapshot has all [`KEYS`] rows instead of an intent.
-    has_rows: AtomicBool,
+    /// Whether group 1 has the intent of a committed transaction, whose home is group 3.
+    has_intent: AtomicBool,
 }
 
 #[async_trait::async_trait]
@@ -52,7 +53,7 @@ impl GroupClient for FakeGroupClient {
         if self.silent.lock().unwrap().contains(&to.group) {
             return Err(RequestError::DeadlineExceeded);
         }
-        let is_step = !matches!(cut, CutOperation::Step(CutStep::Keep { .. }));
+        let is_step = !matches!(cut, CutOperation::Step(CutStep::Probe));
         if let Some(error) = self.refuses.lock().unwrap().clone().filter(|_| is_step) {
             return Err(error);
         }
@@ -60,23 +61,36 @@ impl GroupClient for FakeGroupClient {
         if is_pause && self.splits.lock().unwrap().pop_if(|parent| *parent == to.group).is_some() {
             self.split(to.group).await;
         }
-        let answer = match cut {
-            CutOperation::Read { .. } if self.has_rows.load(Ordering::Relaxed) => {
-                let value = VersionedValue { value: "v".into(), version: Version(1), expires_at_ms: 0 };
-                let rows = (0..KEYS).map(|key| (key.to_string().into(), value.clone())).collect();
-                CutAnswer::Page(CutPage { rows, ..CutPage::default() })
-            }
-            CutOperation::Step(CutStep::End { .. } | CutStep::Keep { .. }) => CutAnswer::Done,
-            CutOperation::Read { .. } => {
-                CutAnswer::Page(CutPage { intents: vec![intent_of(GroupId(3))], ..CutPage::default() })
-            }
-            _ => CutAnswer::Paused(CutPoint::default()),
-        };
-        Ok(Answered { answer: Answer::Cut(answer), receipt: receipt(to.group) })
+        Ok(Answered { answer: self.answer(to, cut), receipt: receipt(to.group) })
     }
 }
 
 impl FakeGroupClient {
+    /// Every pin has all [`KEYS`] rows.
+    fn answer(&self, to: Participant, operation: CutOperation) -> Answer {
+        let keyspace = self.table.view().map.keyspace(to.keyspace).cloned();
+        Answer::Cut(match operation {
+            CutOperation::Read(read) => {
+                let value = VersionedValue { value: "v".into(), version: Version(1), expires_at_ms: 0 };
+                let is_asked =
+                    |key: &String| read.slots.unwrap().contains(keyspace.as_ref().unwrap().slot_of(key.as_bytes()));
+                let keys = (0..KEYS).map(|key| key.to_string()).filter(is_asked);
+                return Answer::Rows { rows: keys.map(|key| (key.into(), value.clone())).collect(), next: None };
+            }
+            CutOperation::Step(CutStep::Pause(_)) => {
+                let has_intent = to.group == GroupId(1) && self.has_intent.load(Ordering::Relaxed);
+                let slots = keyspace.map(|keyspace| keyspace.slots.set_of(to.group).len() as u32);
+                let prepared = Vec::from_iter(has_intent.then(|| intent_of(GroupId(3))));
+                CutAnswer::Paused(Box::new(PausedGroup { point: CutPoint::default(), slots, prepared }))
+            }
+            CutOperation::Step(CutStep::Resume { transactions, .. }) => {
+                let verdicts = vec![CutVerdict::Committed(Fingerprint(1)); transactions.len()];
+                CutAnswer::Resumed { since: Default::default(), verdicts }
+            }
+            CutOperation::Step(_) => CutAnswer::Done,
+        })
+    }
+
     async fn split(&self, parent: GroupId) {
         let slots = split_slots(&self.table.view().map.keyspace_of(parent).unwrap().slots.set_of(parent));
         let leader = self.store.placement_leader().await.unwrap().unwrap();
@@ -95,13 +109,12 @@ fn is_pause((_, cut): &(GroupId, CutOperation)) -> bool {
 
 /// Returns an intent of an unresolved transaction whose home group `home` is in keyspace 2, not in the keyspace being
 /// backed up.
-fn intent_of(home: GroupId) -> CutIntent {
-    CutIntent {
-        key: "k".into(),
+fn intent_of(home: GroupId) -> CutTransaction {
+    CutTransaction {
         id: TransactionId::default(),
         fingerprint: Fingerprint(1),
         home: Participant::new(2, home),
-        becomes: None,
+        version: Version(9),
     }
 }
 
@@ -154,7 +167,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         silent: Mutex::default(),
         splits: Mutex::default(),
         table: table.clone(),
-        has_rows: AtomicBool::new(false),
+        has_intent: AtomicBool::new(false),
     });
     let service = BackupService {
         groups: groups.clone(),
@@ -165,6 +178,10 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         last_restricted_cut: Default::default(),
     };
     (service, groups)
+}
+
+pub(crate) async fn cutter() -> Cutter {
+    service(None).await.0.cutter()
 }
 
 #[tokio::test]
@@ -194,7 +211,7 @@ async fn a_backup_fails_if_a_keyspace_is_created_while_it_begins() {
 #[test]
 fn a_cut_has_no_more_groups_than_a_cluster() {
     let group = v1::cut::Group { at: Some(v1::LogPosition::default()), ..Default::default() };
-    let cut = |groups| v1::Cut { id: 1, groups: vec![group; groups], ..Default::default() };
+    let cut = |groups| v1::Cut { id: 1, groups: vec![group.clone(); groups], ..Default::default() };
     assert!(decode_cut(Some(&cut(MAX_CLUSTER_GROUPS))).is_ok());
     assert!(decode_cut(Some(&cut(MAX_CLUSTER_GROUPS + 1))).is_err());
 }
@@ -208,11 +225,9 @@ async fn a_group_without_a_primary_prevents_only_backups_of_its_own_keyspace() {
     let (service, groups) = service(None).await;
     create(&service.store, "stock").await;
     service.table.set_map(service.store.load_map().await.unwrap());
-    let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
-    assert_eq!(cut.groups.len(), 4, "the possible home groups take part");
     groups.silent.lock().unwrap().push(GroupId(3));
     let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
-    assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 3));
+    assert_eq!((cut.keyspaces.len(), cut.groups.len()), (1, 2));
 
     groups.asked.lock().unwrap().clear();
     for names in [&["orders", "stock"][..], &["stock"], &[]] {
@@ -243,12 +258,13 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     let (service, groups) = service(None).await;
     create(&service.store, "stock").await;
     service.table.set_map(service.store.load_map().await.unwrap());
-    groups.silent.lock().unwrap().push(GroupId(3));
+    groups.has_intent.store(true, Ordering::Relaxed);
     let cut = service.begin_cut(of(&["orders"])).await.unwrap().into_inner();
-    let read = v1::ReadCutRequest { cut: Some(cut), group: 1, ..v1::ReadCutRequest::default() };
-    let mut pages = service.stream_pages(read).unwrap().into_inner();
-    let refused = pages.next().await.unwrap().unwrap_err();
-    assert!(refused.message().contains("its home group, g3, had no primary"), "{refused:?}");
+    assert_eq!((cut.groups.len(), &cut.groups[0].committed[..]), (2, &[9][..]));
+
+    groups.silent.lock().unwrap().push(GroupId(3));
+    let refused = service.begin_cut(of(&["orders"])).await.unwrap_err();
+    assert!(refused.message().contains("group g3 was not paused"), "{refused:?}");
 }
 
 /// Returns the ids of the cuts that the groups were asked to end.
@@ -300,39 +316,48 @@ async fn a_cut_can_be_ended_by_its_id_alone() {
 #[tokio::test]
 async fn a_group_with_too_many_cuts_returns_its_own_error() {
     let (service, groups) = service(None).await;
-    *groups.refuses.lock().unwrap() = Some(RequestError::TooManyBackups { group: GroupId(1), most: 4 });
+    *groups.refuses.lock().unwrap() = Some(RequestError::TooManySnapshots { group: GroupId(1), most: 4 });
     let refused = service.begin_cut(v1::BeginCutRequest::default()).await.unwrap_err();
     let error = status::error_from_status(&refused);
-    assert!(matches!(error, RequestError::TooManyBackups { most: 4, .. }), "{error:?}");
+    assert!(matches!(error, RequestError::TooManySnapshots { most: 4, .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn the_second_cut_pauses_the_children_and_their_children() {
+async fn a_cut_pauses_the_children_and_their_children() {
     let (service, groups) = service(None).await;
     *groups.splits.lock().unwrap() = [5, 4, 3, 1].map(GroupId).into();
     let cut = service.begin_cut(v1::BeginCutRequest { id: 7, ..of(&[]) }).await.unwrap().into_inner();
     assert_eq!((cut.groups.len(), &cut.keyspaces[0].groups[..]), (6, &[1, 2, 3, 4, 5, 6][..]));
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    assert_eq!(ended(&groups), [CutId(7); 2]);
 
-    let resume = CutOperation::Step(CutStep::Resume { id: CutId(cut.id) });
+    let resume = CutOperation::Step(CutStep::Resume { id: CutId(7), transactions: Vec::new() });
     let asked = groups.asked.lock().unwrap();
     assert!(asked.iter().rposition(is_pause) < asked.iter().position(|(_, step)| *step == resume));
 }
 
-#[tokio::test]
-async fn the_child_of_a_possible_home_group_takes_part() {
+#[tokio::test(start_paused = true)]
+async fn waiting_readers_share_a_cut_and_a_later_one_gets_the_next() {
     let (service, groups) = service(None).await;
-    create(&service.store, "stock").await;
-    service.table.set_map(service.store.load_map().await.unwrap());
-    groups.splits.lock().unwrap().push(GroupId(3));
-    assert_eq!(service.begin_cut(of(&["orders"])).await.unwrap().into_inner().groups.len(), 5);
+    groups.slow.store(true, Ordering::Relaxed);
+    let snapshots = crate::cuts::Snapshots::new(service.cutter());
+    let begin = async |after_ms| {
+        tokio::time::sleep(Duration::from_millis(after_ms)).await;
+        let begun = snapshots.begin(&["orders".into()], Instant::now() + READ_TIMEOUT).await.unwrap();
+        SnapshotToken::decode(&begun.snapshot).unwrap().id
+    };
+
+    // The probe takes the first 50 ms, and the pause the next 50.
+    let (first, second, late) = tokio::join!(begin(0), begin(25), begin(75));
+    let asked = groups.asked.lock().unwrap();
+    let readers = asked.iter().filter_map(|asked| match asked {
+        (GroupId(1), CutOperation::Step(CutStep::Pause(pause))) => Some(pause.readers.clone()),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(readers), [vec![first, second], vec![late]]);
 }
 
 #[tokio::test]
 async fn each_key_comes_from_its_owner_at_the_cut() {
     let (service, groups) = service(None).await;
-    groups.has_rows.store(true, Ordering::Relaxed);
     groups.split(GroupId(1)).await;
     let cut = service.begin_cut(of(&[])).await.unwrap().into_inner();
     let at_cut = service.table.view().map.keyspace_by_name("orders").unwrap().clone();

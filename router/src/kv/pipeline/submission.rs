@@ -9,10 +9,11 @@
 
 use super::Pipeline;
 use super::coalesce::{CoalescedRequest, Coalescer, split};
+use crate::cuts::names_snapshot;
 use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::scan::Scan;
-use crate::kv::{batch, read_map_version, session_map_version};
+use crate::kv::{batch, read_map_version, session_map_version, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::PassthroughKind;
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -63,7 +64,9 @@ impl<'a> Submission<'a> {
             // A coalesced request would have a single span for all its operations.
             _ if span.context().is_some() => self.send_alone(id, op, until, span),
             // An invalid key would fail the whole coalesced request.
-            Op::Get(get) if validate_key(&get.key).is_ok() => self.add_get(id, get, until)?,
+            Op::Get(get) if validate_key(&get.key).is_ok() && !names_snapshot(get.options.as_ref()) => {
+                self.add_get(id, get, until)?
+            }
             Op::Put(put) => self.add_write(id, put.try_into()?, until)?,
             Op::Delete(delete) => self.add_write(id, delete.try_into()?, until)?,
             Op::Increment(increment) => self.add_write(id, increment.try_into()?, until)?,
@@ -186,6 +189,9 @@ impl<'a> Submission<'a> {
     /// Starts an operation without coalescing it.
     fn send_alone(&self, id: u64, op: Op, until: Instant, span: Span) {
         let request = match op {
+            Op::Get(get) if names_snapshot(get.options.as_ref()) => {
+                return self.spawn_snapshot_get(id, get, until, span);
+            }
             Op::Get(get) => RoutedRequest::get(self.view, get, until),
             Op::Put(put) => RoutedRequest::single_write(self.view, put, until),
             Op::Delete(delete) => RoutedRequest::single_write(self.view, delete, until),
@@ -210,6 +216,13 @@ impl<'a> Submission<'a> {
             span.end(result.as_ref().err());
             pipeline.outbox.deliver(id, response_kind(&request), result);
         });
+    }
+
+    fn spawn_snapshot_get(&self, id: u64, request: v1::GetRequest, until: Instant, span: Span) {
+        let pipeline = self.pipeline.clone();
+        let trace = span.context();
+        let work = async move { snapshot_gets::get(&pipeline.service, request, until, trace).await.map(Answer::Get) };
+        self.spawn(id, span, work);
     }
 
     fn spawn_batch_get(&self, id: u64, request: v1::BatchGetRequest, until: Instant, span: Span) {

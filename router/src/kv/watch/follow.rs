@@ -9,17 +9,20 @@
 use super::Watch;
 use super::fan_out::FanOut;
 use super::output::QueuedMessage;
-use super::poll::{GroupReader, Origin, WatchPage};
+use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
 use crate::timers::WATCH_SHORT_WAIT;
+use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::{Account, Charge};
-use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, RequestError, Split, WatchPosition, WatchToken};
+use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, RequestError, Split, WatchPosition};
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 /// The memory of each group in a message with the whole token.
 const TOKEN_GROUP_BYTES: usize = 192;
+/// Size limit of the changes in one response to a watch that catches up. Each response takes a round trip.
+const CATCH_UP_PAGE_BYTES: usize = 1024 * 1024;
 
 impl Watch {
     /// Sends the whole token to the client, and returns its groups.
@@ -181,7 +184,10 @@ impl<'a> GroupWatcher<'a> {
 
     /// Returns the changes after the cursor.
     pub(super) async fn poll(&self, wait: Duration) -> Result<WatchPage, RequestError> {
-        self.reader().poll(self.watch.selection.clone(), wait).await
+        // Many watches need the memory more than the speed, and so does a watch that holds a page of current values.
+        let has_memory = self.position.loading.is_empty() && !self.watch.service.watches.watched_groups.are_many();
+        let max_bytes = if has_memory { CATCH_UP_PAGE_BYTES } else { WATCH_PAGE_BYTES };
+        self.reader().poll(self.watch.selection.clone(), max_bytes, wait).await
     }
 
     pub(super) fn reader(&self) -> GroupReader<'a> {
@@ -191,13 +197,36 @@ impl<'a> GroupWatcher<'a> {
 
     /// Sends a message to the client. Blocks while the client has not read earlier messages, which limits the speed of
     /// the watch.
-    pub(super) async fn send(&mut self, current: Vec<v1::scan_page::Row>, changes: Vec<Change>, origin: Origin) {
+    pub(super) async fn send(&mut self, current: Vec<v1::scan_page::Row>, mut changes: Vec<Change>, origin: Origin) {
+        // The token advances under the same lock under which the message enters the queue.
+        let permit = self.watch.output.reserve().await;
+        let has_token_shrunk = {
+            let token = &mut self.watch.output.token();
+            token.map_version = token.map_version.max(origin.map_version);
+            token.groups.insert(self.group, self.position.clone());
+            let has_dropped = token.drop_included(self.group, &mut changes);
+
+            let current_complete = self.watch.output.is_current_complete(token);
+            let response = v1::WatchResponse { current_complete, ..self.message(current, changes, origin) };
+            permit.send(QueuedMessage::new(response, std::mem::take(&mut self.reserved)));
+            has_dropped
+        };
+        if has_token_shrunk {
+            Box::pin(self.watch.send_token()).await;
+        }
+    }
+
+    /// Builds a message, and counts its events. `changes` ends with a whole entry, as every page does.
+    fn message(&self, current: Vec<v1::scan_page::Row>, mut changes: Vec<Change>, origin: Origin) -> v1::WatchResponse {
         let count = current.len() + changes.len();
         if count > 0 {
             self.watch.service.dispatch.metrics.watch_sent(&self.watch.keyspace.name, count);
         }
+        for last in changes.chunk_by_mut(|a, b| a.position == b.position).filter_map(|entry| entry.last_mut()) {
+            last.ends_entry = true;
+        }
 
-        let response = v1::WatchResponse {
+        v1::WatchResponse {
             start: None,
             group: self.group.0,
             current,
@@ -208,14 +237,6 @@ impl<'a> GroupWatcher<'a> {
             replica: origin.replica.0,
             map_version: origin.map_version.0,
             current_complete: false,
-        };
-
-        // The token advances under the same lock under which the message enters the queue.
-        let permit = self.watch.output.reserve().await;
-        let token = &mut self.watch.output.token();
-        token.map_version = token.map_version.max(origin.map_version);
-        token.groups.insert(self.group, self.position.clone());
-        let response = v1::WatchResponse { current_complete: self.watch.output.is_current_complete(token), ..response };
-        permit.send(QueuedMessage::new(response, std::mem::take(&mut self.reserved)));
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! The queue of messages from a watch to its client, and the watch token that these messages add up to.
 
+use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_server::pools::Charge;
-use fulcrum_types::{RequestError, WatchToken};
+use fulcrum_types::RequestError;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;

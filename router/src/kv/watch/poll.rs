@@ -3,11 +3,14 @@
 //! A poll requests the changes after a cursor. An empty response proves that nothing changed, with a staleness bound.
 //! If a node is unreachable or cannot prove the bound, the router retries the poll on another replica. The poll fails
 //! if no replica serves the group for [`WATCH_GROUP_TIMEOUT`].
+//!
+//! Replicas keep different parts of the history. A poll fails with `Compacted` once all of them have answered so, or
+//! after it has waited [`WATCH_REPLICA_TIMEOUT`] for the others.
 
 use super::request;
 use crate::dispatch::Dispatch;
 use crate::kv::unexpected_answer;
-use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
+use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_REPLICA_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
 use fulcrum_server::routing::into_answer;
@@ -79,9 +82,14 @@ pub(super) struct GroupReader<'a> {
 }
 
 impl GroupReader<'_> {
-    /// Returns the changes after the cursor.
-    pub(super) async fn poll(&self, selection: Selection, wait: Duration) -> Result<WatchPage, RequestError> {
-        let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: WATCH_PAGE_BYTES as u32, wait };
+    /// Returns about `max_bytes` of the changes after the cursor.
+    pub(super) async fn poll(
+        &self,
+        selection: Selection,
+        max_bytes: usize,
+        wait: Duration,
+    ) -> Result<WatchPage, RequestError> {
+        let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: max_bytes as u32, wait };
         let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
             Answer::Changes { changes, reached, time, split } => {
@@ -102,7 +110,8 @@ impl GroupReader<'_> {
         loop {
             self.check_map(read.slots.as_deref())?;
             let started = Instant::now();
-            let request = request(self.keyspace, self.group, read.clone(), started + WATCH_ROUND_TIMEOUT);
+            let mut request = request(self.keyspace, self.group, read.clone(), started + WATCH_ROUND_TIMEOUT);
+            request.awaits_all_replicas = began.elapsed() < WATCH_REPLICA_TIMEOUT;
             let reply = self.dispatch.run_uncounted(&request, started).await;
             let error = match reply.and_then(into_answer) {
                 Ok(answered) => return Ok(answered),

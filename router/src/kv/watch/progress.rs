@@ -29,6 +29,11 @@ impl WatchedGroups {
         self.0.fetch_add(change, Ordering::Relaxed);
     }
 
+    /// Whether the router watches so many groups that reports become rarer.
+    pub(super) fn are_many(&self) -> bool {
+        self.progress_interval() > PROGRESS_MIN
+    }
+
     /// Returns the interval between two reports of a watch.
     pub(super) fn progress_interval(&self) -> Duration {
         let groups = u32::try_from(self.0.load(Ordering::Relaxed)).unwrap_or(u32::MAX);

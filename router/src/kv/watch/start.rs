@@ -6,14 +6,17 @@
 
 use super::poll::FRESH;
 use super::{Watches, request};
+use crate::cuts::KeyspaceSnapshot;
 use crate::kv::{KvService, unexpected_answer};
 use bytes::Bytes;
+use fulcrum_api::watch_token::WatchToken;
+use fulcrum_api::wire::v1;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::pools::Account;
 use fulcrum_server::routing::other_history;
 use fulcrum_types::{
     Answer, ChangesQuery, Cursor, GroupId, KeyspaceId, Level, MapVersion, Query, ReadRequest, RequestError, Selection,
-    SlotSet, TraceContext, WatchPosition, WatchToken,
+    SlotSet, SnapshotToken, TraceContext, WatchPosition,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -36,9 +39,33 @@ pub(super) fn owners(keyspace: &Keyspace, selection: &Selection) -> BTreeSet<Gro
     slots.map(|slot| keyspace.slots.group_of(slot)).collect()
 }
 
+/// Takes the token at which a request starts, if it names a token or a snapshot.
+pub(super) async fn requested_token(
+    service: &KvService,
+    request: &mut v1::WatchRequest,
+    until: Instant,
+) -> Result<Option<WatchToken>, RequestError> {
+    let has_snapshot = !request.after_snapshot.is_empty();
+    let token = match (request.from.take(), has_snapshot, request.include_current) {
+        (None, false, _) => return Ok(None),
+        (Some(token), false, false) => token.into(),
+        (None, true, false) => {
+            let snapshot = SnapshotToken::decode(&request.after_snapshot)?;
+            let opened = KeyspaceSnapshot::open(&service.dispatch.table, &request.keyspace, snapshot.clone(), until);
+            WatchToken::after(&snapshot, opened.await?.owners().keys().copied())
+        }
+        _ => {
+            let reason = "set at most one of `from`, `after_snapshot` and `include_current`".into();
+            return Err(RequestError::Invalid { reason });
+        }
+    };
+    await_groups(service, &token, until).await?;
+    Ok(Some(token))
+}
+
 /// Waits until the router's map has the groups of a token. A watch can pass a split before any map that it sees has the
 /// decision, so the token's map version only covers the plan.
-pub(super) async fn await_groups(service: &KvService, token: &WatchToken, until: Instant) -> Result<(), RequestError> {
+async fn await_groups(service: &KvService, token: &WatchToken, until: Instant) -> Result<(), RequestError> {
     service.catch_up(token.map_version, until).await?;
     loop {
         let map = service.dispatch.table.view().map.clone();
@@ -72,6 +99,7 @@ pub(super) fn resumed(
 
     let followed = followed_slots(&token, keyspace, selection)?;
     token.groups.retain(|group, _| followed.contains_key(group));
+    token.included.retain(|(group, _)| followed.contains_key(group));
 
     // Keep only the loading slots that the watch selects. In a token, an empty set stands for all slots of its group.
     for (group, position) in &mut token.groups {
@@ -276,10 +304,24 @@ mod tests {
         map
     }
 
-    fn resume(token: &str, selection: &Selection) -> Result<WatchToken, RequestError> {
+    fn token_of(groups: &[u64]) -> WatchToken {
+        let groups = groups.iter().map(|group| (GroupId(*group), WatchPosition::default()));
+        WatchToken { groups: groups.collect(), ..WatchToken::default() }
+    }
+
+    /// A token whose groups 1 and 2 load their slots after these keys, without naming the slots.
+    fn loading_after(keys: &[&'static str]) -> WatchToken {
+        let mut token = token_of(&[1, 2]);
+        for position in token.groups.values_mut() {
+            position.loading = keys.iter().map(|key| (Bytes::from(*key), SlotSet::EMPTY)).collect();
+        }
+        token
+    }
+
+    fn resume(token: WatchToken, selection: &Selection) -> Result<WatchToken, RequestError> {
         let map = map();
         let keyspace = map.keyspace_by_name("k").unwrap();
-        resumed(token.parse().unwrap(), &map, keyspace, selection)
+        resumed(token, &map, keyspace, selection)
     }
 
     #[tokio::test]
@@ -297,9 +339,9 @@ mod tests {
 
     #[test]
     fn a_watch_token_needs_a_position_for_every_group_and_for_no_other_keyspace() {
-        let one = resume("w1;0;1=1.5,2=1.6", &Selection::Key("a".into())).unwrap();
+        let one = resume(token_of(&[1, 2]), &Selection::Key("a".into())).unwrap();
         assert_eq!(one.groups.len(), 1);
-        for (token, named) in [("w1;0;1=1.5", "group g2"), ("w1;0;1=1.5,2=1.6,3=1.7", "group g3")] {
+        for (token, named) in [(token_of(&[1]), "group g2"), (token_of(&[1, 2, 3]), "group g3")] {
             let refused = resume(token, &Selection::All).unwrap_err();
             assert!(refused.to_string().contains(named), "{refused}");
         }
@@ -308,24 +350,24 @@ mod tests {
     #[test]
     fn a_token_without_a_group_of_the_cluster_belongs_to_another_history() {
         for selection in [Selection::All, Selection::Key("a".into())] {
-            assert_eq!(resume("w1;0;1000000007=1.5,2000000007=1.6", &selection), Err(other_history()));
+            assert_eq!(resume(token_of(&[1_000_000_007, 2_000_000_007]), &selection), Err(other_history()));
         }
     }
 
     #[test]
     fn the_token_of_one_key_resumes_no_watch_of_other_keys() {
         let slot = fulcrum_cluster::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
-        let token = format!("w1;0;1=1.5,2=1.6;{}", slot.0);
-        assert!(resume(&token, &Selection::Key("a".into())).is_ok());
-        assert!(resume(&token, &Selection::Prefix("x/{a}/".into())).is_ok(), "the prefix has the same slot");
+        let token = WatchToken { slot: Some(slot), ..token_of(&[1, 2]) };
+        assert!(resume(token.clone(), &Selection::Key("a".into())).is_ok());
+        assert!(resume(token.clone(), &Selection::Prefix("x/{a}/".into())).is_ok(), "the prefix has the same slot");
         for other in [Selection::Key("b".into()), Selection::Prefix("{b}".into()), Selection::All] {
-            assert_eq!(resume(&token, &other).unwrap_err().code(), "INVALID");
+            assert_eq!(resume(token.clone(), &other).unwrap_err().code(), "INVALID");
         }
     }
 
     #[test]
     fn a_group_loads_all_its_slots_from_one_key() {
-        assert_eq!(resume("w1;0;1=1.5~61~62,2=1.6", &Selection::All).unwrap_err().code(), "INVALID");
+        assert_eq!(resume(loading_after(&["a", "b"]), &Selection::All).unwrap_err().code(), "INVALID");
     }
 
     #[test]
@@ -340,19 +382,19 @@ mod tests {
             map.decide_split(parent, child, Epoch(2));
         }
         let keyspace = map.keyspace_by_name("k").unwrap();
-        let resume = |token: &str, selection| resumed(token.parse().unwrap(), &map, keyspace, &selection);
+        let resume = |token, selection| resumed(token, &map, keyspace, &selection);
 
-        for (token, owner) in [("w1;0;1=1.5,2=1.6", first), ("w1;0;1=1.5,2=1.6,4=2.7", GroupId(4))] {
+        for (token, owner) in [(token_of(&[1, 2]), first), (token_of(&[1, 2, 4]), GroupId(4))] {
             assert!(resume(token, Selection::Key("a".into())).unwrap().groups.into_keys().eq([owner]));
         }
-        let all = resume("w1;0;1=1.5~,2=1.6~", Selection::All).unwrap();
+        let all = resume(loading_after(&[""]), Selection::All).unwrap();
         assert_eq!(all.groups[&first].loading[&Bytes::new()], before.slots.set_of(first));
-        assert_eq!(resume("w1;0;4=2.7,5=3.9", Selection::All).unwrap_err().code(), "INVALID");
+        assert_eq!(resume(token_of(&[4, 5]), Selection::All).unwrap_err().code(), "INVALID");
     }
 
     #[test]
     fn a_token_without_slots_loads_all_slots_of_its_groups() {
-        let token = resume("w1;0;1=1.5~,2=1.6~6b", &Selection::All).unwrap();
+        let token = resume(loading_after(&["k"]), &Selection::All).unwrap();
         let loading = token.groups.values().flat_map(|position| position.loading.values());
         assert_eq!(loading.fold(SlotSet::EMPTY, |all, slots| all | *slots), SlotSet::ALL);
     }

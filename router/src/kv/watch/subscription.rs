@@ -8,7 +8,7 @@
 
 use super::fan_out::FanOut;
 use super::members::Subscriber;
-use super::poll::{GroupReader, Origin, WatchPage};
+use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::{Watch, memory_of};
 use crate::dispatch::Dispatch;
 use crate::timers::{WATCH_SHORT_WAIT, WATCH_WAIT};
@@ -167,7 +167,7 @@ impl Subscriptions {
             let now = Instant::now();
             let is_short = now < short_until;
             tokio::select! {
-                page = reader.poll(selection, if is_short { WATCH_SHORT_WAIT } else { WATCH_WAIT }) => {
+                page = reader.poll(selection, WATCH_PAGE_BYTES, if is_short { WATCH_SHORT_WAIT } else { WATCH_WAIT }) => {
                     let page = self.cache_page(page?);
                     subscription.fan_out.lock().publish(&page)?;
                 }

@@ -39,6 +39,8 @@ const GROUP_BYTES: usize = MEMBER_BYTES + size_of::<usize>();
 /// Further memory of an active group. [`WATCH_BYTES`] includes the first groups, because a map has room for them.
 const ACTIVE_GROUP_BYTES: usize = 160;
 const ACTIVE_INCLUDED: usize = 8;
+/// Memory of a transaction that the token lists as included in a snapshot.
+pub(super) const INCLUDED_TRANSACTION_BYTES: usize = 32;
 /// Memory of a step without its responses.
 const STEP_BYTES: usize = 4 * 1024;
 /// Maximum number of concurrent steps. A step with a page of current values needs more memory for its changes before it
@@ -163,7 +165,8 @@ impl WatchTask {
             self.set_counted_groups(groups);
         }
 
-        let bytes = memory_for(groups, self.active.len());
+        let included = self.watch.output.token().included.len();
+        let bytes = memory_for(groups, self.active.len()) + included * INCLUDED_TRANSACTION_BYTES;
         if bytes != self.memory.bytes() {
             self.memory.renew(bytes, Awaits::Cluster);
         }

@@ -29,7 +29,7 @@ pub struct NodeSettings {
     pub watches_a_group: usize,
     /// How many polls of one group may search the log in one iteration of the event loop.
     pub watch_steps_per_iteration: usize,
-    /// How many bytes of log a watched group keeps for watches, in addition to what replication needs.
+    /// How many bytes of change history a watched group keeps, unless its keyspace sets a limit.
     pub watch_log_bytes: usize,
     /// How long a group counts as watched after the last poll.
     pub watched_for: Duration,
@@ -96,7 +96,7 @@ impl NodeSettings {
             // Watches.
             watches_a_group: 8_192,
             watch_steps_per_iteration: 8,
-            watch_log_bytes: 32 * 1024 * 1024,
+            watch_log_bytes: 36 * 1024 * 1024,
             watched_for: Duration::from_secs(600),
 
             // Transactions.

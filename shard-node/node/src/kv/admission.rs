@@ -3,7 +3,6 @@
 //! A request that fails a check was not applied. The checks themselves are in `replica`.
 
 use super::KeyValueService;
-use super::cuts::CutRead;
 use super::read_table::{Read, ReadKind};
 use super::replica::ServedRequest;
 use super::state_machine::{Command, encode_writes};
@@ -11,8 +10,8 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_types::{
-    Answer, Answered, CutOperation, GroupRequest, Level, Mono, Now, Operation, Query, ReadRequest, RequestError,
-    WriteRequest,
+    Answer, Answered, CutAnswer, CutOperation, CutRead, CutStep, GroupRequest, Level, Mono, Now, Operation, Query,
+    ReadRequest, RequestError, WriteRequest,
 };
 
 /// The id, arrival time and deadline of a request.
@@ -64,7 +63,12 @@ impl KeyValueService {
             Operation::Read(read) => self.admit_read(node, arrival, read),
             Operation::Write(requests) => self.admit_writes(node, arrival, &requests),
             Operation::Transaction(operation) => self.admit_transaction(node, arrival, operation),
-            Operation::Cut(operation) => self.admit_cut(node, arrival, &operation),
+            Operation::Cut(CutOperation::Step(step)) => self.admit_cut_step(node, arrival, step),
+            Operation::Cut(CutOperation::Read(read)) => {
+                let result = self.read_cut(node, now.mono, &read)?;
+                node.reply(id, result);
+                Ok(())
+            }
             Operation::Outcome { key, slot } => {
                 if let Err(error) = self.replica.check_slot(node, slot) {
                     return arrival.reject(node, error);
@@ -115,36 +119,39 @@ impl KeyValueService {
         self.start_new_read(node, arrival, read)
     }
 
-    /// Proposes a step of a consistent cut, or reads from its pinned snapshot.
-    fn admit_cut(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        operation: &CutOperation,
-    ) -> Result<(), ReplicaFault> {
+    /// Proposes a step of a consistent cut.
+    fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) -> Result<(), ReplicaFault> {
+        if let Err(error) = self.cuts.admit_step(&self.replica, &node.io.store, &step) {
+            return arrival.reject(node, error);
+        }
+
         let now = arrival.now.mono;
-        if let CutOperation::Step(step) = *operation {
-            if let Err(error) = self.cuts.admit_step(&self.replica, &mut node.io.store, now, step) {
-                return arrival.reject(node, error);
-            }
-            // Such a proposal is exempt from `min_in_sync`, so a group with too few replicas can still be backed up.
-            node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
-            self.writes.queue_ending_doubt(arrival.id, now, Command::Cut(step).encode());
+        if self.replica.log.is_primary() && self.cuts.is_redundant(&step, now) {
+            let receipt = self.replica.receipt(node, ServedRequest::CutRead, self.replica.applied(), now, now);
+            node.reply(arrival.id, Ok(Answered { answer: Answer::Cut(CutAnswer::Done), receipt }));
             return Ok(());
         }
 
-        // A read needs no permit, because the pinned snapshot never changes.
-        let result = self.cuts.read(&self.replica, operation)?.map(|CutRead { position, answer }| {
-            let receipt = self.replica.receipt(node, ServedRequest::CutRead, position, now, now);
-            Answered { answer: Answer::Cut(answer), receipt }
-        });
-        node.reply(arrival.id, result);
+        // Such a proposal is exempt from `min_in_sync`, so a group with too few replicas can still be backed up.
+        node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
+        self.writes.queue_ending_doubt(arrival.id, now, Command::Cut(step).encode());
         Ok(())
     }
 
-    /// Loads the records that a read from the snapshot of a backup will need into memory. The result is dropped.
-    pub(crate) fn prefetch_cut(&self, operation: &CutOperation) -> Result<(), ReplicaFault> {
-        Ok(self.cuts.read(&self.replica, operation).map(drop)?)
+    /// Returns the response to the read of a pin. It needs no permit, because a pin never changes.
+    pub(crate) fn read_cut(
+        &mut self,
+        node: &NodeContext,
+        now: Mono,
+        read: &CutRead,
+    ) -> Result<Result<Answered, RequestError>, ReplicaFault> {
+        if let Err(error) = self.check_state(node) {
+            return Ok(Err(error));
+        }
+        Ok(self.cuts.read(&self.replica, now, read)?.map(|answer| {
+            let receipt = self.replica.receipt(node, ServedRequest::CutRead, read.cut.position, now, now);
+            Answered { answer, receipt }
+        }))
     }
 
     /// Starts a read. Registers the deadline only if the read has to wait. Most reads are evaluated immediately.

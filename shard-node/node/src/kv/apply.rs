@@ -145,7 +145,9 @@ impl KeyValueService {
     fn on_entry_applied(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
         match &outcome {
             ApplyOutcome::Cut(answer) => {
-                self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer)
+                self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer);
+                self.apply_retention(node, now.mono);
+                self.queue_after_pause(now.mono);
             }
             ApplyOutcome::Sealed { child } => self.fork(node, now.mono, *child),
             _ => {}
@@ -175,6 +177,7 @@ impl KeyValueService {
             }
         }
 
+        self.backfill.restart();
         let generation = self.replica.log.generation();
         self.replica.machine = open_machine(node, group, generation, self.replica.keyspace())?;
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint: None });

@@ -1,128 +1,182 @@
-//! Consistent cuts at one replica: the snapshots that backups read.
+//! The pins of consistent cuts at one replica, which backups and snapshots read.
 //!
-//! A *cut* is a moment at which all groups are paused. Each replica pins its state at its `Pause` entry, so that the
-//! backup can read this state while writes continue.
+//! **Guarantees.** A pin contains all entries up to and including its `Pause` entry, and no later ones. It ends with
+//! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
+//! primary without room for a pin rejects the pause. Another replica without room does not pin, and readers use other
+//! replicas. A new cut never evicts an older one.
 //!
-//! **Guarantees.** A pinned snapshot contains all entries up to and including the pause entry, and no later ones. It
-//! expires [`SNAPSHOT_LEASE`] after the pause or after the last `Keep` entry. Snapshots must expire, because they
-//! prevent the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a
-//! primary at that limit rejects the next pause. Each replica expires its snapshots by its own clock, so another
-//! replica can still be at the limit when the primary accepts a pause. Such a replica does not pin the new snapshot,
-//! and readers use other replicas. A new cut never evicts an older one.
-//!
-//! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release the same snapshots.
-//! `state_machine/cut.rs` describes their effect on the group. A read carries the cut's id and the position of the
-//! pause, and any replica with that snapshot can answer. A replica that has not applied the pause yet, or was rebuilt
-//! since the pause, answers that the cut is gone. Snapshots survive a restart, which renews their lease.
-//!
-//! **Out of scope.** Combining pages and transaction decisions is the job of the backup reader
-//! (`fulcrum_two_phase::cut`).
+//! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
+//! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
+//! sees another cut. Pins survive a restart, which renews their lease.
 
-use super::replica::{LocalReplica, check_ids, invalid};
+use super::replica::{LocalReplica, invalid, scan_bounds};
 use super::state_machine::{Command, PinnedState};
 use crate::log::ReplicatedLog;
-use crate::timers::{PAUSE_MAX, SNAPSHOT_LEASE};
-use fulcrum_storage::{Fullness, Generation, PinId, StorageError, Store, StoreSnapshot};
+use crate::timers::{PAUSE_MAX, PIN_LEASE, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFTER};
+use fulcrum_cluster::key::validate_keys;
+use fulcrum_storage::{Fullness, Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
-    CutAnswer, CutId, CutOperation, CutPoint, CutStep, Entry, GroupId, LogPosition, Mono, PAUSE_FOREVER, Payload,
-    RequestError, codec,
+    Answer, CutAnswer, CutPause, CutPoint, CutRead, CutStep, Entry, GroupId, Level, Mono, PAUSE_FOREVER, Payload,
+    Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
+use std::time::Duration;
 
-/// Maximum number of snapshots that one replica pins.
-pub(crate) const SNAPSHOTS_MAX: usize = 4;
-/// Maximum number of those snapshots with a restricted id. The others remain for backups of the whole cluster.
-const RESTRICTED_SNAPSHOTS_MAX: usize = 2;
-/// The largest page that a backup can read, in bytes.
-const PAGE_BYTES_MAX: u32 = 1024 * 1024;
+/// Maximum number of pins for backups.
+pub(crate) const BACKUPS_MAX: usize = 4;
+/// Maximum number of those with a restricted id. The others remain for backups of the whole cluster.
+const RESTRICTED_BACKUPS_MAX: usize = 2;
+/// Maximum number of pins for snapshots. Many snapshots can share each of them.
+const SNAPSHOT_PINS_MAX: usize = 256;
+/// Maximum number of verdicts that one entry reads.
+const VERDICTS_MAX: usize = 16_384;
+/// For this long, a `Keep` entry also serves the other readers of its pin. It is a small part of [`PIN_LEASE`].
+const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
 
-/// The pinned snapshots of a replica.
+/// The pins of a replica.
 #[derive(Default)]
 pub(super) struct Cuts {
-    snapshots: Vec<PinnedSnapshot>,
+    pins: Vec<PinnedCut>,
 }
 
-struct PinnedSnapshot {
-    id: CutId,
+struct PinnedCut {
+    /// The pause, without the readers that have left.
+    pause: CutPause,
     point: CutPoint,
-    /// Its label holds `id`, `point` and `generation`.
-    pin: PinId,
-    state: StoreSnapshot,
     generation: Generation,
-    /// When the snapshot expires.
-    expires_at: Mono,
+    /// Its label holds the three fields above.
+    id: PinId,
+    state: StoreSnapshot,
+    /// Whether `state` needs no changes in memory.
+    is_written: bool,
+    pinned_at: Mono,
+    kept_at: Mono,
+    /// When the last `Keep` entry was applied. Unlike a read, it renews the pins of all replicas.
+    keep_applied_at: Option<Mono>,
 }
 
-impl PinnedSnapshot {
-    fn reader<'a>(&'a self, replica: &'a LocalReplica) -> PinnedState<'a, StoreSnapshot> {
-        PinnedState::new(&self.state, replica.id, self.generation, replica.machine.limits(), self.point.time)
+impl PinnedCut {
+    fn is_over(&self, store: &Store, now: Mono) -> bool {
+        if now >= self.kept_at + PIN_LEASE {
+            return true;
+        }
+        if self.pause.is_limited {
+            return now >= self.pinned_at + SNAPSHOT_AGE_MAX || store.pin_room() == PinRoom::LacksSpace;
+        }
+        self.pause.id.is_restricted() && store.fullness() != Fullness::Normal
     }
-}
 
-/// The result of a read from a snapshot.
-pub(super) struct CutRead {
-    /// The last entry that the answer reflects.
-    pub(super) position: LogPosition,
-    pub(super) answer: CutAnswer,
+    fn read(&self, replica: &LocalReplica, read: &CutRead) -> Result<Result<Answer, RequestError>, StorageError> {
+        let state = PinnedState::open(&self.state, replica.id, self.generation, self.point.time, &read.cut.committed)?;
+        Ok(match &read.query {
+            Query::Get { keys, .. } => match validate_keys(keys) {
+                Ok(()) => Ok(Answer::Values(state.get(keys)?)),
+                Err(error) => Err(error.into()),
+            },
+            Query::Scan(scan) => {
+                let (limit, max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
+                let scan = ScanQuery { limit, max_bytes, ..scan.clone() };
+                let mut page = state.scan(replica.machine.limits(), &scan, read.slots)?;
+                page.defer_oversized_row(&scan);
+                Ok(Answer::Rows { rows: page.rows, next: page.next })
+            }
+            Query::Current(_) | Query::Changes(_) => Err(invalid("a cut serves only gets and scans".into())),
+        })
+    }
 }
 
 impl Cuts {
     pub(super) fn len(&self) -> usize {
-        self.snapshots.len()
+        self.pins.len()
     }
 
-    /// Takes over the snapshots that the replica had pinned before its start.
+    /// The time of the oldest cut at which a watch can begin.
+    pub(super) fn oldest_snapshot_time(&self) -> Option<ReplicatedTime> {
+        self.pins.iter().filter(|pin| pin.pause.is_limited).map(|pin| pin.point.time).min()
+    }
+
+    /// Takes over the pins that the replica had before its start.
     pub(super) fn recover(&mut self, store: &mut Store, group: GroupId, now: Mono) {
-        let expires_at = now + SNAPSHOT_LEASE;
-        for (pin, state) in store.pins(group) {
-            let Ok((id, point, generation)) = codec::decode(&pin.label) else {
-                // No reader could find a snapshot without a valid label.
-                store.unpin(group, Some(&pin.label));
+        for (id, state) in store.pins(group) {
+            let Ok((pause, point, generation)) = codec::decode(&id.label) else {
+                // No reader could find a pin without a valid label.
+                store.unpin(group, Some(&id.label));
                 continue;
             };
-            self.snapshots.push(PinnedSnapshot {
-                id,
+            let generation = Generation(generation);
+            self.pins.push(PinnedCut {
+                pause,
                 point,
-                pin,
+                generation,
+                id,
                 state,
-                generation: Generation(generation),
-                expires_at,
+                is_written: false,
+                pinned_at: now,
+                kept_at: now,
+                keep_applied_at: None,
             });
         }
     }
 
     /// Checks a step before the replica proposes it.
-    pub(super) fn admit_step(
-        &mut self,
-        replica: &LocalReplica,
-        store: &mut Store,
-        now: Mono,
-        step: CutStep,
-    ) -> Result<(), RequestError> {
-        // Only a pause can need a new snapshot.
-        let new_cut = match step {
-            // The groups of a keyspace that is being dropped pause forever, so that they accept no new transactions.
-            CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER && replica.keyspace().dropping => None,
-            CutStep::Pause { pause, .. } if pause.is_zero() || pause > PAUSE_MAX => {
-                let most = PAUSE_MAX.as_secs();
-                return Err(invalid(format!("the pause for a backup must be longer than 0 s and at most {most} s")));
+    pub(super) fn admit_step(&self, replica: &LocalReplica, store: &Store, step: &CutStep) -> Result<(), RequestError> {
+        let pause = match step {
+            CutStep::Pause(pause) => pause,
+            CutStep::Resume { transactions, .. } if transactions.len() > VERDICTS_MAX => {
+                return Err(RequestError::Overloaded);
             }
-            CutStep::Pause { id, .. } => Some(id),
-            CutStep::Resume { .. } | CutStep::Keep { .. } | CutStep::End { .. } => None,
+            _ => return Ok(()),
         };
 
-        // The primary rejects a new cut if it could not pin it. A repeated pause needs no room.
-        self.expire(store, now);
-        if let Some(id) = new_cut
-            && replica.log.is_primary()
-            && self.snapshots.iter().all(|snapshot| snapshot.id != id)
-            && let Some(limit) = self.reached_limit(id)
-        {
-            return Err(RequestError::TooManyBackups { group: replica.id, most: limit as u32 });
+        // The groups of a keyspace that is being dropped pause forever, so that they accept no new transactions.
+        let closes = pause.duration == PAUSE_FOREVER && replica.keyspace().dropping;
+        if !closes && (pause.duration.is_zero() || pause.duration > PAUSE_MAX) {
+            let most = PAUSE_MAX.as_secs();
+            return Err(invalid(format!("the pause of a cut must be longer than 0 s and at most {most} s")));
         }
-        Ok(())
+
+        // The primary rejects a new cut if it could not pin it. A repeated pause needs no room.
+        if replica.log.is_primary() && self.needs_pin(pause) {
+            self.check_room(store, replica.id, pause)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Pins, renews or releases a snapshot after the replica has applied a step of its cut.
+    /// Whether a step only keeps the pin of a snapshot that an entry has just renewed.
+    pub(super) fn is_redundant(&self, step: &CutStep, now: Mono) -> bool {
+        let CutStep::Keep { id } = step else { return false };
+        self.pins.iter().any(|pin| {
+            let is_renewed = pin.keep_applied_at.is_some_and(|at| now < at + KEEP_SHARED_FOR);
+            is_renewed && pin.pause.is_limited && pin.pause.readers.contains(id)
+        })
+    }
+
+    fn needs_pin(&self, pause: &CutPause) -> bool {
+        !pause.readers.is_empty() && self.pins.iter().all(|pin| pin.pause.id != pause.id)
+    }
+
+    /// Backups and snapshots have separate limits, so that neither can prevent the other.
+    fn check_room(&self, store: &Store, group: GroupId, pause: &CutPause) -> Result<(), RequestError> {
+        let alike = self.pins.iter().filter(|pin| pin.pause.is_limited == pause.is_limited);
+        let check = |count: usize, most: usize| {
+            if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
+        };
+        if pause.is_limited {
+            return match store.pin_room() {
+                PinRoom::Ample => check(alike.count(), SNAPSHOT_PINS_MAX),
+                // A retry would keep the other groups paused.
+                PinRoom::LacksMemory => Err(invalid("other snapshots use the memory of its primary".into())),
+                PinRoom::LacksSpace => Err(invalid("the disk of its primary is almost full".into())),
+            };
+        }
+
+        if pause.id.is_restricted() {
+            check(alike.clone().filter(|pin| pin.pause.id.is_restricted()).count(), RESTRICTED_BACKUPS_MAX)?;
+        }
+        check(alike.count(), BACKUPS_MAX)
+    }
+
+    /// Creates, renews or releases a pin after the replica has applied a step of its cut.
     pub(super) fn on_applied(
         &mut self,
         log: &ReplicatedLog,
@@ -136,88 +190,91 @@ impl Cuts {
 
         match (step, answer) {
             // Right after the pause, the state is exactly that of the cut. A duplicate has a later position.
-            (CutStep::Pause { id, .. }, CutAnswer::Paused(point)) if point.position == entry.position => {
-                self.pin(log, store, now, id, *point);
+            (CutStep::Pause(pause), CutAnswer::Paused(group)) if group.point.position == entry.position => {
+                self.pin(log, store, now, pause, group.point);
             }
             (CutStep::Keep { id }, _) => {
-                for snapshot in self.snapshots.iter_mut().filter(|snapshot| snapshot.id == id) {
-                    snapshot.expires_at = now + SNAPSHOT_LEASE;
+                for pin in self.pins.iter_mut().filter(|pin| pin.pause.readers.contains(&id)) {
+                    pin.kept_at = now;
+                    pin.keep_applied_at = Some(now);
                 }
             }
-            (CutStep::End { id }, _) => self.release(store, |snapshot| snapshot.id == id),
-            (CutStep::Pause { .. } | CutStep::Resume { .. }, _) => {}
+            (CutStep::End { id }, _) => self.release(store, |pin, _| pin.pause.id == id),
+            (CutStep::Release { mut readers }, _) => {
+                readers.sort_unstable();
+                for pin in self.pins.iter_mut().filter(|pin| pin.pause.is_limited) {
+                    pin.pause.readers.retain(|reader| readers.binary_search(reader).is_err());
+                }
+                self.release(store, |pin, _| pin.pause.readers.is_empty());
+            }
+            (CutStep::Pause(_) | CutStep::Resume { .. } | CutStep::Probe, _) => {}
         }
     }
 
     /// Pins the current state for a cut, if this replica has room.
-    fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, id: CutId, point: CutPoint) {
-        self.expire(store, now);
-        // A restart can replay the pause of a recovered snapshot.
-        if self.reached_limit(id).is_some() || self.find(id, point.position).is_some() {
+    fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, pause: CutPause, point: CutPoint) {
+        // A restart can replay the pause of a recovered pin.
+        let is_pinned = self.pins.iter().any(|pin| pin.point == point);
+        if is_pinned || pause.readers.is_empty() || self.check_room(store, log.id(), &pause).is_err() {
             return;
         }
 
         let generation = log.generation();
-        let pin = PinId { group: log.id(), label: codec::encode(&(id, point, generation.0)) };
-        let state = store.pin(pin.clone());
-        self.snapshots.push(PinnedSnapshot { id, point, pin, state, generation, expires_at: now + SNAPSHOT_LEASE });
+        let id = PinId { group: log.id(), label: codec::encode(&(&pause, point, generation.0)) };
+        let state = store.pin(id.clone(), if pause.is_limited { SNAPSHOT_WRITTEN_AFTER } else { Duration::ZERO });
+        self.pins.push(PinnedCut {
+            pause,
+            point,
+            generation,
+            id,
+            state,
+            is_written: false,
+            pinned_at: now,
+            kept_at: now,
+            keep_applied_at: None,
+        });
     }
 
-    /// Reads from the pinned snapshot of a cut. The inner error is the response to the request.
+    /// Reads from a pin. The inner error is the response to the request.
     pub(super) fn read(
-        &self,
+        &mut self,
         replica: &LocalReplica,
-        operation: &CutOperation,
-    ) -> Result<Result<CutRead, RequestError>, StorageError> {
-        let expired = RequestError::BackupCutExpired { group: replica.id };
-
-        let read = match operation {
-            // A step is proposed to the log, and reads no snapshot.
-            CutOperation::Step(_) => return Ok(Err(expired)),
-            CutOperation::Probe => {
-                let answer = if self.snapshots.is_empty() { CutAnswer::Done } else { CutAnswer::Pinned };
-                CutRead { position: replica.applied(), answer }
+        now: Mono,
+        read: &CutRead,
+    ) -> Result<Result<Answer, RequestError>, StorageError> {
+        let position = read.cut.position;
+        let mut pins = self.pins.iter_mut();
+        let Some(pin) = pins.find(|pin| pin.point.position == position && pin.pause.readers.contains(&read.reader))
+        else {
+            let may_apply_pause = !replica.log.is_primary() || replica.log.history().holds(position);
+            if may_apply_pause && replica.applied().index < position.index {
+                return Ok(Err(RequestError::CannotServe { level: Level::Eventual, bound: None, hint: None }));
             }
-            CutOperation::Read { id, at, start, max_bytes } => {
-                let Some(snapshot) = self.find(*id, *at) else { return Ok(Err(expired)) };
-                let page = snapshot.reader(replica).page(start, (*max_bytes).clamp(1, PAGE_BYTES_MAX) as usize)?;
-                CutRead { position: *at, answer: CutAnswer::Page(page) }
-            }
-            CutOperation::LookUp { id, at, transactions } => {
-                if let Err(error) = check_ids(transactions.iter()) {
-                    return Ok(Err(error));
-                }
-                let Some(snapshot) = self.find(*id, *at) else { return Ok(Err(expired)) };
-                CutRead { position: *at, answer: CutAnswer::Verdicts(snapshot.reader(replica).verdicts(transactions)?) }
-            }
+            return Ok(Err(RequestError::SnapshotLost { group: replica.id }));
         };
-        Ok(Ok(read))
-    }
 
-    /// Returns the limit that leaves no room for a snapshot of cut `id`, if there is one.
-    fn reached_limit(&self, id: CutId) -> Option<usize> {
-        let restricted = self.snapshots.iter().filter(|snapshot| snapshot.id.is_restricted()).count();
-        if id.is_restricted() && restricted >= RESTRICTED_SNAPSHOTS_MAX {
-            return Some(RESTRICTED_SNAPSHOTS_MAX);
+        // A snapshot in use stays, even if its group cannot commit `Keep` entries.
+        if pin.pause.is_limited {
+            pin.kept_at = now;
         }
-        if self.len() >= SNAPSHOTS_MAX { Some(SNAPSHOTS_MAX) } else { None }
+        pin.read(replica, read)
     }
 
-    fn find(&self, id: CutId, at: LogPosition) -> Option<&PinnedSnapshot> {
-        self.snapshots.iter().find(|snapshot| snapshot.id == id && snapshot.point.position == at)
-    }
-
-    /// Releases the snapshots that have expired. On a full disk, those of restricted cuts expire at once.
-    pub(super) fn expire(&mut self, store: &mut Store, now: Mono) {
-        self.release(store, |snapshot| snapshot.expires_at <= now);
-        if store.fullness() != Fullness::Normal {
-            self.release(store, |snapshot| snapshot.id.is_restricted());
+    /// Releases the pins that have expired or must give way, and frees the memory of written ones.
+    pub(super) fn tick(&mut self, store: &mut Store, now: Mono) {
+        self.release(store, |pin, store| pin.is_over(store, now));
+        for pin in self.pins.iter_mut().filter(|pin| !pin.is_written) {
+            if let Some(state) = store.written_pin(&pin.id) {
+                pin.state = state;
+                pin.is_written = true;
+            }
         }
     }
 
-    fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedSnapshot) -> bool) {
-        for PinnedSnapshot { pin, .. } in self.snapshots.extract_if(.., |snapshot| is_over(snapshot)) {
-            store.unpin(pin.group, Some(&pin.label));
+    fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedCut, &Store) -> bool) {
+        let released: Vec<PinnedCut> = self.pins.extract_if(.., |pin| is_over(pin, store)).collect();
+        for PinnedCut { id, .. } in released {
+            store.unpin(id.group, Some(&id.label));
         }
     }
 }

@@ -14,7 +14,6 @@ pub(super) use evaluation::{Evaluation, ReadResult};
 pub(super) use intents::INTENTS_PER_SCAN;
 pub(super) use receipts::ServedRequest;
 pub(crate) use request_checks::scan_bounds;
-pub(super) use transaction_checks::check_ids;
 
 use super::state_machine::{StateMachine, Transactions};
 use crate::context::NodeContext;
@@ -51,6 +50,11 @@ impl LocalReplica {
 
     pub(super) fn keyspace(&self) -> &Arc<Keyspace> {
         &self.keyspace
+    }
+
+    /// The number of slots that the cluster map assigns to this group.
+    pub(super) fn slot_count(&self) -> usize {
+        self.mapped_slots.len()
     }
 
     /// Whether the cluster map has decided a split that the applied state has not settled.

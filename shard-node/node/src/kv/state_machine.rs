@@ -25,7 +25,7 @@
 //! | `Ownership` | the slots that the group owns, and the seal of a split |
 //! | `RetryTable` | the outcomes of past writes |
 //! | `Transactions` | locks, intents and decisions |
-//! | `LastCut` | the pause for a backup |
+//! | `Pauses` | the pauses of consistent cuts |
 //!
 //! **Out of scope.** The replication core decides when a replica may serve a read. Limits on keys and values are
 //! checked before a command is proposed.
@@ -70,7 +70,7 @@ pub use transactions::{
 pub(crate) use transactions::{Rank, Transactions};
 pub use versions::VersionBases;
 
-use cut::LastCut;
+use cut::Pauses;
 use expiry_clock::ExpiryClock;
 use fulcrum_storage::{Fetch, Generation, Reader, Space, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
@@ -115,7 +115,7 @@ pub struct StateMachine {
     ownership: Ownership,
     retries: RetryTable,
     transactions: Transactions,
-    last_cut: LastCut,
+    pauses: Pauses,
 }
 
 impl StateMachine {
@@ -143,7 +143,7 @@ impl StateMachine {
             retries: RetryTable::load(store, place, &limits)?,
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
             transactions: Transactions::load(store, place, &limits)?,
-            last_cut: LastCut::load(store, place)?,
+            pauses: Pauses::load(store, place)?,
             ownership: Ownership::load(store, place, &limits)?,
             limits,
         })
@@ -264,7 +264,7 @@ impl StateMachine {
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
         // Advance the clocks to the time of the entry.
-        let Self { expiry_clock, values, ownership, retries, transactions, last_cut, .. } = self;
+        let Self { expiry_clock, values, ownership, retries, transactions, pauses, .. } = self;
         expiry_clock.advance(store, entry.position.epoch, entry.time);
         let writer = &mut EntryWriter::new(store, values, ownership, expiry_clock, entry);
         retries.advance_clock(self.time, entry.time);
@@ -276,15 +276,13 @@ impl StateMachine {
         let outcome = match command {
             None => ApplyOutcome::Noop,
             Some(Command::Write(requests)) => coalesced::apply(writer, retries, transactions, requests)?,
-            Some(Command::Transact { at, request }) => transactions.transact(writer, last_cut, *at, request)?,
-            Some(Command::Prepare { request, give_way }) => {
-                transactions.prepare(writer, last_cut, request, *give_way)?
-            }
+            Some(Command::Transact { at, request }) => transactions.transact(writer, pauses, *at, request)?,
+            Some(Command::Prepare { request, give_way }) => transactions.prepare(writer, pauses, request, *give_way)?,
             Some(Command::Decide(decide)) => transactions.decide(writer, decide)?,
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
-            Some(Command::Cut(step)) => last_cut.apply(writer.store, writer.moment, *step),
-            Some(Command::Split(step)) => ownership::apply(writer, transactions, last_cut, step),
+            Some(Command::Cut(step)) => pauses.apply(writer, self.place, transactions, step)?,
+            Some(Command::Split(step)) => ownership::apply(writer, transactions, pauses, step),
             Some(Command::Upgrade(version)) => {
                 self.cluster_version = upgrade::raise(writer.store, self.place, self.cluster_version, *version)?;
                 ApplyOutcome::Noop

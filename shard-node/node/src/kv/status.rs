@@ -32,6 +32,7 @@ impl KeyValueService {
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
             has_foreign_keys: false,
+            history: self.history_status(now.mono),
             traffic: self.hot_slots.traffic(now.mono),
             transactions: self.transactions_status(now.mono),
             cluster_version: Some(replica.machine.cluster_version()),
@@ -167,7 +168,7 @@ impl KeyValueService {
         self.watches.len()
     }
 
-    /// Number of snapshots pinned for backups.
+    /// Number of pins for backups and snapshots.
     pub(crate) fn pinned_states(&self) -> usize {
         self.cuts.len()
     }

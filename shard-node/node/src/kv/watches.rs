@@ -18,13 +18,17 @@
 //! **Splits.** A response ends at an entry that gives slots to a child, whatever the poll selects. A poll fails with
 //! `Compacted` at an entry that corrects the owned slots after a forced start.
 //!
-//! **Log retention.** A watched group keeps more log on disk than replication needs, for watchers that are slow or
-//! reconnect. A group without watches keeps no extra log.
+//! **Change history.** The log stays on disk for longer than replication needs it (`retention`). A replica copies the
+//! parts that it lacks from its peers (`backfill`).
 
+mod backfill;
 mod polls;
+mod retention;
 pub(super) mod search;
 
+pub(crate) use backfill::{Backfill, BackfillMessage, MissingEntries};
 pub(super) use polls::Watches;
+pub(super) use retention::Watched;
 
 use super::KeyValueService;
 use super::admission::Arrival;
@@ -47,7 +51,7 @@ impl KeyValueService {
             return arrival.reject(node, RequestError::Overloaded);
         }
         let Arrival { id, now, deadline } = *arrival;
-        self.watches.count_as_watched(&mut self.replica.log, node, now.mono);
+        self.note_poll(node, now.mono);
         node.requests.insert(id, self.replica.id, deadline);
 
         // The first poll of a watch asks only for a cursor.
@@ -81,7 +85,6 @@ impl KeyValueService {
         while let Some((id, poll)) = self.watches.take_overdue(now.mono) {
             self.start_read(node, now, id, poll.into_read())?;
         }
-        self.watches.expire_retention(&mut self.replica.log, now.mono);
         Ok(())
     }
 }

@@ -16,6 +16,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+/// Maximum size of the commands that wait for the end of a pause. The senders of further ones retry.
+const PAUSED_BYTES_MAX: usize = 1024 * 1024;
+
 /// The nodes on which a write is durable, and how long the acknowledgement is valid.
 #[derive(Clone)]
 pub(super) struct Acknowledgement {
@@ -53,6 +56,9 @@ pub(super) struct CompleteWrite {
 pub(super) struct Writes {
     /// Commands to propose at the end of this iteration of the event loop.
     queue: Vec<Proposal>,
+    /// Commands that the pause of a cut has rejected, and their size. They count as unordered.
+    paused: Vec<Proposal>,
+    paused_bytes: usize,
     /// Arrival time of each request that has no log position yet.
     unordered: HashMap<RequestId, Mono, RandomState>,
     ordered: BTreeMap<Index, OrderedWrite>,
@@ -89,6 +95,29 @@ impl Writes {
     fn queue_proposal(&mut self, arrived: Mono, proposal: Proposal) {
         self.unordered.insert(RequestId(proposal.id.0), arrived);
         self.queue.push(proposal);
+    }
+
+    pub(super) fn has_paused(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
+    pub(super) fn may_pause(&self) -> bool {
+        self.paused_bytes < PAUSED_BYTES_MAX
+    }
+
+    /// Keeps the command of the write at `index`, which has changed nothing, for [`Writes::queue_paused`].
+    pub(super) fn pause(&mut self, index: Index, command: Bytes) {
+        let Some(write) = self.take(index) else { return };
+        self.unordered.insert(write.id, write.arrived);
+        self.paused_bytes += command.len();
+        self.paused.push(proposal(write.id, command));
+    }
+
+    /// Queues the kept commands whose requests still wait.
+    pub(super) fn queue_paused(&mut self) {
+        let paused = std::mem::take(&mut self.paused).into_iter();
+        self.queue.extend(paused.filter(|proposal| self.unordered.contains_key(&RequestId(proposal.id.0))));
+        self.paused_bytes = 0;
     }
 
     /// Queues a command for a background task, not for a client request. If the core rejects the command, the task

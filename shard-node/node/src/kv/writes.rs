@@ -9,11 +9,12 @@
 
 use super::KeyValueService;
 use super::replica::ServedRequest;
-use super::state_machine::ApplyOutcome;
+use super::state_machine::{ApplyOutcome, ApplyRejection};
 use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite};
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
+use crate::timers::PAUSE_MAX;
 use fulcrum_replication::ProposalError;
 use fulcrum_types::{Answer, Answered, Entry, Index, Mono, Now, Payload, RequestError};
 
@@ -27,6 +28,18 @@ impl KeyValueService {
         }
         self.replica.log.propose(self.writes.take_proposals());
         self.run_core(node, now)
+    }
+
+    /// Queues the commands that have met a pause, once it has ended. A deposed primary then rejects them.
+    pub(super) fn queue_after_pause(&mut self, now: Mono) {
+        if !self.writes.has_paused() {
+            return;
+        }
+        let time = self.replica.log.replicated_time(now).unwrap_or(self.replica.machine.time());
+        // The pause of a drop never ends, so no command waits for it.
+        if !self.replica.log.is_primary() || self.replica.machine.pause_left(time).is_none_or(|left| left > PAUSE_MAX) {
+            self.writes.queue_paused();
+        }
     }
 
     /// Answers a request whose command will never enter the log.
@@ -112,6 +125,13 @@ impl KeyValueService {
                     self.lock_waits().wait_for_lock(node, now, write.id, write.arrived, by, command);
                 }
                 return;
+            }
+
+            // A pause is usually much shorter than a router's backoff. That of a drop never ends.
+            (ApplyOutcome::Rejected(ApplyRejection::PausedForBackup), Payload::Command(command))
+                if self.writes.may_pause() && self.replica.machine.pause_left(entry.time) <= Some(PAUSE_MAX) =>
+            {
+                return self.writes.pause(index, command.clone());
             }
 
             (ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes), _) => {

@@ -120,6 +120,11 @@ impl ReplicatedLog {
         self.last_status.is_outdated |=
             matches!(change, LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. });
 
+        // The positions of a late fork do not prove that a snapshot continues its entries.
+        if self.is_late_fork && matches!(change, LogChange::InstallSnapshot { .. }) {
+            self.store.discard_entries(&mut io.store, &(Index::ZERO..=self.store.last()));
+        }
+
         let event = self.mirror_change(io, change);
         self.is_late_fork &= !matches!(change, LogChange::Append(_) | LogChange::InstallSnapshot { .. });
         match change {

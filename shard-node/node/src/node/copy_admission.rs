@@ -77,6 +77,7 @@ impl Node {
         }
 
         self.context.io.store.want_space();
+        self.history.make_room(now.mono, smallest.growth_bytes);
         self.abandon_stalled_snapshots(now);
         if running.is_empty() && self.snapshots.is_idle() {
             self.resolve_shortage_of_copy(now, smallest, spare_bytes);

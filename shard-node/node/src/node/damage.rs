@@ -163,7 +163,13 @@ impl Node {
         });
 
         for error in self.context.io.store.take_damage() {
-            let StorageError::Unreadable { group, .. } = error else { continue };
+            let group = match &error {
+                StorageError::UnreadableEntries { group, entries, .. } if self.discard_history(*group, entries) => {
+                    continue;
+                }
+                StorageError::UnreadableEntries { group, .. } | StorageError::Unreadable { group, .. } => *group,
+                _ => continue,
+            };
             if is_node_record(group) {
                 self.disk_version.repair(&mut self.context.io.store);
             } else if self.replicas.contains_key(&group) || self.stopped.contains_key(&group) {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
 use fulcrum_storage::{BatchId, GroupStore};
-use fulcrum_types::{Answered, GroupRequest, NodeId, Now, Operation, RequestError, SplitPlan};
+use fulcrum_types::{Answered, CutOperation, GroupRequest, Mono, NodeId, Now, Operation, RequestError, SplitPlan};
 use std::sync::Arc;
 
 /// A replica that this node hosts.
@@ -21,6 +21,13 @@ pub(super) enum HostedReplica {
 }
 
 impl HostedReplica {
+    pub(super) fn ordered_mut(&mut self) -> Option<&mut KeyValueService> {
+        match self {
+            Self::Ordered(service) => Some(service),
+            Self::Leaderless(_) => None,
+        }
+    }
+
     pub(super) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.tick(node, now, tick),
@@ -69,16 +76,19 @@ impl HostedReplica {
         matches!(self, Self::Leaderless(_)) || matches!(operation, Operation::Cut(_))
     }
 
-    /// Reads the records that such a request will need.
+    /// Reads the records that such a request will need. For the read of a pin, that already yields the response.
     pub(super) fn prefetch_request(
         &mut self,
         node: &mut NodeContext,
+        now: Mono,
         operation: &Operation,
-    ) -> Result<(), ReplicaFault> {
+    ) -> Result<Option<Result<Answered, RequestError>>, ReplicaFault> {
         match (self, operation) {
-            (Self::Leaderless(service), _) => service.prefetch_request(node, operation),
-            (Self::Ordered(service), Operation::Cut(operation)) => service.prefetch_cut(operation),
-            (Self::Ordered(_), _) => Ok(()),
+            (Self::Leaderless(service), _) => service.prefetch_request(node, operation).map(|()| None),
+            (Self::Ordered(service), Operation::Cut(CutOperation::Read(read))) => {
+                service.read_cut(node, now, read).map(Some)
+            }
+            (Self::Ordered(_), _) => Ok(None),
         }
     }
 

@@ -113,6 +113,9 @@ impl Node {
     pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
         if let Some(replica) = self.replicas.get_mut(&id) {
             replica.set_keyspace(keyspace);
+            if let Some(service) = replica.ordered_mut() {
+                service.apply_retention(&mut self.context, now.mono);
+            }
             return;
         }
         if self.fatal.is_some() || self.stopped.contains_key(&id) || !self.late_forks.release(id) {
@@ -171,6 +174,7 @@ impl Node {
             Ok(replica) => {
                 self.replicas.insert(id, replica);
                 self.quiescence.add(id, now.mono);
+                self.inherit_watches(now.mono, id);
                 if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
                     self.note_damage(now, id, reason.clone());
                 }

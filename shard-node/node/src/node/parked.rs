@@ -35,7 +35,7 @@ struct ParkedEvent {
 
 impl Node {
     /// Returns the request if its replica can handle it without waiting for the disk. Otherwise parks the request, or
-    /// rejects it if its records are unreadable.
+    /// rejects it if its records are unreadable. Answers the read of a pin itself.
     pub(super) fn prefetch_or_park_request(
         &mut self,
         now: Mono,
@@ -50,7 +50,7 @@ impl Node {
         }
 
         // Parked requests keep their deadline.
-        match fetch.attempt(|| replica.prefetch_request(&mut self.context, &request.operation)) {
+        match fetch.attempt(|| replica.prefetch_request(&mut self.context, now, &request.operation)) {
             None => {
                 self.context.requests.insert(id, request.group, now + request.deadline);
                 self.parked.events.push(ParkedEvent { event: Event::Request { id, request }, fetch, since: now });
@@ -58,6 +58,7 @@ impl Node {
             Some(Err(ReplicaFault::Unreadable(reason))) => {
                 self.context.reply(id, Err(RequestError::Stopped { reason }))
             }
+            Some(Ok(Some(response))) => self.context.reply(id, response),
             // The replica meets any other fault again.
             Some(_) => return Some(request),
         }

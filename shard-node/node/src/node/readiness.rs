@@ -41,6 +41,12 @@ impl Node {
             if !self.retained.contains(group) && !self.quiescence.contains(*group) {
                 replica.readiness(node, now)?;
             }
+            if replica.keyspace().options.has_history()
+                && replica.ordered().is_some_and(|service| service.expects_history(now.mono))
+                && self.has_room_for_backfills()
+            {
+                return Err(format!("{group}: the replica on this node is copying its change history"));
+            }
         }
         Ok(())
     }

@@ -156,6 +156,7 @@ impl Node {
         let is_admitted = has_room || (is_alone && self.resolve_shortage(now, from, group, message, bytes));
         if !is_admitted {
             self.context.io.store.want_space();
+            self.history.make_room(now.mono, bytes);
             self.abandon_stalled_snapshots(now);
             return false;
         }

@@ -40,7 +40,7 @@ pub struct NodeStatus {
     pub waiting: usize,
     /// Number of waiting requests that are watch polls.
     pub watching: usize,
-    /// Number of snapshots pinned for backups, across all replicas.
+    /// Number of pins for backups and snapshots, across all replicas.
     pub pinned: usize,
     /// Bytes staged and not durable yet.
     pub staged_bytes: usize,

@@ -271,4 +271,6 @@ pub enum Body {
         /// The primary's commit index.
         through: Index,
     },
+    /// An encoded message about the group's change history. The runner handles this message.
+    Backfill(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
 }

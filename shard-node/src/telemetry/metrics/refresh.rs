@@ -57,6 +57,9 @@ impl NodeMetrics {
             &self.replication_lag_entries,
             &self.keys,
             &self.data_bytes,
+            &self.history_age_seconds,
+            &self.history_bytes,
+            &self.history_lacks_space,
             &self.transactions_in_doubt,
             &self.transactions_unresolved,
             &self.locked_keys,
@@ -74,6 +77,13 @@ impl NodeMetrics {
         self.replicas.with_label_values(&[keyspace, status.core.role.name()]).inc();
         self.keys.with_label_values(labels).set(gauge(status.size.keys));
         self.data_bytes.with_label_values(labels).set(gauge(status.size.bytes));
+
+        let history = &status.history;
+        if history.is_kept {
+            self.history_age_seconds.with_label_values(labels).set(gauge(history.age.unwrap_or_default().as_secs()));
+            self.history_bytes.with_label_values(&[keyspace]).add(gauge(history.bytes));
+            self.history_lacks_space.with_label_values(&[keyspace]).add(history.lacks_space.into());
+        }
 
         // Alerts expect a primary for each group that has an epoch.
         if status.mode.is_ordered() {

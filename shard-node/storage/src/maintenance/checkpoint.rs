@@ -12,22 +12,28 @@ use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
 use crate::layers::records_through;
-use crate::os::os;
+use crate::os::{os, scaled};
 use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
+use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
 use bytes::Bytes;
-use fulcrum_types::Direction;
+use fulcrum_types::{Direction, Mono};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The logs get a file of their own once they are as large as this many checkpoints.
+const LONG_LOG_CHECKPOINTS: u64 = 4;
+/// Fewer new entries are not worth another file.
+const LOG_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
     pub(super) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
         // Pins come first. After this checkpoint, a restart no longer replays the log entries that created them.
-        self.store_pins()?;
+        self.store_pins(os().now())?;
         self.delete_obsolete();
         self.catch_up_on_merges()?;
 
@@ -37,7 +43,11 @@ impl Maintenance {
             edit.manifest.through = through;
             let trees = &mut edit.manifest.trees;
             changed_trees = apply_clears(trees, changes);
-            for space in Space::ALL {
+            let has_log_file = this.needs_log_file(trees, changes);
+            if has_log_file {
+                changed_trees.extend(this.write_log_file(trees, changes)?);
+            }
+            for space in Space::ALL.into_iter().filter(|space| !has_log_file || !space.is_sequential()) {
                 changed_trees.extend(this.write_space(trees, &mut edit.file, space, changes)?);
             }
             Ok(())
@@ -50,6 +60,39 @@ impl Maintenance {
         }
         self.may_merge = true;
         Ok(())
+    }
+
+    /// Whether the new entries will outlast the new state tables. A common file would then need a rewrite.
+    fn needs_log_file(&self, trees: &Trees, changes: &[Arc<Batch>]) -> bool {
+        let reserve = &self.engine.reserve;
+        let stored: u64 = trees.iter().filter(|(id, _)| id.space.is_sequential()).map(|(_, tree)| tree.bytes()).sum();
+        let added: u64 = changes.iter().map(|batch| batch.bytes_in(Space::Log) as u64).sum();
+        let is_long = stored / LONG_LOG_CHECKPOINTS >= reserve.checkpoint_bytes();
+        is_long && added >= scaled(LOG_FILE_BYTES_MIN) && !reserve.is_full()
+    }
+
+    /// Writes the sequential spaces to a new file, which the edit lists like that of a snapshot. Returns their trees.
+    fn write_log_file(&self, trees: &mut Trees, changes: &[Arc<Batch>]) -> Result<Vec<TreeId>, StorageError> {
+        let engine = &self.engine;
+        let number = engine.next_file.fetch_add(1, Ordering::Relaxed);
+        let failed = |error| engine.directory().io_error(error);
+        let mut write = || -> Result<Vec<TreeId>, StorageError> {
+            let path = engine.files.path(number);
+            let mut file =
+                FileWriter::create(&path, number, engine.reserve.clone(), Claim::Checkpoint).map_err(failed)?;
+            let mut changed_trees = Vec::new();
+            for space in Space::SEQUENTIAL {
+                changed_trees.extend(self.write_space(trees, &mut file, space, changes)?);
+            }
+
+            let (file, summary) = file.finish().map_err(failed)?;
+            engine.directory().sync_tables().map_err(failed)?;
+            engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
+            engine.files.keep_open(number, file);
+            engine.received_files.lock().push((number, summary));
+            Ok(changed_trees)
+        };
+        write().inspect_err(|_| engine.files.delete(number))
     }
 
     /// Delays a checkpoint by some merge steps if the merges fall behind. Many short delays cost less than one long
@@ -88,14 +131,15 @@ impl Maintenance {
         Ok(has_rewritten || has_merged)
     }
 
-    /// Makes the manifest list exactly the pins that the event loop wants.
-    pub(super) fn store_pins(&mut self) -> Result<(), StorageError> {
-        let is_current = self.engine.pins.lock().keys().eq(self.manifest.pins.keys());
+    /// Makes the manifest list exactly the pins that are due at `now`.
+    pub(super) fn store_pins(&mut self, now: Mono) -> Result<(), StorageError> {
+        let is_current = self.engine.pins.lock().due(now).map(|(id, _)| id).eq(self.manifest.pins.keys());
         if is_current {
             return Ok(());
         }
 
-        let wanted = self.engine.pins.lock().clone();
+        let wanted: BTreeMap<_, _> =
+            self.engine.pins.lock().due(now).map(|(id, pin)| (id.clone(), pin.clone())).collect();
         let result = self.edit_between_forks(|this, edit| this.write_pins(wanted.clone(), edit));
         self.free_layers_of_stored_pins();
 
@@ -109,7 +153,7 @@ impl Maintenance {
     /// Replaces the pins of an edit. The changes that a pin has only in memory become tables.
     fn write_pins(&self, pins: BTreeMap<PinId, Pin>, edit: &mut Edit) -> Result<(), StorageError> {
         edit.manifest.pins.clear();
-        for (id, Pin { layers, mut trees }) in pins {
+        for (id, Pin { layers, mut trees, .. }) in pins {
             apply_clears(&mut trees, &layers);
             self.write_space(&mut trees, &mut edit.file, Space::State, &layers)?;
             edit.manifest.pins.insert(id, trees);
@@ -120,10 +164,7 @@ impl Maintenance {
     /// Makes the pins that the manifest lists read from their tables, and frees their changes in memory.
     fn free_layers_of_stored_pins(&self) {
         for (id, trees) in &self.manifest.pins {
-            let replaced = match self.engine.pins.lock().get_mut(id) {
-                Some(pin) => std::mem::replace(pin, Pin::durable(trees)),
-                None => continue,
-            };
+            let replaced = self.engine.pins.lock().note_written(id, trees, os().now());
             // Freeing is slow, and the event loop shares the lock. The lock is already released here.
             drop(replaced);
         }
@@ -159,14 +200,24 @@ impl Maintenance {
                 tree.kept = KeptSlots::from_record(&first.key, value).or(tree.kept);
             }
 
+            // Backfilled entries get a table of their own. With the new entries, it would overlap all others.
+            let may_divide = space.is_sequential() && changed_trees.last() != Some(&id);
+            let last_start = may_divide.then(|| tree.tables().map(|table| &table.keys.start).max()).flatten();
+            let end = last_start.filter(|start| first.key < **start).cloned();
+            let belongs = |record: &Record| {
+                TreeId::of(space, &record.key) == id && end.as_ref().is_none_or(|end| record.key < *end)
+            };
+
             let mut table = TableWriter::new(&mut *file, compression, space, tree.kept);
-            while let Some(record) = records.next_if(|record: &Record| TreeId::of(space, &record.key) == id) {
+            while let Some(record) = records.next_if(belongs) {
                 self.pace(&mut pacer)?;
                 table.add(&record).map_err(|error| directory.io_error(error))?;
             }
 
-            if let Some(table) = table.finish().map_err(|error| directory.io_error(error))? {
-                tree.add(table);
+            match table.finish().map_err(|error| directory.io_error(error))? {
+                Some(table) if space.is_sequential() => tree.add_sequential(table),
+                Some(table) => tree.add(table),
+                None => {}
             }
             changed_trees.push(id);
         }

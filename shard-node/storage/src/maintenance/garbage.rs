@@ -152,7 +152,7 @@ impl Maintenance {
             let has_grown = bytes >= growth.lowest_bytes + scaled(GROWTH_BYTES_MIN).max(growth.lowest_bytes / 4);
             let is_overdue = bytes >= scaled(GROWTH_BYTES_MIN)
                 && now.since(growth.sampled_at) >= self.engine.idle_after * RESAMPLE_IDLE_PERIODS;
-            if (has_grown || is_overdue) && id.space != Space::Log {
+            if (has_grown || is_overdue) && !id.space.is_sequential() {
                 due.push(DueTree { id: *id, merge_percent: GARBAGE_PERCENT.recent, is_idle });
                 growth.sampled_at = now;
                 growth.lowest_bytes = bytes;

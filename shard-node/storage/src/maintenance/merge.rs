@@ -194,7 +194,7 @@ impl Maintenance {
 
     /// Returns the oldest run that is due to be merged with all newer runs.
     fn oldest_due_run(&self, id: TreeId, tree: &Tree) -> Option<usize> {
-        if id.space == Space::Log && tree.runs().len() <= LOG_RUNS {
+        if id.space.is_sequential() && tree.runs().len() <= LOG_RUNS {
             return None;
         }
 

@@ -192,7 +192,7 @@ impl Scenario<'_> {
     /// Returns a range within one group. Its start serves as a random key.
     fn random_range(&mut self) -> (Space, KeyRange) {
         let random = &mut self.driver.random;
-        let space = if random.u32(..3) > 0 { Space::State } else { random.choice(Space::ALL).unwrap() };
+        let space = if random.u32(..3) > 0 { Space::State } else { *random.choice(&Space::ALL[..4]).unwrap() };
         let drawn = random.u64(1..=self.groups);
         let group = if Some(drawn) == self.child { drawn % self.groups + 1 } else { drawn };
         let first = random.u32(..self.keys);
@@ -228,7 +228,7 @@ impl Scenario<'_> {
 
         let id = PinId { group, label: self.pins.len().to_string().into() };
         self.pins.insert(id.clone(), self.driver.model.records(Space::State).clone());
-        self.driver.store().pin(id);
+        self.driver.store().pin(id, std::time::Duration::ZERO);
         Ok(())
     }
 

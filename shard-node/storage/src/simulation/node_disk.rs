@@ -216,12 +216,16 @@ impl Backend for MirroredBackend {
         self.process.enter().queued_bytes()
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
-        self.process.enter_mut().pin(id, newer);
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
+        self.process.enter_mut().pin(id, newer, delay);
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         self.process.enter_mut().unpin(group, label);
+    }
+
+    fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
+        self.process.enter().written_pin(id).map(|pin| self.process.share(pin))
     }
 
     fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
@@ -243,6 +247,10 @@ impl Backend for MirroredBackend {
 
     fn spare_bytes(&self) -> u64 {
         self.process.enter().spare_bytes()
+    }
+
+    fn limits(&self) -> crate::DiskLimits {
+        self.process.enter().limits()
     }
 
     fn want_space(&mut self) {

@@ -141,7 +141,11 @@ fn a_fork_becomes_ready_in_a_flood_and_merges_resume() {
     let deadline = os().now() + IDLE_AFTER / 2;
     while !driver.store().prepare_fork(GroupId(1)) {
         assert!(os().now() < deadline);
-        write(&mut driver, 1, 1);
+        // Like a node, the test asks on each tick. A wait for a stalled batch would begin a new preparation.
+        let key = key(1, driver.random.u32(..));
+        driver.put(Space::State, key, 1_000);
+        driver.end_step(Durability::Written).unwrap();
+        driver.idle(TICK).unwrap();
     }
     split_all(&mut driver, 1);
 

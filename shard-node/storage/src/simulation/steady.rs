@@ -141,3 +141,32 @@ fn the_counts_show_a_flood_and_its_end() {
     let cached = driver.store().counts();
     assert!(cached.cache_hits > idle.cache_hits && cached.cache_misses == idle.cache_misses, "{cached:?}");
 }
+
+#[test]
+fn a_long_log_is_not_rewritten_while_it_grows_at_both_ends() {
+    super::Machine::new(1).enter();
+    let mut driver = Driver::new();
+    driver.options.checkpoint_bytes = 8 * CHECKPOINT_BYTES;
+    driver.start().unwrap();
+
+    let mut early_files = Vec::new();
+    for step in 0..400 {
+        driver.put(Space::Log, key(COLD_GROUP, 1_000 + step), 4_000);
+        driver.put(Space::Log, key(COLD_GROUP, 999 - step), 4_000);
+        driver.put(Space::State, key(COLD_GROUP, step % 8), 4_000);
+        driver.end_step(Durability::Synced).unwrap();
+        driver.await_batches().unwrap();
+        if step == 100 {
+            early_files = files_in("tables");
+        }
+    }
+    driver.idle(5 * IDLE_AFTER).unwrap();
+
+    let files = files_in("tables");
+    early_files.retain(|early| files.iter().any(|file| std::sync::Arc::ptr_eq(file, early)));
+    let unchanged_bytes: usize = early_files.iter().map(|file| file.lock().bytes.len()).sum();
+    assert!(unchanged_bytes > 300_000, "{unchanged_bytes} of the first 800,000 bytes have stayed in their files");
+    driver.lose_power();
+    driver.start().unwrap();
+    driver.check_all().unwrap();
+}

@@ -2,6 +2,8 @@
 //!
 //! A put of a new key checks a filter in every run, and reads nothing else. Filters therefore take the memory that they
 //! need, up to three quarters. The other blocks get the rest. Beyond that share, filters evict each other.
+//!
+//! Logs take up to an eighth in the same way, so that a watch of old changes cannot evict the hot data.
 
 use super::block::Block;
 use super::file::FileOffset;
@@ -29,6 +31,8 @@ pub(super) enum BlockKind {
     Filter,
     /// A block that a lookup reads only after a filter has matched.
     Data,
+    /// Any block outside a state.
+    Log,
 }
 
 #[derive(Clone)]
@@ -42,47 +46,57 @@ impl Weighter<FileOffset, Block> for BlockWeight {
 
 type Blocks = Cache<FileOffset, Block, BlockWeight, foldhash::fast::FixedState>;
 
-/// Two caches that share one limit.
+/// Three caches that share one limit.
 pub(super) struct BlockCache {
     filters: Blocks,
+    logs: Blocks,
     data: Blocks,
     bytes: u64,
-    /// The part of `bytes` that `data` leaves to the filters.
-    filter_bytes: Mutex<u64>,
+    /// The part of `bytes` that `data` leaves to the filters and logs.
+    reserved_bytes: Mutex<u64>,
 }
 
 impl BlockCache {
     pub(super) fn new(bytes: u64) -> Self {
-        Self { filters: blocks(bytes / 4 * 3, 1), data: blocks(bytes, DATA_SHARDS), bytes, filter_bytes: Mutex::new(0) }
+        Self {
+            filters: blocks(bytes / 4 * 3, 1),
+            logs: blocks(bytes / 8, 1),
+            data: blocks(bytes, DATA_SHARDS),
+            bytes,
+            reserved_bytes: Mutex::new(0),
+        }
     }
 
     pub(super) fn get(&self, kind: BlockKind, id: FileOffset) -> Option<Block> {
         match kind {
             BlockKind::Filter => self.filters.get(&id),
             BlockKind::Data => self.data.get(&id),
+            BlockKind::Log => self.logs.get(&id),
         }
     }
 
     pub(super) fn insert(&self, kind: BlockKind, id: FileOffset, block: Block) {
-        if kind == BlockKind::Data {
-            return self.data.insert(id, block);
+        match kind {
+            BlockKind::Data => return self.data.insert(id, block),
+            BlockKind::Filter => self.filters.insert(id, block),
+            BlockKind::Log => self.logs.insert(id, block),
         }
-        self.filters.insert(id, block);
         self.divide_memory();
     }
 
-    /// Drops the filters of a deleted file. They would otherwise fill their whole share, even in a small store.
-    pub(super) fn remove_filters(&self, file: u64) {
+    /// Drops the filters and logs of a deleted file. They would otherwise fill their shares, even in a small store.
+    pub(super) fn forget_file(&self, file: u64) {
         self.filters.retain(|id, _| id.file != file);
+        self.logs.retain(|id, _| id.file != file);
         self.divide_memory();
     }
 
     fn divide_memory(&self) {
-        let mut filter_bytes = self.filter_bytes.lock();
+        let mut reserved_bytes = self.reserved_bytes.lock();
         let portion = (self.bytes / PORTIONS).max(1);
-        let needed = self.filters.weight().next_multiple_of(portion);
-        if needed > *filter_bytes || needed + UNUSED_PORTIONS_MAX * portion <= *filter_bytes {
-            *filter_bytes = needed;
+        let needed = (self.filters.weight() + self.logs.weight()).next_multiple_of(portion);
+        if needed > *reserved_bytes || needed + UNUSED_PORTIONS_MAX * portion <= *reserved_bytes {
+            *reserved_bytes = needed;
             self.data.set_capacity(self.bytes.saturating_sub(needed));
         }
     }
@@ -122,7 +136,8 @@ mod tests {
         assert_eq!(percentages_after_flood(BlockKind::Data, 1), [0, 100]);
         assert_eq!(percentages_after_flood(BlockKind::Filter, 2), [75, 25]);
         assert_eq!(percentages_after_flood(BlockKind::Data, 3), [75, 25]);
-        cache.remove_filters(2);
+        cache.forget_file(2);
         assert_eq!(percentages_after_flood(BlockKind::Data, 4), [0, 100]);
+        assert_eq!(percentages_after_flood(BlockKind::Log, 5), [0, 88]);
     }
 }

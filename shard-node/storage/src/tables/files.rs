@@ -96,7 +96,7 @@ impl TableFiles {
     /// Deletes a file that no table uses. After a failure, the next start deletes it.
     pub(crate) fn delete(&self, number: u64) {
         self.open.close(number);
-        self.blocks.remove_filters(number);
+        self.blocks.forget_file(number);
         if let Err(error) = os().remove(&self.path(number))
             && error.kind() != ErrorKind::NotFound
         {

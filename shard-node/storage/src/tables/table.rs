@@ -143,7 +143,12 @@ impl Table {
 
     /// Returns a block of this level.
     fn block(&self, files: &TableFiles, handle: Handle, level: usize, access: Access) -> Result<Block, StorageError> {
-        let kind = if level >= FILTER_LEVEL { BlockKind::Filter } else { BlockKind::Data };
+        // Only the tables of a state have a prefix.
+        let kind = match level {
+            _ if self.prefix_bytes == 0 => BlockKind::Log,
+            FILTER_LEVEL.. => BlockKind::Filter,
+            _ => BlockKind::Data,
+        };
         files.block(self, handle, kind, access)
     }
 

@@ -31,6 +31,11 @@ use serde::{Deserialize, Serialize};
 /// A smaller table never extends a run. A run would otherwise collect many tiny tables that no merge combines.
 const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
 
+/// In a sequential tree, that minimum is the tree's size divided by this number, so that the manifest stays small.
+const SEQUENTIAL_TABLES: u64 = 64;
+/// Larger tables of such a tree never need a merge.
+const SEQUENTIAL_BYTES_MAX: u64 = 2 * 1024 * 1024;
+
 /// The tables of one group in one space and generation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tree {
@@ -141,6 +146,26 @@ impl Tree {
             Some(run) if may_extend && run.precedes(&table) => run.tables.push(table),
             _ => self.runs.push(Run::new(table)),
         }
+    }
+
+    /// Like [`Tree::add`] for a log. Each large table that overlaps no older one moves to the oldest run. The other runs
+    /// thus stay small, and no merge rewrites the bulk of a long log.
+    pub(crate) fn add_sequential(&mut self, table: Table) {
+        self.runs.push(Run::new(table));
+        if self.is_merging() {
+            return;
+        }
+
+        let large = (self.bytes() / SEQUENTIAL_TABLES).clamp(scaled(EXTENSION_BYTES_MIN), scaled(SEQUENTIAL_BYTES_MAX));
+        for position in 1..self.runs.len() {
+            for table in std::mem::take(&mut self.runs[position].tables) {
+                let overlaps = self.runs[..position].iter().any(|run| !run.tables_within(&table.keys).is_empty());
+                let run = &mut self.runs[if overlaps || table.bytes() < large { position } else { 0 }];
+                let place = run.tables.len() - run.tables_from(&table.keys.start).len();
+                run.tables.insert(place, table);
+            }
+        }
+        self.remove_empty_runs();
     }
 
     /// Like [`Tree::add`] for a tree without merges. A table of any size can extend the newest run.

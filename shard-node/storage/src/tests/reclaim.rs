@@ -127,7 +127,7 @@ fn a_pin_survives_merges_and_crashes_until_it_is_released() {
     store.delete(Space::State, key(GONE, 0));
     store.deferring(|store| store.put(Space::State, key(GONE, RECORDS), "only in memory".into()));
     let id = PinId { group: GONE, label: "cut".into() };
-    let expected = content(&store.pin(id.clone()));
+    let expected = content(&store.pin(id.clone(), Duration::ZERO));
     for _ in 0..2 {
         overwrite(&mut store, &done, GONE, (0..2 * RECORDS).rev().map(|record| record % RECORDS));
         drop(store);
@@ -140,6 +140,21 @@ fn a_pin_survives_merges_and_crashes_until_it_is_released() {
     eventually(&mut store, |_| tables(directory.path()) < 3 * GROUP_BYTES);
     drop(store);
     assert!(open_eager(directory.path(), 256 * KIB).0.pins(GONE).is_empty());
+}
+
+#[test]
+fn a_pin_that_is_not_due_survives_merges_and_a_clean_stop() {
+    let content = |state: &StoreSnapshot| Vec::from_iter(state.range(Space::State, &[], &[]).map(Result::unwrap));
+    let (directory, mut store, done) = filled();
+    store.deferring(|store| store.put(Space::State, key(GONE, RECORDS), "only in memory".into()));
+    let id = PinId { group: GONE, label: "cut".into() };
+    let expected = content(&store.pin(id.clone(), Duration::from_secs(3_600)));
+    overwrite(&mut store, &done, GONE, (0..2 * RECORDS).rev().map(|record| record % RECORDS));
+    assert!(store.written_pin(&id).is_none());
+    store.close().unwrap();
+
+    let (store, _done) = open_eager(directory.path(), 256 * KIB);
+    assert!(content(&store.written_pin(&id).unwrap()) == expected);
 }
 
 #[test]

@@ -26,10 +26,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const NODES: u32 = 3;
-const LARGE: &str = "large";
+pub(super) const LARGE: &str = "large";
 const SMALL: &str = "small";
-const DEBIT: &str = "debit";
-const CREDIT: &str = "credit";
+pub(super) const DEBIT: &str = "debit";
+pub(super) const CREDIT: &str = "credit";
 /// Each keyspace and its number of groups. The two keyspaces that hold the accounts have 8 groups in total.
 const KEYSPACES: [(&str, u32); 4] = [(LARGE, 8), (SMALL, 8), (DEBIT, 4), (CREDIT, 4)];
 

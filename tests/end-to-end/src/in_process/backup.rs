@@ -52,7 +52,7 @@ async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     let until = Instant::now() + TIMEOUT;
     loop {
         match read_all(&cut).await {
-            Err(error) if matches!(error.request_error(), Some(RequestError::BackupCutExpired { .. })) => break,
+            Err(error) if matches!(error.request_error(), Some(RequestError::SnapshotLost { .. })) => break,
             other => assert!(Instant::now() < until, "the cut still exists: {:?}", other.map(|found| found.len())),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -2,7 +2,7 @@
 
 use super::support::{config, create, start};
 use fulcrum_client::{Client, Error, IntoBytes, Keyspace, Level, Part, Partition, Range, Role, Session, TypedEvent};
-use fulcrum_types::LogPosition;
+use fulcrum_types::{LogPosition, Mutation, WriteOp};
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
 
@@ -26,7 +26,21 @@ async fn the_rust_package_has_types_sessions_and_expiries_and_rejects_misuse() {
     let lock = shop.lock("lock").wait_at_most(Duration::ZERO).await.unwrap().expect("a limit of 0 makes one attempt");
     assert!(shop.lock("lock").wait_at_most(Duration::ZERO).await.unwrap().is_none());
     assert!(lock.release().await.unwrap());
+    batches_split_themselves(&shop).await;
     cluster.stop().await;
+}
+
+async fn batches_split_themselves(shop: &Keyspace) {
+    let patience = Duration::from_secs(60);
+    let keys: Vec<String> = (0..1100).map(|number| format!("split/{number}")).collect();
+    let length = |index: usize| if index < 9 { 1_000_000 } else { index };
+    let put = |index: usize| WriteOp::new(keys[index].clone(), Mutation::put(vec![0; length(index)]));
+    let written = shop.batch_write((0..keys.len()).map(put)).within(patience).await.unwrap();
+    assert_eq!(written.items.iter().flatten().count(), keys.len());
+
+    let found = shop.batch_get(&keys[8..]).within(patience).await.unwrap();
+    let lengths = found.items.into_iter().map(|item| item.unwrap().unwrap().value.len());
+    assert!(lengths.eq((8..keys.len()).map(length)));
 }
 
 async fn types_follow_through_all_calls(client: &Client) {

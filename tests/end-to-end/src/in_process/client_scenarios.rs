@@ -3,8 +3,8 @@
 use super::support::{connect, create, start};
 use bytes::Bytes;
 use fulcrum_client::{
-    ChangeKind, Client, Condition, Error, Keyspace, Level, Lock, Mutation, Range, Row, Sibling, Transaction, Version,
-    WatchEvent, WatchEvents, Write, WriteOp,
+    BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, Mutation, Range, Row, Scan, Sibling,
+    Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp,
 };
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::wait::TIMEOUT;
@@ -31,6 +31,7 @@ async fn the_rust_package_passes_the_shared_scenarios() {
             saved: RefCell::default(),
             locks: RefCell::default(),
             watches: RefCell::default(),
+            snapshots: RefCell::default(),
         };
         async move {
             let ran = tokio::time::timeout(TIMEOUT, runner.run(list(steps))).await;
@@ -47,6 +48,7 @@ struct Runner<'a> {
     saved: RefCell<HashMap<String, Value>>,
     locks: RefCell<HashMap<String, Lock>>,
     watches: RefCell<HashMap<String, WatchEvents>>,
+    snapshots: RefCell<HashMap<String, Snapshot>>,
 }
 
 impl Runner<'_> {
@@ -81,20 +83,20 @@ impl Runner<'_> {
     }
 
     async fn call(&self, step: &Value) -> Result<Value, Error> {
+        if let Some(name) = step["snapshot"].as_str() {
+            return call_in_snapshot(&self.snapshot(name), step).await;
+        }
+
         let keyspace = &self.clients[usize::from(step["client"] == 2)].keyspace(keyspace_of(step));
         let (key, name) = (text(step, "key"), text(step, "name"));
         match text(step, "do") {
-            "get" => get(keyspace, step).await,
+            "get" => get(keyspace.get(key), step).await,
             "put" => write(keyspace.put(key, text(step, "value")), step).await,
             "delete" => write(keyspace.delete(key), step).await,
             "increment" => write(keyspace.increment(key, step["by"].as_i64().unwrap()), step).await,
-            "get_many" => {
-                let got = keyspace.batch_get(list(&step["keys"]).iter().map(|key| key.as_str().unwrap())).await?;
-                let values = got.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
-                Ok(json!({"values": values.collect::<Vec<_>>()}))
-            }
+            "get_many" => get_many(keyspace.batch_get(texts(&step["keys"]))).await,
             "put_many" | "delete_many" => write_many(keyspace, step).await,
-            "scan" => scan(keyspace, step).await,
+            "scan" => scan(keyspace.scan(range(step)), step).await,
             "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
             "delete_range" => Ok(json!({"deleted": keyspace.delete_range(range(step)).await?.deleted})),
             "siblings" => Ok(json!({"values": sorted(&keyspace.get(key).siblings().await?.values, None)})),
@@ -109,6 +111,15 @@ impl Runner<'_> {
                 let lock = self.locks.borrow_mut().remove(name).unwrap();
                 lock.release().await.map(|_| json!({}))
             }
+            "snapshot" => {
+                let snapshot = self.clients[0].snapshot(texts(&step["keyspaces"])).await?;
+                self.snapshots.borrow_mut().insert(name.to_owned(), snapshot);
+                Ok(json!({}))
+            }
+            "close" => {
+                self.snapshot(name).end().await;
+                Ok(json!({}))
+            }
             "watch" => {
                 let events = keyspace.watch().prefix(text(step, "prefix")).with_current().events();
                 self.watches.borrow_mut().insert(name.to_owned(), events);
@@ -117,6 +128,10 @@ impl Runner<'_> {
             "events" => self.events(name, step["count"].as_u64().unwrap()).await,
             other => panic!("unknown call {other}"),
         }
+    }
+
+    fn snapshot(&self, name: &str) -> Snapshot {
+        self.snapshots.borrow()[name].clone()
     }
 
     fn keep(&self, name: &str, lock: Option<Lock>) -> Value {
@@ -190,8 +205,23 @@ impl Runner<'_> {
     }
 }
 
-async fn get(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
-    let mut get = keyspace.get(text(step, "key"));
+async fn call_in_snapshot(snapshot: &Snapshot, step: &Value) -> Result<Value, Error> {
+    let keyspace = snapshot.keyspace(keyspace_of(step));
+    match text(step, "do") {
+        "get" => get(keyspace.get(text(step, "key")), step).await,
+        "get_many" => get_many(keyspace.batch_get(texts(&step["keys"]))).await,
+        "scan" => scan(keyspace.scan(range(step)), step).await,
+        "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
+        other => panic!("unknown call {other} in a snapshot"),
+    }
+}
+
+async fn get_many(batch: BatchGet<'_>) -> Result<Value, Error> {
+    let values = batch.await?.items.into_iter().map(|item| item.unwrap().map(|found| utf8(&found.value)));
+    Ok(json!({"values": values.collect::<Vec<_>>()}))
+}
+
+async fn get(mut get: Get<'_>, step: &Value) -> Result<Value, Error> {
     for level in step["accept"].as_array().into_iter().flatten() {
         get = get.or_at(level.as_str().unwrap().parse().unwrap());
     }
@@ -250,8 +280,7 @@ async fn write_many(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
     Ok(json!({}))
 }
 
-async fn scan(keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
-    let mut scan = keyspace.scan(range(step));
+async fn scan(mut scan: Scan, step: &Value) -> Result<Value, Error> {
     if let Some(limit) = step["limit"].as_u64() {
         scan = scan.limit(limit);
     }
@@ -316,6 +345,10 @@ fn text<'a>(object: &'a Value, field: &str) -> &'a str {
 
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn texts(value: &Value) -> impl Iterator<Item = &str> {
+    list(value).iter().map(|item| item.as_str().unwrap())
 }
 
 fn utf8(bytes: &[u8]) -> String {

@@ -32,6 +32,7 @@ fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::Session
             consistency: level.map(|level| v1::Consistency { level: Some(level) }),
             acceptable: Vec::new(),
             within_us: 0,
+            snapshot: Default::default(),
             session: session.cloned(),
             read_quorum: 0,
         }),

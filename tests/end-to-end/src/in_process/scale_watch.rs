@@ -187,6 +187,7 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let mut resuming = Observer::started(watch.clone().prefix(PREFIX)).await;
     let mut singles = join_all(keys[..24].iter().map(|key| Observer::started(watch.clone().key(key.clone())))).await;
     let old = live.token();
+    let mut after_snapshot = Observer::new(watch.clone().after(&scene.client.snapshot([NAME]).await.unwrap()));
 
     let scale = async {
         writer.during(scene.scale(3)).await;
@@ -213,6 +214,8 @@ async fn watches_report_every_version_once_and_in_order(mode: Mode) {
     let mut late = Observer::new(watch.clone().from(old.clone()));
     late.read_all(64, usize::MAX).await;
     assert_eq!(late.reported, writer.written);
+    after_snapshot.read_all(64, usize::MAX).await;
+    assert_eq!(after_snapshot.reported, writer.written);
 
     // The old token of all keys also resumes a watch of one key that has changed its group.
     let key = &keys[singles.iter().position(|single| single.groups.len() > 1).unwrap()];

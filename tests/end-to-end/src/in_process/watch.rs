@@ -4,8 +4,11 @@ use crate::in_process::support::{connect, create};
 use fulcrum_api::wire::v1::WatchRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::watch_request::Keys;
-use fulcrum_client::{ChangeKind, Client, Condition, NodeId, WatchEvent, WatchEvents};
+use fulcrum_client::{
+    Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchToken,
+};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_types::SnapshotToken;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,6 +26,14 @@ async fn cluster(mode: &str, groups: u32) -> (LocalCluster, Client) {
 async fn next(events: &mut WatchEvents) -> WatchEvent {
     let next = tokio::time::timeout(WITHIN, events.try_next()).await;
     next.expect("an event arrives in time").unwrap().expect("the watch does not end")
+}
+
+async fn next_change(events: &mut WatchEvents) -> (GroupId, Change) {
+    loop {
+        if let WatchEvent::Change { group, change } = next(events).await {
+            return (group, change);
+        }
+    }
 }
 
 /// Waits for the first progress event, which shows that the watch has started.
@@ -155,7 +166,8 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     expected.sort();
     assert_eq!(seen, expected);
     let stranger = client.keyspace("k").watch().key("x");
-    let error = stranger.from("w1;0;999=1.1".parse().unwrap()).events().try_next().await;
+    let foreign = WatchToken { groups: [(GroupId(999), Default::default())].into(), ..Default::default() };
+    let error = stranger.from(foreign).events().try_next().await;
     assert_eq!(error.unwrap_err().code(), "HISTORY_LOST");
 }
 
@@ -413,4 +425,78 @@ async fn present_values_are_not_repeated_as_changes_of_transactions() {
         assert!(present < Some(changed), "round {round}: version {changed:?} is reported twice");
     }
     writer.abort();
+}
+
+#[tokio::test]
+async fn changes_name_their_transaction_and_the_end_of_their_entry() {
+    let (_cluster, client) = cluster("sync", 2).await;
+    let keys = client.keyspace("k");
+    let mut events = keys.watch().prefix("a/").events();
+    begin(&mut events).await;
+
+    // Increments run under an internal id. The last write of each entry is not watched.
+    let names = ["a", "b"].into_iter().flat_map(|prefix| (0..8).map(move |n| format!("{prefix}/{{{n}}}")));
+    let committed = names.fold(client.commit(), |commit, key| commit.increment("k", key, 1)).await.unwrap();
+    let mut ends = BTreeMap::<GroupId, Vec<bool>>::new();
+    for _ in 0..8 {
+        let (group, change) = next_change(&mut events).await;
+        assert_eq!(change.transaction, Some(committed.id));
+        ends.entry(group).or_default().push(change.ends_entry);
+    }
+    assert_eq!(ends.len(), 2);
+    assert!(ends.values().all(|ends| ends.iter().position(|end| *end) == Some(ends.len() - 1)), "{ends:?}");
+
+    keys.put("a/plain", "").await.unwrap();
+    let (_, plain) = next_change(&mut events).await;
+    assert_eq!((plain.transaction, plain.ends_entry), (None, true));
+}
+
+/// Takes snapshots until three of them include a transaction that some group has not resolved yet.
+#[tokio::test]
+async fn a_watch_after_a_snapshot_continues_each_counter() {
+    let (_cluster, client) = cluster("sync", 3).await;
+    let counters: Vec<String> = (0..32).map(|n| n.to_string()).collect();
+    let write = futures::future::join_all(counters.chunks(4).map(async |own| {
+        loop {
+            own.iter().fold(client.commit(), |commit, key| commit.increment("k", key.as_str(), 1)).await.unwrap();
+        }
+    }));
+    let check = async {
+        let mut with_intents = 0;
+        while with_intents < 3 {
+            let snapshot = client.snapshot(["k"]).await.unwrap();
+            let cut = SnapshotToken::decode(snapshot.token()).unwrap();
+            with_intents += usize::from(cut.groups.values().any(|group| !group.committed.is_empty()));
+            check_counters_after(&client, snapshot, &counters).await;
+        }
+    };
+    tokio::select! {
+        _ = write => unreachable!("the writers never end"),
+        checked = tokio::time::timeout(WITHIN, check) => checked.expect("snapshots meet committed intents"),
+    }
+}
+
+/// Ends the snapshot, and checks that the first change of each counter adds 1 to it.
+async fn check_counters_after(client: &Client, snapshot: Snapshot, counters: &[String]) {
+    let number = |value: &[u8]| text(value).parse::<u64>().unwrap();
+    let mut expected = BTreeMap::new();
+    for key in counters {
+        let found = snapshot.keyspace("k").get(key.as_str()).await.unwrap();
+        expected.insert(key.clone(), found.value.map_or(0, |found| number(&found.value)) + 1);
+    }
+    let watch = client.keyspace("k").watch().after(&snapshot);
+    snapshot.end().await;
+
+    // The first token must also work as text.
+    let mut events = watch.clone().events();
+    let mut first = BTreeMap::new();
+    while first.len() < counters.len() {
+        let (_, change) = next_change(&mut events).await;
+        let ChangeKind::Put(put) = change.kind else { panic!("{change:?}") };
+        if first.is_empty() {
+            events = watch.clone().from(events.token().unwrap().to_string().parse().unwrap()).events();
+        }
+        first.entry(text(&change.key)).or_insert(number(&put.value));
+    }
+    assert_eq!(first, expected);
 }

@@ -1,4 +1,4 @@
-//! The rights of backups.
+//! The rights of backups and snapshots.
 
 use super::needs;
 use super::world::World;
@@ -25,9 +25,11 @@ async fn a_reader_backs_up_only_what_it_can_read() {
     let metadata = backup.get_metadata(v1::GetBackupMetadataRequest {}).await.unwrap().into_inner();
     assert!(metadata.tokens.is_empty() && metadata.placement.is_none());
 
-    // The cut also has snapshots of `b`. A forged cut claims that they belong to `a`.
-    let cut = eventually!("the cut is made", backup.clone().begin(begin(&["a"])).await.ok()).into_inner();
-    let readable = cut.keyspaces[0].id;
+    // The cut of another client also has pins of `b`. A forged cut claims that they belong to `a`.
+    let own = eventually!("the cut is made", backup.clone().begin(begin(&["a"])).await.ok()).into_inner();
+    let root = world.calls(world.router(), &world.root).backup;
+    let cut = eventually!("the cut is made", root.clone().begin(begin(&[])).await.ok()).into_inner();
+    let readable = own.keyspaces[0].id;
     let mut forged = cut.clone();
     for group in &mut forged.groups {
         group.keyspace = readable;
@@ -42,8 +44,8 @@ async fn a_reader_backs_up_only_what_it_can_read() {
             assert_eq!(needs(response).unwrap(), format!("group g{}:read", group.id));
         }
     }
-    backup.keep(v1::KeepCutRequest { cut: Some(cut.clone()) }).await.unwrap();
-    backup.end(v1::EndCutRequest { cut: Some(cut) }).await.unwrap();
+    backup.keep(v1::KeepCutRequest { cut: Some(own.clone()) }).await.unwrap();
+    backup.end(v1::EndCutRequest { cut: Some(own) }).await.unwrap();
 
     let mut backup = world.calls(world.router(), &world.token("of-all", &["*:read"]).await).backup;
     eventually!("the cut is made", backup.clone().begin(begin(&[])).await.is_ok());
@@ -75,7 +77,7 @@ async fn a_reader_of_one_keyspace_cannot_prevent_a_backup_of_all() {
     let began = Instant::now();
     let limit = eventually!("the limit is reached", {
         let status = of_a.clone().begin(begin(&["a"])).await.err()?;
-        let RequestError::TooManyBackups { most, .. } = error_from_status(&status) else { return None };
+        let RequestError::TooManySnapshots { most, .. } = error_from_status(&status) else { return None };
         Some(most)
     });
     assert_eq!(limit, 2);
@@ -92,4 +94,25 @@ async fn a_reader_cannot_use_the_pause_of_a_drop() {
     let cut = v1::Cut { id: fulcrum_types::CutId::OF_DROP.0, ..Default::default() };
     let status = backup.end(v1::EndCutRequest { cut: Some(cut) }).await.unwrap_err();
     assert!(status.message().contains("cut.id"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_needs_read_and_its_token_gives_no_right() {
+    let world = World::new().await;
+    let token = world.token("of-a", &["a:read"]).await;
+    let own = world.client(&token).await.snapshot(["a"]).await.unwrap();
+    own.keyspace("a").get("key").await.unwrap();
+
+    let mut kv = world.calls(world.router(), &token).kv;
+    let both = v1::BeginSnapshotRequest { keyspaces: vec!["a".into(), "b".into()] };
+    assert_eq!(needs(kv.begin_snapshot(both).await).unwrap(), "b:read");
+
+    let foreign = world.client(&world.root).await.snapshot(["b"]).await.unwrap();
+    let snapshot = foreign.token().clone();
+    let options = Some(v1::ReadOptions { snapshot: snapshot.clone(), ..Default::default() });
+    let get = |keyspace| v1::GetRequest { options: options.clone(), ..super::world::get(keyspace) };
+    assert_eq!(needs(kv.get(get("b")).await).unwrap(), "b:read");
+    assert!(kv.get(get("a")).await.unwrap_err().message().contains("does not contain keyspace 'a'"));
+    assert!(needs(kv.keep_snapshot(v1::KeepSnapshotRequest { snapshot: snapshot.clone() }).await).is_some());
+    assert!(needs(kv.end_snapshot(v1::EndSnapshotRequest { snapshot }).await).is_some());
 }

@@ -70,7 +70,7 @@ pub fn check(evidence: &Evidence) -> Result<u64, RunFailure> {
 }
 
 /// Returns the log of each group's last primary.
-fn surviving_logs(evidence: &Evidence) -> BTreeMap<GroupId, SurvivingLog> {
+pub(super) fn surviving_logs(evidence: &Evidence) -> BTreeMap<GroupId, SurvivingLog> {
     let log_at =
         |(group, node): (&GroupId, &NodeId)| Some((*group, evidence.disks.get(&(*group, *node))?.surviving_log()));
     evidence.primaries.iter().filter_map(log_at).chain(evidence.joined.iter().flat_map(JoinedLogs::logs)).collect()

@@ -73,6 +73,7 @@ fn run_checkers(world: &mut World, final_values: BTreeMap<Bytes, ObservedValue>)
 
     let lost = history::check(&evidence)?;
     history::check_watches(&world.watchers, &evidence)?;
+    world.cuts.check_writes(&evidence.history, &history::surviving_logs(&evidence))?;
     Ok(lost)
 }
 
@@ -105,7 +106,7 @@ impl World {
     }
 
     fn are_clients_done(&self) -> bool {
-        !self.sessions.iter().any(Session::is_busy) && self.are_batches_done()
+        !self.sessions.iter().any(Session::is_busy) && self.are_batches_done() && self.cuts.is_idle()
     }
 
     fn all_keys(&self) -> Vec<(GroupId, Bytes)> {

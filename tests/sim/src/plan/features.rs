@@ -49,11 +49,11 @@ pub enum Feature {
     Transactions,
     /// A run with splits lasts four times as long. Seals time out, and tombstones expire.
     LongRun,
-    /// [Backups](crate::workloads::transactions::backups) run beside the transactions.
+    /// [Backups](crate::workloads::cuts) run beside the transactions.
     Backups,
-    /// The cut of another backup process competes with that of each second backup.
+    /// The cut of another router competes with that of each second backup.
     CompetingCuts,
-    /// Cuts omit some groups, as if those had no primary.
+    /// Each cut has only one keyspace, so home groups can lie outside of it.
     PartialCuts,
     /// Some reads of transactions ask for read locks.
     ReadLocks,
@@ -73,6 +73,10 @@ pub enum Feature {
     Relocation,
     /// Nodes send commit notices. Other runs lose all of them, so that faults more often meet backups that lag.
     CommitNotices,
+    /// Two routers take [snapshots](crate::workloads::cuts). With `keyspace-watches`, further watches begin at them.
+    Snapshots,
+    /// The keyspaces keep a day of history. A quarter of these runs also limit its bytes.
+    History,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -89,6 +93,7 @@ const EXCLUSIVE: &[&[Feature]] = {
         &[StoreLoss, LastingFaults],
         &[Relocation, LastingFaults],
         &[Relocation, Zones],
+        &[IdleClients, Snapshots],
     ]
 };
 
@@ -125,6 +130,8 @@ impl Feature {
             Self::KeyspaceWatches => 40,
             Self::Relocation => 25,
             Self::CommitNotices => 50,
+            Self::Snapshots => 20,
+            Self::History => 15,
         }
     }
 
@@ -139,6 +146,7 @@ impl Feature {
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::TornWrites => !is_ordered,
             Self::LogEviction | Self::IdleClients | Self::Scrubs | Self::CommitNotices => is_ordered,
+            Self::Snapshots | Self::History => is_ordered,
             Self::ModeChanges => is_ordered && workload != Workload::Applications,
             Self::ClockSteps => is_ordered && has_fixed_groups,
             Self::KeyspaceWatches => is_ordered && !has_fixed_groups,

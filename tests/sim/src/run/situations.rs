@@ -122,6 +122,12 @@ pub enum Situation {
     WatchSkippedEntries,
     /// A watch started again, because a failover had lost changes that it had reported.
     WatchRestarted,
+    /// A watch began at a snapshot.
+    WatchAfterSnapshot,
+    /// It skipped a transaction that the snapshot had included.
+    WatchSkippedIncluded,
+    /// A rebuilt replica served the whole history of its group.
+    HistoryBackfilled,
 
     // Transactions.
     /// A coordinator crashed.
@@ -157,23 +163,25 @@ pub enum Situation {
     /// A write waited for overlapping limited commits, and succeeded.
     WriteDelayedByLimitedCommits,
 
-    // Backups.
-    /// A backup read a whole cut.
+    // Backups and snapshots.
+    /// A reader read a whole cut.
     CutRead,
-    /// That cut omitted some groups.
-    PartialCutRead,
+    /// It read a group that had failed over since the cut.
+    CutReadAfterFailover,
+    /// It read a group that had split since the cut.
+    CutReadAfterSplit,
     /// A cut failed.
     CutFailed,
-    /// A backup could not read its cut.
+    /// A group rejected a pause, because snapshots had used up their share of its time.
+    CutOverBudget,
+    /// A reader could not read its cut.
     CutAbandoned,
     /// A second cut competed with that of a backup.
     CompetingCut,
-    /// A backup looked up the decision of an intent.
+    /// A cut contained the intents of a committed transaction.
     CutWithIntent,
-    /// A cut lacked the home group of an intent.
-    CutWithoutHomeGroup,
-    /// The home group could not tell whether a cut contains a transaction.
-    CutWithUndeterminedTransaction,
+    /// A cut paused a home group outside of its keyspaces.
+    CutPausedHomeGroup,
     /// A cut paused a child that its first map lacked.
     CutAddedChild,
 
@@ -275,8 +283,8 @@ impl Situation {
         let needs_a_test = [Self::EngineRecovered];
         let too_rare = [
             Self::DivergenceAfterUnverifiedElection,
+            Self::WatchSkippedEntries,
             Self::WatchRestarted,
-            Self::CutWithUndeterminedTransaction,
             Self::TooManySiblings,
             Self::MembersLostData,
         ];

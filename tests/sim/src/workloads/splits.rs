@@ -17,6 +17,7 @@ pub mod stages;
 
 mod batches;
 pub(crate) mod judge;
+mod kept_history;
 pub(crate) mod logs;
 mod maps;
 mod placement;

@@ -1,8 +1,8 @@
 //! Simulation of transactions: coordinators and their clients.
 //!
 //! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_coordinator::plan()`])
-//! and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`]), the
-//! [`clients`] and [`backups`]. All messages use the simulated network.
+//! and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`]) and the
+//! [`clients`]. All messages use the simulated network.
 //!
 //! **Faults:** all faults of nodes. In addition, a coordinator can crash before any effect, and several coordinators
 //! can work on one transaction. Clients resend commits to other coordinators, ask them to settle transactions, or
@@ -12,7 +12,6 @@
 //! `invariants::records` checks the groups' records during the run. After all faults have ended, no locks, intents or
 //! unresolved transactions may remain, and no transaction may stay in doubt for too long.
 
-pub mod backups;
 pub mod checks;
 pub mod clients;
 pub mod coordinators;
@@ -31,10 +30,8 @@ pub use scripts::ScriptCall;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::plan::Plan;
-use crate::plan::features::Feature;
 use crate::world::{SimulationEvent, World};
 use actions::BackgroundCall;
-use backups::Backups;
 use clients::Client;
 use coordinators::{Coordinator, CoordinatorResponse};
 use fulcrum_two_phase::{Reply, RequestId};
@@ -63,11 +60,9 @@ pub enum TransactionEvent {
     Timeout(usize, u64),
     /// The pause or the attempt with this number ends for a client of [applications](super::applications).
     Application(usize, u64),
-    /// A backup starts.
-    Backup,
 }
 
-/// Coordinators, clients and backups. Empty if the plan has no transactions.
+/// Coordinators and clients. Empty if the plan has no transactions.
 pub struct Transactions {
     /// The coordinators.
     pub coordinators: Vec<Coordinator>,
@@ -75,7 +70,6 @@ pub struct Transactions {
     pub clients: Vec<Client>,
     /// The keys that clients use.
     pub workload: Workload,
-    backups: Backups,
     rng: Rng,
     /// The calls for which no client waits, by attempt number.
     background: BTreeMap<u64, BackgroundCall>,
@@ -98,7 +92,6 @@ impl Transactions {
             coordinators,
             clients,
             workload: Workload::new(plan),
-            backups: Backups::new(plan),
             rng,
             background: BTreeMap::new(),
             background_count: 0,
@@ -113,9 +106,6 @@ impl World {
         for number in 0..self.transactions.clients.len() {
             let at = self.transactions.rng.range(300 * MS, 600 * MS);
             self.schedule_transaction_event(at, TransactionEvent::NextJob(number));
-        }
-        if self.plan.has(Feature::Backups) {
-            self.schedule_backup();
         }
     }
 
@@ -134,7 +124,6 @@ impl World {
             TransactionEvent::Retry(number) => self.retry_client_call(number),
             TransactionEvent::Timeout(number, attempt) => self.on_client_timeout(number, attempt),
             TransactionEvent::Application(number, attempt) => self.resume_application(number, attempt),
-            TransactionEvent::Backup => self.begin_backup(),
         }
     }
 }

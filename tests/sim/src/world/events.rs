@@ -122,6 +122,8 @@ pub enum SimulationEvent {
     // Workloads.
     /// An event of transactions.
     Transactions(TransactionEvent),
+    /// The router with this number continues its backups or snapshots.
+    Cut(usize),
     /// An event of splits.
     Splits(SplitEvent),
     /// An event of a leaderless keyspace.
@@ -187,6 +189,7 @@ impl World {
             E::ShareMetadata => self.share_metadata(),
 
             E::Transactions(event) => self.on_transaction_event(event),
+            E::Cut(router) => self.wake_cut_router(router),
             E::Splits(event) => self.split_event(event),
             E::Leaderless(event) => self.on_leaderless_event(event),
         }

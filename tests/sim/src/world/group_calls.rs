@@ -9,15 +9,13 @@ use crate::environment::network::Endpoint;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::run::situations::Situation;
+use crate::workloads::cuts;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
 use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RoutingView, has_moved, home_slot};
 use fulcrum_types::{Answered, BootId, GroupRequest, NodeId, Operation, Participant, RequestError};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The backup process in the simulated network. No other client has this number.
-pub(crate) const BACKUP_CLIENT: Endpoint = Endpoint::Client(9_000);
 
 /// The caller, with its own id for the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +30,8 @@ pub enum Owner {
     Script(u64),
     /// A client that ignores the response.
     Detached,
-    /// The backup process and its attempt number.
-    Backup(u64),
+    /// A router that makes cuts, and its attempt number.
+    Cut(usize, u64),
     /// A watch of a keyspace.
     Watch(usize),
     /// A call of a batch client, and that client.
@@ -47,7 +45,7 @@ impl Owner {
             Owner::Coordinator(number, ..) => Endpoint::Coordinator(number as u64),
             Owner::Client(number, _) | Owner::Watch(number) => Endpoint::Client(number as u64),
             Owner::Script(_) | Owner::Detached => Endpoint::Client(0),
-            Owner::Backup(_) => BACKUP_CLIENT,
+            Owner::Cut(router, _) => cuts::endpoint_of(router),
             Owner::Batch(_, endpoint) => endpoint,
         }
     }
@@ -359,7 +357,7 @@ impl World {
             Owner::Client(client, attempt) => self.on_client_group_response(client, attempt, result),
             Owner::Script(request) => self.script_requests.on_response(request, result),
             Owner::Detached => {}
-            Owner::Backup(attempt) => self.on_cut_response(attempt, call.to, result),
+            Owner::Cut(router, attempt) => self.on_cut_response(router, attempt, call.to, result),
             Owner::Watch(watch) => self.on_poll_response(watch, call.to.group, result),
             Owner::Batch(batch, _) => self.batch_is_answered(batch, result),
         }

@@ -56,7 +56,8 @@ impl World {
     /// Returns the factory of a node's protocol cores. They share the options of the plan, except for their mode.
     fn cores(&self) -> Cores {
         let template = self.plan.options.clone();
-        let tap = self.plan.splits.as_ref().map(|_| self.splits.entries.clone());
+        let is_replayed = self.plan.splits.is_some() || self.plan.has(Feature::History);
+        let tap = is_replayed.then(|| self.splits.entries.clone());
         Box::new(move |options, restored, now| {
             let Options { group, node, mode, mode_change, .. } = options;
             let options = Options { group, node, mode, mode_change, ..template.clone() };

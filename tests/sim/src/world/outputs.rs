@@ -92,6 +92,9 @@ impl World {
         match *observation {
             Observation::TookOver { group, epoch, .. } => self.check_old_lease(group, node, epoch),
             Observation::DataDiscarded { group } => self.note_discarded(group, node),
+            Observation::SnapshotInstalled { group, .. } | Observation::Rebuilding { group, .. } => {
+                self.rebuilt.insert((group, node));
+            }
             _ => {}
         }
 

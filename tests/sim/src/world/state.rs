@@ -155,7 +155,9 @@ impl World {
         let Status { lease_left, needs_forced_start, peers, .. } = &status;
         Some(format!(
             "{role} {epoch} {version} ready {ready} last {last} persisted {persisted} commit {commit} applied {applied} \
-             compacted {compacted} lease {lease_left:?} needs_forced_start {needs_forced_start} peers {peers:?}"
+             compacted {compacted} lease {lease_left:?} needs_forced_start {needs_forced_start} peers {peers:?} \
+             history after {:?}",
+            self.kept_after(group, node)
         ))
     }
 
@@ -169,6 +171,12 @@ impl World {
             .iter()
             .filter(|plan| plan.replicas.iter().chain(self.former_replicas(plan.group)).any(wiped));
         groups.map(|plan| plan.group).collect()
+    }
+
+    /// Returns the members that have applied the group's whole log themselves, and have never lost their disks.
+    pub(crate) fn original_members(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+        let members = self.metadata.read(group).in_sync.iter().map(|member| member.node);
+        members.filter(move |node| self.hosts[node].wiped_in.is_none() && !self.rebuilt.contains(&(group, *node)))
     }
 
     /// Returns whether a group was the parent or the child of a split.

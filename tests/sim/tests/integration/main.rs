@@ -17,6 +17,7 @@ mod real_engine;
 mod scrubs;
 mod searches;
 mod seeds;
+mod snapshots;
 mod split_crashes;
 mod splits;
 mod stories;

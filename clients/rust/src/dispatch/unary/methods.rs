@@ -134,6 +134,11 @@ unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, Read, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/GetOutcome");
 });
 
+// If the response is lost, the unused snapshot expires.
+unary!(kv.begin_snapshot(BeginSnapshotRequest) -> BeginSnapshotResponse, Read);
+unary!(kv.keep_snapshot(KeepSnapshotRequest) -> KeepSnapshotResponse, Read);
+unary!(kv.end_snapshot(EndSnapshotRequest) -> EndSnapshotResponse, Read);
+
 unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, Read, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Transactions/Read");
     on_transaction_stream!(Read);

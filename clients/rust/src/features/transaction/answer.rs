@@ -63,7 +63,7 @@ pub struct PhaseTimes {
 
 /// The values of several keys and ranges at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct TransactionSnapshot {
     /// One item per requested key, in the same order. `None` if the key had no value.
     pub values: Vec<Option<VersionedValue>>,
     /// The keys and values of each requested range, in the same order.
@@ -72,7 +72,7 @@ pub struct Snapshot {
     pub receipts: Vec<Receipt>,
 }
 
-impl Snapshot {
+impl TransactionSnapshot {
     pub(super) fn new(values: TransactionValues) -> Self {
         Self {
             values: values.observed.into_iter().map(|observed| observed.value).collect(),

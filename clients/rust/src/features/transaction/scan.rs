@@ -1,6 +1,6 @@
 //! Scans in transactions. The client adds the transaction's buffered writes to the rows that the servers return.
 
-use super::answer::Snapshot;
+use super::answer::TransactionSnapshot;
 use super::attempt::Attempt;
 use super::contents::Rows;
 use super::handle::Transaction;
@@ -58,8 +58,8 @@ impl Transaction {
     }
 
     /// Reads a snapshot as a part of this transaction, whose commit validates it.
-    pub(super) async fn snapshot(&self, wanted: ReadSet) -> Result<Snapshot, Error> {
-        let mut snapshot = Snapshot { values: Vec::new(), ranges: Vec::new(), receipts: Vec::new() };
+    pub(super) async fn snapshot(&self, wanted: ReadSet) -> Result<TransactionSnapshot, Error> {
+        let mut snapshot = TransactionSnapshot { values: Vec::new(), ranges: Vec::new(), receipts: Vec::new() };
 
         self.attempt.read_keys(&wanted.keys).await?;
         for key in &wanted.keys {

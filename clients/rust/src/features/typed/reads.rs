@@ -1,6 +1,7 @@
 //! Gets, scans and watches that decode their values.
 
 use super::{Entry, decode_all, forward};
+use crate::features::snapshot::Snapshot;
 use crate::features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 use crate::requests::get::{BatchGet, Get};
 use crate::requests::scan::{Row, Scan};
@@ -9,7 +10,8 @@ use crate::values::error::Error;
 use crate::values::into_bytes::IntoBytes;
 use crate::values::siblings::SiblingsResult;
 use bytes::Bytes;
-use fulcrum_types::{Change, ChangeKind, Level, Receipt, Version, WatchToken};
+use fulcrum_api::watch_token::WatchToken;
+use fulcrum_types::{Change, ChangeKind, Level, Receipt, Version};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
@@ -144,7 +146,7 @@ fn decode_row<C: Codec>(codec: &C, row: &Row) -> Result<Entry<C::Value>, Error> 
 
 impl<C: Codec> Typed<Watch, C> {
     forward!(request: Watch, key(key: impl IntoBytes), prefix(prefix: impl IntoBytes), from(token: WatchToken));
-    forward!(request: Watch, with_current(), stall_timeout(stall_timeout: Duration));
+    forward!(request: Watch, after(snapshot: &Snapshot), with_current(), stall_timeout(stall_timeout: Duration));
 
     /// Returns the events. The watch is opened when the stream is first polled.
     ///
@@ -152,7 +154,7 @@ impl<C: Codec> Typed<Watch, C> {
     /// See [`TypedEvents`].
     #[must_use]
     pub fn events(self) -> TypedEvents<C> {
-        TypedEvents { events: self.request.events(), codec: self.codec }
+        TypedEvents { events: self.request.events(), codec: self.codec, last_change: None }
     }
 }
 
@@ -188,6 +190,7 @@ pub enum TypedEvent<T> {
 pub struct TypedEvents<C> {
     events: WatchEvents,
     codec: C,
+    last_change: Option<Change>,
 }
 
 // The stream never pins its codec.
@@ -200,7 +203,14 @@ impl<C: Codec> TypedEvents<C> {
         self.events.token()
     }
 
-    fn decode(&self, event: WatchEvent) -> Result<TypedEvent<C::Value>, Error> {
+    /// The last event before decoding, if it was a change. It names its transaction and the end of its log entry.
+    #[must_use]
+    pub fn last_change(&self) -> Option<&Change> {
+        self.last_change.as_ref()
+    }
+
+    fn decode(&mut self, event: WatchEvent) -> Result<TypedEvent<C::Value>, Error> {
+        self.last_change = if let WatchEvent::Change { change, .. } = &event { Some(change.clone()) } else { None };
         Ok(match event {
             WatchEvent::Current { row, .. } => TypedEvent::Current(decode_row(&self.codec, &row)?),
             WatchEvent::CurrentComplete => TypedEvent::CurrentComplete,

@@ -6,6 +6,7 @@
 //!
 //! 1. **Abandoned:** a member of a leaderless group is on a lost node, which an operator is draining.
 //! 2. **Surplus:** the group has more than `wanted` replicas, and can spare one. This is how a rebuild normally ends.
+//!    A live member first passes its change history on.
 //! 3. **Blocking:** a lost or stalled learner, or a leaving member, takes up the place that a new replica needs.
 
 use super::{EXTRA_REPLICAS_MAX, Turn};
@@ -37,7 +38,9 @@ impl Turn<'_> {
                 continue;
             }
             let abandoned = self.abandoned_member(group);
-            let removable = abandoned.or_else(|| self.surplus_replica(*id, group));
+            let removable = abandoned.or_else(|| {
+                self.surplus_replica(*id, group).filter(|node| !self.is_source_of_history(*id, group, *node))
+            });
             let Some(node) = removable.or_else(|| self.blocking_replica(*id, group)) else {
                 continue;
             };
@@ -90,6 +93,13 @@ impl Turn<'_> {
                 node,
             }
         })
+    }
+
+    /// Whether a member that stays has yet to copy change history that the live member on `node` has.
+    fn is_source_of_history(&self, id: GroupId, group: &GroupEntry, node: NodeId) -> bool {
+        let replica = |node| self.cluster_state.measured.replica(id, node);
+        living_members(self.cluster_state, group).any(|member| member == node)
+            && self.other_staying_members(group, node).any(|other| replica(other).awaits_history_of(&replica(node)))
     }
 
     /// Whether the group can do without its replica on `node`.

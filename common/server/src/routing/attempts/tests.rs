@@ -317,6 +317,26 @@ fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
 }
 
 #[test]
+fn a_read_that_awaits_all_replicas_fails_only_when_each_has_compacted_its_log() {
+    let (view, group) = led_by(1);
+    let compacted = RequestError::Compacted { group, after: LogPosition::default(), kept_after: Index(9) };
+    let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
+    let mut attempts = Attempts::new(group, kind, 0).awaiting_all_replicas(true);
+    let mut round = |third: AttemptError| {
+        let mut next = attempts.next(&view);
+        while let Next::Send(node) = next {
+            let failure = if node == NodeId(3) { third.clone() } else { AttemptError::Rejected(compacted.clone()) };
+            next = attempts.after(&view, node, failure, Duration::from_secs(1));
+        }
+        next
+    };
+
+    assert!(matches!(round(AttemptError::NotSent("connection refused".into())), Next::Pause(_)));
+    assert!(matches!(round(AttemptError::Rejected(RequestError::NotReady)), Next::Pause(_)));
+    assert_eq!(round(AttemptError::Rejected(compacted.clone())), Next::Fail(compacted));
+}
+
+#[test]
 fn a_read_of_compacted_log_entries_waits_briefly_for_stale_replicas() {
     let (view, group) = led_by(1);
     let level = Level::Bounded(Duration::from_secs(2));

@@ -27,7 +27,15 @@ fn fan_out() -> FanOut {
 
 fn change(index: u64, ordinal: u32, key: String) -> Change {
     let kind = ChangeKind::Delete { version: Version(index) };
-    Change { position: at(index), ordinal, time: Default::default(), key: key.into(), kind }
+    Change {
+        position: at(index),
+        ordinal,
+        time: Default::default(),
+        key: key.into(),
+        kind,
+        transaction: None,
+        ends_entry: false,
+    }
 }
 
 /// Answers a poll like a node that has applied `applied` entries. Each entry has 2 changes, and each 37th a split.

@@ -5,7 +5,7 @@
 use super::LocalReplica;
 use crate::context::NodeContext;
 use crate::kv::read_table::{FoundIntent, Read, ReadKind, TransactionRead};
-use crate::kv::state_machine::{Rows, TransactionReadError};
+use crate::kv::state_machine::TransactionReadError;
 use crate::kv::transaction_tasks::TransactionTasks;
 use crate::kv::watches::search;
 use crate::log::ReplicaFault;
@@ -143,18 +143,11 @@ impl LocalReplica {
     }
 
     fn scan(&self, store: &Store, read: &Read, scan: &ScanQuery) -> Result<Answer, StorageError> {
-        let Rows { rows, next } = self.machine.scan(store, scan, self.scanned_slots(read).as_ref())?;
-
-        // The router scans many groups at once, so oversized rows could exhaust its memory. End the page before such a
-        // row, unless the scan begins exactly at its key.
-        if matches!(read.kind, ReadKind::Query(Query::Scan(_)))
-            && let [(key, row)] = &rows[..]
-            && key.len() + row.value.len() > scan.max_bytes as usize
-            && !scan.begins_at(key)
-        {
-            return Ok(Answer::Rows { rows: Vec::new(), next: Some(scan.direction.before(key)) });
+        let mut page = self.machine.scan(store, scan, self.scanned_slots(read).as_ref())?;
+        if matches!(read.kind, ReadKind::Query(Query::Scan(_))) {
+            page.defer_oversized_row(scan);
         }
-        Ok(Answer::Rows { rows, next })
+        Ok(Answer::Rows { rows: page.rows, next: page.next })
     }
 
     /// The position for the receipt of a read. The outcome of an earlier write gets that write's position, if its

@@ -7,7 +7,7 @@ use crate::context::NodeContext;
 use crate::kv::state_machine::ApplyRejection;
 use bytes::Bytes;
 use fulcrum_cluster::key::{validate_key, validate_range, validate_range_count, validate_range_limit, validate_value};
-use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
+use fulcrum_cluster::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_types::{
     Condition, Decide, KeyRange, Mutation, Now, Part, PrepareRequest, ReplicatedTime, RequestError, TransactionId,
     TransactionOperation,
@@ -103,12 +103,13 @@ impl LocalReplica {
 
     /// Checks this group's part of a transaction.
     fn check_part(&self, node: &NodeContext, part: &Part) -> Result<(), RequestError> {
-        // A part has at least one operation or range.
-        let keys = part.reads.len() + part.conditions.len() + part.writes.len();
-        if keys > MAX_TRANSACTION_KEYS || keys + part.ranges.len() == 0 {
+        // A part has at least one operation or range. The coordinator counts the distinct keys of all parts.
+        let operations = part.reads.len() + part.conditions.len() + part.writes.len();
+        let is_too_large = operations > MAX_TRANSACTION_OPS || part.writes.len() > MAX_TRANSACTION_KEYS;
+        if is_too_large || operations + part.ranges.len() == 0 {
             return Err(invalid(format!(
-                "the transaction has {keys} operations (reads, conditions and writes) in this group; the allowed \
-                 range is 1 to {MAX_TRANSACTION_KEYS}"
+                "the transaction has {operations} operations (reads, conditions and writes) in this group; the allowed \
+                 range is 1 to {MAX_TRANSACTION_OPS}, with at most {MAX_TRANSACTION_KEYS} writes"
             )));
         }
         self.check_ranges(node, part.ranges.iter().map(|check| &check.range))?;
@@ -216,7 +217,7 @@ fn check_values(part: &Part) -> Result<usize, RequestError> {
 }
 
 /// Checks that a request names 1 to [`MAX_TRANSACTION_KEYS`] transactions, each once.
-pub(crate) fn check_ids<'a>(ids: impl ExactSizeIterator<Item = &'a TransactionId>) -> Result<(), RequestError> {
+fn check_ids<'a>(ids: impl ExactSizeIterator<Item = &'a TransactionId>) -> Result<(), RequestError> {
     let count = ids.len();
     if !(1..=MAX_TRANSACTION_KEYS).contains(&count) {
         return Err(invalid(format!(

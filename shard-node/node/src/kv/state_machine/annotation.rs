@@ -6,7 +6,7 @@
 
 use super::value::ValueRecord;
 use bytes::Bytes;
-use fulcrum_types::{Split, Version};
+use fulcrum_types::{Split, TransactionId, Version};
 use serde::{Deserialize, Serialize};
 
 /// The annotation of one entry.
@@ -35,6 +35,8 @@ pub(super) struct EntryAnnotation {
 /// The effect of a committed transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CommittedWrite {
+    /// The id of the client's attempt.
+    pub(super) transaction: TransactionId,
     pub(super) key: Bytes,
     /// Version of the expired value that was replaced, if there was one.
     pub(super) upon_expired: Option<Version>,

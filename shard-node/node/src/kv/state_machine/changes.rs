@@ -13,7 +13,7 @@ use super::{Command, VersionBases};
 use bytes::Bytes;
 use fulcrum_storage::AnnotatedEntry;
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{Change, ChangeKind, Entry, Payload, Split, Version, VersionedValue, WriteOp};
+use fulcrum_types::{Change, ChangeKind, Entry, Payload, Split, TransactionId, Version, VersionedValue, WriteOp};
 
 /// Returns the changes of an applied entry, in order.
 ///
@@ -24,20 +24,33 @@ pub fn changes_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<Ve
     let annotation = annotated.annotation.as_deref().map(codec::decode).transpose()?;
     let annotation: EntryAnnotation = annotation.unwrap_or_default();
 
-    let mut list = ChangeList { entry, changes: Vec::new() };
+    let mut list = ChangeList { entry, transaction: None, changes: Vec::new() };
     if let Payload::Command(bytes) = &entry.payload
         && !annotation.has_no_effect
     {
         let version = bases.version_at(entry.position.index);
-        list.add_writes(Command::decode(bytes)?.into_writes(), version, &annotation);
+        let command = Command::decode(bytes)?;
+        list.transaction = transaction_of(&command);
+        list.add_writes(command.into_writes(), version, &annotation);
     }
     for write in annotation.committed {
         list.add_committed(write);
     }
+
+    list.transaction = None;
     for (key, version) in annotation.expired {
         list.push(key, ChangeKind::Expire { version });
     }
     Ok(list.changes)
+}
+
+/// Returns the transaction whose writes a command holds, by the id that its client knows.
+fn transaction_of(command: &Command) -> Option<TransactionId> {
+    match command {
+        Command::Transact { request, .. } => Some(request.id),
+        Command::Prepare { request, .. } => Some(request.id.of_client(request.priority)),
+        _ => None,
+    }
 }
 
 /// Returns the split whose slots an applied entry gave up, if any.
@@ -70,6 +83,8 @@ fn split_annotation(annotated: &AnnotatedEntry) -> Result<Option<EntryAnnotation
 /// Collects the changes of one entry, and numbers them.
 struct ChangeList<'a> {
     entry: &'a Entry,
+    /// The transaction of the next changes.
+    transaction: Option<TransactionId>,
     changes: Vec<Change>,
 }
 
@@ -105,7 +120,8 @@ impl ChangeList<'_> {
     }
 
     fn add_committed(&mut self, write: CommittedWrite) {
-        let CommittedWrite { key, upon_expired, record } = write;
+        let CommittedWrite { transaction, key, upon_expired, record } = write;
+        self.transaction = Some(transaction);
         if let Some(version) = upon_expired {
             self.push(key.clone(), ChangeKind::Expire { version });
         }
@@ -133,6 +149,8 @@ impl ChangeList<'_> {
             time: self.entry.time,
             key,
             kind,
+            transaction: self.transaction,
+            ends_entry: false,
         });
     }
 }

@@ -1,34 +1,50 @@
-//! Consistent cuts for backups, as replicated state.
+//! The pauses of consistent cuts, as replicated state.
 //!
-//! **Guarantees.** A group is paused from its `Pause` entry to its `Resume` entry. In between, it prepares and commits
-//! no new transactions. A transaction therefore cannot be decided as committed during the pause. Plain writes, aborts
-//! and resolves continue. The log alone shows whether the pause lasted until `Resume`. A pause expires at a fixed
-//! replicated time, and `Resume` reports whether it was applied before the expiry.
+//! **Guarantees.** A group is paused from a `Pause` entry to its `Resume` entry. In between, it prepares and commits
+//! no new transactions. Plain writes, aborts and resolves continue. A pause expires at a fixed replicated time, and
+//! `Resume` reports whether it was applied before the expiry. Pauses can overlap, so cuts never compete for a group.
 //!
-//! **Protocol.** [`LastCut::apply`] applies a step. Each prepare and commit first checks [`LastCut::is_paused`]. The
-//! state has a record of the last cut only, and this record makes repeated steps idempotent. The module `pinned` reads
-//! the snapshot of a cut.
+//! **Limited pauses** take at most a twelfth of the time, whatever the routers do. Each millisecond in which the group
+//! has one adds 12 ms to its *debt*, which shrinks as time passes. A probe tells a router when the debt will be low.
+//! All waiting routers thus pause the group at the same time, and that time counts once.
 //!
-//! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
+//! **Out of scope.** Each replica manages its own pins (`kv/cuts.rs`).
 
 use super::limits::millis;
 use super::place::Place;
-use super::writer::Moment;
-use super::{ApplyOutcome, ApplyRejection, read_decoded};
-use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{CutAnswer, CutId, CutPoint, CutStep, ReplicatedTime, codec};
+use super::transactions::Transactions;
+use super::writer::EntryWriter;
+use super::{ApplyOutcome, StateMachine, read_decoded};
+use fulcrum_storage::{Reader, Space, StateKind, StorageError};
+use fulcrum_types::{
+    CutAnswer, CutId, CutPause, CutPoint, CutStep, CutTransaction, PausedGroup, ReplicatedTime, TransactionId, codec,
+};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The record of a cut.
+/// The debt for one millisecond of a limited pause. The promise is a tenth, and groups do not pause exactly together.
+const DEBT_PER_MS: u64 = 12;
+/// Routers wait until the debt has fallen to this value. One slow cut thus does not delay the next.
+const LOW_DEBT_MS: u64 = 1_000;
+/// Above this debt, the group rejects limited pauses. A router can be about 180 ms later than the first one.
+const DEBT_MAX_MS: u64 = 3_000;
+/// Above this number of records, the group drops those of ended pauses.
+const RECORDS_KEPT: usize = 8;
+/// At this number of records, the group rejects limited pauses.
+const RECORDS_MAX: usize = 256;
+
+/// The record of one pause. It also answers repeated steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Pause {
+struct Pause {
     id: CutId,
     point: CutPoint,
     /// Replicated time in milliseconds after which the pause is over.
     until_ms: u64,
     /// Whether the group was resumed before `until_ms`.
     resumed: bool,
+    is_limited: bool,
+    /// Number of transactions in the first response.
+    prepared: u32,
 }
 
 impl Pause {
@@ -37,79 +53,150 @@ impl Pause {
     }
 }
 
-/// The last cut of a group.
-pub(crate) struct LastCut {
-    place: Place,
-    /// `None` if the group has never paused.
-    pause: Option<Pause>,
+/// The active and the latest pauses of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pauses {
+    /// Oldest first.
+    recent: Vec<Pause>,
+    debt_ms: u64,
+    /// The replicated time of `debt_ms`.
+    debt_at_ms: u64,
 }
 
-impl LastCut {
+impl StateMachine {
+    /// Returns the longest time for which the group stays paused, or `None` if it is not paused at `now`.
+    pub(crate) fn pause_left(&self, now: ReplicatedTime) -> Option<Duration> {
+        let active = self.pauses.recent.iter().filter(|pause| pause.is_active(now));
+        active.map(|pause| Duration::from_millis(pause.until_ms - now.0)).max()
+    }
+}
+
+impl Pauses {
     pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
-        let pause = read_decoded(reader, &place.key(StateKind::Cut, &[]), "cut")?;
-        Ok(Self { place, pause })
+        Ok(read_decoded(reader, &place.key(StateKind::Cut, &[]), "cut")?.unwrap_or_default())
     }
 
     /// Whether the group is paused and must not prepare or commit new transactions.
     pub(super) fn is_paused(&self, now: ReplicatedTime) -> bool {
-        self.pause.is_some_and(|pause| pause.is_active(now))
+        self.recent.iter().any(|pause| pause.is_active(now))
     }
 
     /// Applies a step of a cut.
-    pub(super) fn apply(&mut self, store: &mut Store, moment: Moment, step: CutStep) -> ApplyOutcome {
+    pub(super) fn apply(
+        &mut self,
+        writer: &mut EntryWriter<'_>,
+        place: Place,
+        transactions: &Transactions,
+        step: &CutStep,
+    ) -> Result<ApplyOutcome, StorageError> {
+        let now = writer.moment.time;
         let answer = match step {
-            CutStep::Pause { id, pause } => {
-                if self.pause.is_some_and(|other| other.id != id && other.is_active(moment.time)) {
-                    return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup);
-                }
-                self.begin_pause(store, moment, id, pause)
-            }
-            CutStep::Resume { id } => self.resume(store, moment.time, id),
-            CutStep::End { id } => self.end(store, id),
-            CutStep::Keep { .. } => CutAnswer::Done,
+            CutStep::Keep { .. } | CutStep::Release { .. } => return Ok(ApplyOutcome::Cut(CutAnswer::Done)),
+            CutStep::Probe => return Ok(ApplyOutcome::Cut(self.resting(now))),
+            CutStep::Pause(request) => self.pause(writer, transactions, request),
+            CutStep::Resume { id, transactions: ids } => self.resume(writer, transactions, *id, ids)?,
+            CutStep::End { id } => self.end(now, *id),
         };
-        ApplyOutcome::Cut(answer)
+        writer.store.put(Space::State, place.key(StateKind::Cut, &[]), codec::encode(self));
+        Ok(ApplyOutcome::Cut(answer))
     }
 
-    fn begin_pause(&mut self, store: &mut Store, moment: Moment, id: CutId, duration: Duration) -> CutAnswer {
-        // A duplicate must not start a new pause.
-        if let Some(pause) = self.pause_of(id) {
-            return if pause.is_active(moment.time) { CutAnswer::Paused(pause.point) } else { CutAnswer::Lapsed };
-        }
-
-        let point = CutPoint { position: moment.position(), time: moment.time };
-        let until_ms = moment.time.0.saturating_add(millis(duration));
-        self.stage(store, Pause { id, point, until_ms, resumed: false });
-        CutAnswer::Paused(point)
+    fn debt_at(&self, now: ReplicatedTime) -> u64 {
+        let limited = self.recent.iter().filter(|pause| pause.is_limited && !pause.resumed);
+        let paused_until_ms = limited.map(|pause| pause.until_ms.min(now.0)).max().unwrap_or(0);
+        let added_ms = paused_until_ms.saturating_sub(self.debt_at_ms).saturating_mul(DEBT_PER_MS);
+        self.debt_ms.saturating_add(added_ms).saturating_sub(now.0.saturating_sub(self.debt_at_ms))
     }
 
-    /// Ends the pause, and reports whether it has lasted until now.
-    fn resume(&mut self, store: &mut Store, now: ReplicatedTime, id: CutId) -> CutAnswer {
-        match self.pause_of(id) {
-            Some(pause) if pause.resumed || pause.is_active(now) => {
-                self.stage(store, Pause { resumed: true, ..pause });
-                CutAnswer::Paused(pause.point)
-            }
-            _ => CutAnswer::Lapsed,
+    /// Call it before any change of the pauses.
+    fn update_debt(&mut self, now: ReplicatedTime) {
+        self.debt_ms = self.debt_at(now);
+        self.debt_at_ms = now.0;
+    }
+
+    fn resting(&self, now: ReplicatedTime) -> CutAnswer {
+        CutAnswer::Resting(Duration::from_millis(self.debt_at(now).saturating_sub(LOW_DEBT_MS)))
+    }
+
+    fn pause(&mut self, writer: &EntryWriter<'_>, transactions: &Transactions, request: &CutPause) -> CutAnswer {
+        let now = writer.moment.time;
+        let mut group = describe(writer, transactions, request);
+        let prepared = group.prepared.len() as u32;
+        self.update_debt(now);
+
+        // A duplicate must not start a new pause. It must name all intents of the pin, even those resolved since.
+        if let Some(first) = self.find(request.id) {
+            group.point = first.point;
+            let is_unchanged = first.is_active(now) && first.prepared == prepared;
+            return if is_unchanged { CutAnswer::Paused(group) } else { CutAnswer::Lapsed };
         }
+
+        let surplus = self.recent.len().saturating_sub(RECORDS_KEPT);
+        self.recent.extract_if(.., |pause| !pause.is_active(now)).take(surplus).for_each(drop);
+        if request.is_limited && (self.debt_ms > DEBT_MAX_MS || self.recent.len() >= RECORDS_MAX) {
+            return self.resting(now);
+        }
+
+        self.recent.push(Pause {
+            id: request.id,
+            point: group.point,
+            until_ms: now.0.saturating_add(millis(request.duration)),
+            resumed: false,
+            is_limited: request.is_limited,
+            prepared,
+        });
+        CutAnswer::Paused(group)
+    }
+
+    /// Ends a pause. If it has lasted until now, returns the verdicts on the transactions `ids`.
+    fn resume(
+        &mut self,
+        writer: &EntryWriter<'_>,
+        transactions: &Transactions,
+        id: CutId,
+        ids: &[TransactionId],
+    ) -> Result<CutAnswer, StorageError> {
+        let now = writer.moment.time;
+        self.update_debt(now);
+
+        // A duplicate can give no verdicts, because transactions may have committed since the first `Resume`.
+        let Some(pause) = self.find(id).filter(|pause| pause.is_active(now) || (pause.resumed && ids.is_empty()))
+        else {
+            return Ok(CutAnswer::Lapsed);
+        };
+        let verdicts = ids.iter().map(|id| transactions.cut_verdict(writer.store, *id, now));
+        let verdicts = verdicts.collect::<Result<_, _>>()?;
+        pause.resumed = true;
+        Ok(CutAnswer::Resumed { since: pause.point.position, verdicts })
     }
 
     /// Makes a pause expire if its cut ends without a `Resume`.
-    fn end(&mut self, store: &mut Store, id: CutId) -> CutAnswer {
-        if let Some(pause) = self.pause_of(id)
-            && !pause.resumed
-        {
-            self.stage(store, Pause { until_ms: 0, ..pause });
+    fn end(&mut self, now: ReplicatedTime, id: CutId) -> CutAnswer {
+        self.update_debt(now);
+        if let Some(pause) = self.find(id) {
+            pause.until_ms = 0;
         }
         CutAnswer::Done
     }
 
-    fn pause_of(&self, id: CutId) -> Option<Pause> {
-        self.pause.filter(|pause| pause.id == id)
+    fn find(&mut self, id: CutId) -> Option<&mut Pause> {
+        self.recent.iter_mut().find(|pause| pause.id == id)
     }
+}
 
-    fn stage(&mut self, store: &mut Store, pause: Pause) {
-        store.put(Space::State, self.place.key(StateKind::Cut, &[]), codec::encode(&pause));
-        self.pause = Some(pause);
-    }
+/// Returns the state of the group at this entry. Intents matter only to a cut that reads the group.
+fn describe(writer: &EntryWriter<'_>, transactions: &Transactions, request: &CutPause) -> Box<PausedGroup> {
+    let is_read = !request.readers.is_empty();
+    let with_intents = transactions.prepared().filter(|(_, prepared)| is_read && !prepared.exclusive.is_empty());
+    let prepared = with_intents.map(|(id, prepared)| CutTransaction {
+        id,
+        fingerprint: prepared.fingerprint,
+        home: prepared.home,
+        version: prepared.version,
+    });
+    Box::new(PausedGroup {
+        point: CutPoint { position: writer.moment.position(), time: writer.moment.time },
+        slots: writer.ownership.served_slots().map(|slots| slots.len() as u32),
+        prepared: prepared.collect(),
+    })
 }

@@ -9,7 +9,7 @@
 //!
 //! A child begins as a *fork*: the state of its parent just after the seal. Its first entry takes the sealed slots.
 
-use super::cut::LastCut;
+use super::cut::Pauses;
 use super::limits::Limits;
 use super::place::Place;
 use super::transactions::Transactions;
@@ -48,7 +48,7 @@ pub(crate) struct Ownership {
 pub(super) fn apply(
     writer: &mut EntryWriter<'_>,
     transactions: &Transactions,
-    last_cut: &LastCut,
+    pauses: &Pauses,
     step: &SplitStep,
 ) -> ApplyOutcome {
     if step.map_version < writer.ownership.record.map_version {
@@ -58,7 +58,7 @@ pub(super) fn apply(
     settle(writer, step);
 
     // A child would not be part of the cut for which its parent is paused.
-    let may_seal = step.seals && !last_cut.is_paused(writer.moment.time);
+    let may_seal = step.seals && !pauses.is_paused(writer.moment.time);
     let outcome = match step.plan {
         Some(plan) if may_seal => writer.ownership.try_seal(writer.moment, transactions, plan),
         _ => ApplyOutcome::Noop,

@@ -1,145 +1,203 @@
-//! Reads the pinned snapshot of a backup cut.
+//! Reads the pin of a consistent cut.
 //!
-//! A *cut* is the moment that a backup shows. A transaction can be prepared at that moment, so that its writes are
-//! still *intents*. They belong in the backup only if the snapshot of the transaction's home group has its commit.
-//!
-//! [`PinnedState::page`] returns keys with their intents, and [`PinnedState::verdicts`] returns the decisions of a home
-//! group. The backup reader combines the two.
+//! A transaction can have committed before the cut, while its writes are still *intents* in the pin. The read names
+//! the versions of these intents, which replace the values of their keys. All other intents are ignored.
 
-use super::damaged;
 use super::expiry_clock::ExpiryClock;
 use super::limits::Limits;
 use super::ownership::Ownership;
 use super::place::Place;
-use super::transactions::{TransactionRecord, decode_intent};
-use super::value::Summary;
+use super::read::{Rows, SKIPPED_MAX};
+use super::transactions::decode_intent;
+use super::value::{Summary, ValueRecord};
 use bytes::Bytes;
+use fulcrum_cluster::limits::MAX_BATCH_BYTES;
 use fulcrum_cluster::lock_queue;
-use fulcrum_storage::{Generation, Reader, RecordIter, STATE_PREFIX, Space, StateKind, StorageError};
-use fulcrum_types::{CutIntent, CutPage, CutVerdict, GroupId, ReplicatedTime, TransactionId, VersionedValue};
-use std::iter::Peekable;
-
-/// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
-const WORK_PER_PAGE: usize = 8_192;
+use fulcrum_storage::{
+    BYTES_PER_WORK, Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError,
+};
+use fulcrum_types::{GroupId, ReplicatedTime, ScanQuery, SlotSet, Version, VersionedValue};
 
 /// The state of a group at a cut.
 pub(crate) struct PinnedState<'a, R> {
     reader: &'a R,
     place: Place,
-    limits: &'a Limits,
-    /// Replicated time of the cut.
-    time: ReplicatedTime,
+    /// The versions of the committed intents, in ascending order.
+    committed: &'a [Version],
+    /// The time of the expiry clock at the cut.
+    now: ReplicatedTime,
 }
 
-impl<'a, R: Reader> PinnedState<'a, R> {
-    pub(crate) fn new(
-        reader: &'a R,
-        group: GroupId,
-        generation: Generation,
-        limits: &'a Limits,
-        time: ReplicatedTime,
-    ) -> Self {
-        Self { reader, place: Place { group, generation }, limits, time }
-    }
-
-    /// Returns one page of keys in order, beginning at `start`. A page holds about `max_bytes`, and at least one key if
-    /// any is left. The value of a key and its intent are always on the same page.
-    pub(crate) fn page(&self, start: &[u8], max_bytes: usize) -> Result<CutPage, StorageError> {
-        let mut values = self.cursor(StateKind::Value, start);
-        let mut intents = self.cursor(StateKind::Intent, start);
-        let owned = Ownership::load(self.reader, self.place, self.limits)?.owned_slots();
-        let now = ExpiryClock::load(self.reader, self.place, self.time)?.now();
-        let mut page = CutPage { slots: owned.map(Box::new), ..CutPage::default() };
-        let mut bytes = 0;
-
-        // Merge both kinds of records by their keys.
-        while let Some(key) = [values.next_key()?, intents.next_key()?].into_iter().flatten().min() {
-            if bytes >= max_bytes || values.work + intents.work >= WORK_PER_PAGE {
-                page.next = Some(key);
-                break;
-            }
-            bytes += key.len();
-
-            // A key can have a value, an intent, or both.
-            if let Some(stored) = values.take(&key)?
-                && let Some(row) = self.row(&key, stored, now)?
-            {
-                bytes += row.value.len();
-                page.rows.push((key.clone(), row));
-            }
-            if let Some(stored) = intents.take(&key)? {
-                bytes += stored.len();
-                page.intents.push(self.intent(key, stored, now)?);
-            }
-        }
-        Ok(page)
-    }
-
-    fn cursor(&self, kind: StateKind, start: &[u8]) -> RecordCursor<'a> {
-        let records = self.reader.records(Space::State, &self.place.key(kind, start), &self.place.end(kind));
-        RecordCursor { records: records.peekable(), work: 0 }
-    }
-
-    /// Returns the value of a key if it belongs in a backup. The queues of locks do not.
-    fn row(&self, key: &Bytes, stored: Bytes, now: ReplicatedTime) -> Result<Option<VersionedValue>, StorageError> {
-        if lock_queue::is_entry(key) {
-            return Ok(None);
-        }
-
-        // The summary saves the read of a large value that has expired.
-        if Summary::decode(stored.clone())?.live_version(now).is_none() {
-            return Ok(None);
-        }
-        Ok(self.place.record(self.reader, key, stored)?.visible(now))
-    }
-
-    fn intent(&self, key: Bytes, stored: Bytes, now: ReplicatedTime) -> Result<CutIntent, StorageError> {
-        let (id, record) = decode_intent(stored)?;
-        let Some(TransactionRecord::Prepared(prepared)) = TransactionRecord::read(self.reader, self.place, id)? else {
-            return Err(damaged("intent", "its transaction is not prepared"));
-        };
-        let becomes = record.visible(now);
-        Ok(CutIntent { key, id, fingerprint: prepared.fingerprint, home: prepared.home, becomes })
-    }
-
-    /// Returns a home group's decisions for transactions that have intents in the pinned snapshots of other groups.
-    pub(crate) fn verdicts(&self, ids: &[TransactionId]) -> Result<Vec<CutVerdict>, StorageError> {
-        ids.iter().map(|id| self.verdict(*id)).collect()
-    }
-
-    /// The home group keeps the record of a commit while any participant may hold an intent. A missing record therefore
-    /// means "not committed", but only up to the maximum transaction age. The participant's snapshot can be older than
-    /// the home group's, and the record of an older transaction may have been removed between the two.
-    fn verdict(&self, id: TransactionId) -> Result<CutVerdict, StorageError> {
-        let is_too_old = self.time.0 > id.begun_at_ms.saturating_add(self.limits.max_transaction_age_ms());
-        Ok(match TransactionRecord::read(self.reader, self.place, id)? {
-            Some(TransactionRecord::Committed(commit)) => CutVerdict::Committed(commit.fingerprint),
-            None if is_too_old => CutVerdict::Expired,
-            Some(_) | None => CutVerdict::NotCommitted,
-        })
-    }
-}
-
-/// Walks over the records of one kind, and counts the work.
-struct RecordCursor<'a> {
-    records: Peekable<RecordIter<'a>>,
+/// The records of one key.
+struct KeyRecords {
+    key: Bytes,
+    value: Option<Bytes>,
+    intent: Option<Bytes>,
+    /// The work of reading them.
     work: usize,
 }
 
-impl RecordCursor<'_> {
-    fn next_key(&mut self) -> Result<Option<Bytes>, StorageError> {
-        match self.records.peek() {
-            Some(Ok(record)) => Ok(Some(record.key.slice(STATE_PREFIX..))),
-            Some(Err(error)) => Err(error.clone()),
-            None => Ok(None),
+/// A key that has a value at the cut. Its size is known before a large value is read.
+enum FoundRow {
+    Complete(VersionedValue),
+    Stored { record: Bytes, length: usize },
+}
+
+impl FoundRow {
+    fn length(&self) -> usize {
+        match self {
+            Self::Complete(row) => row.value.len(),
+            Self::Stored { length, .. } => *length,
         }
     }
+}
 
-    /// Consumes the next record if it belongs to `key`. Returns its value, unless the record is deleted.
-    fn take(&mut self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let next = self.records.next_if(|next| matches!(next, Ok(record) if record.key[STATE_PREFIX..] == *key));
-        let Some(record) = next.transpose()? else { return Ok(None) };
-        self.work += record.work();
+impl<'a, R: Reader> PinnedState<'a, R> {
+    /// `time` is the replicated time of the cut.
+    pub(crate) fn open(
+        reader: &'a R,
+        group: GroupId,
+        generation: Generation,
+        time: ReplicatedTime,
+        committed: &'a [Version],
+    ) -> Result<Self, StorageError> {
+        let place = Place { group, generation };
+        Ok(Self { reader, place, committed, now: ExpiryClock::load(reader, place, time)?.now() })
+    }
+
+    /// Returns the first values that fit into a response.
+    pub(crate) fn get(&self, keys: &[Bytes]) -> Result<Vec<Option<VersionedValue>>, StorageError> {
+        let mut values = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
+        for key in keys {
+            let value = match self.get_one(key) {
+                // The read will be repeated. Continue, so that the blocks of the other keys are loaded in parallel.
+                Err(StorageError::NotInMemory) => None,
+                found => found?,
+            };
+            bytes += value.as_ref().map_or(0, |found| found.value.len());
+            if bytes > MAX_BATCH_BYTES {
+                break;
+            }
+            values.push(value);
+        }
+        Ok(values)
+    }
+
+    fn get_one(&self, key: &[u8]) -> Result<Option<VersionedValue>, StorageError> {
+        let read = |kind| self.reader.get(Space::State, &self.place.key(kind, key));
+        if !self.committed.is_empty()
+            && let Some(record) = self.if_committed(read(StateKind::Intent)?)?
+        {
+            return Ok(record.visible(self.now));
+        }
+        let Some(stored) = read(StateKind::Value)? else { return Ok(None) };
+        Ok(self.place.record(self.reader, key, stored)?.visible(self.now))
+    }
+
+    /// Returns one page of a scan, by the rules of [`StateMachine::scan`](super::StateMachine::scan).
+    pub(crate) fn scan(&self, limits: &Limits, scan: &ScanQuery, slots: Option<SlotSet>) -> Result<Rows, StorageError> {
+        let ownership = Ownership::load(self.reader, self.place, limits)?;
+        let is_wanted = |key: &Bytes| {
+            !lock_queue::is_hidden(key, &scan.range) && slots.is_none_or(|slots| slots.contains(ownership.slot_of(key)))
+        };
+        let mut values = self.cursor(StateKind::Value, scan)?;
+        let mut intents = self.cursor(StateKind::Intent, scan)?;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut skipped_work = 0;
+
+        while let Some(KeyRecords { key, value, intent, work }) = next_key(scan, &mut values, &mut intents)? {
+            skipped_work += work;
+            if is_wanted(&key)
+                && let Some(found) = self.find_row(scan, value, intent)?
+            {
+                let row_bytes = key.len() + found.length();
+                bytes += row_bytes;
+                if rows.len() == scan.limit as usize || (bytes > scan.max_bytes as usize && !rows.is_empty()) {
+                    return Ok(Rows { rows, next: Some(scan.direction.before(&key)) });
+                }
+                skipped_work -= work.min(1 + row_bytes / BYTES_PER_WORK);
+                let row = match found {
+                    FoundRow::Complete(row) => Some(row),
+                    FoundRow::Stored { record, .. } => self.place.record(self.reader, &key, record)?.visible(self.now),
+                };
+                rows.extend(row.map(|row| (key.clone(), row)));
+            }
+            if skipped_work >= SKIPPED_MAX {
+                return Ok(Rows { rows, next: Some(scan.direction.after(&key)) });
+            }
+        }
+        Ok(Rows { rows, next: None })
+    }
+
+    fn cursor(&self, kind: StateKind, scan: &ScanQuery) -> Result<RecordCursor<'a>, StorageError> {
+        if kind == StateKind::Intent && self.committed.is_empty() {
+            return Ok(RecordCursor { next: None, rest: Box::new(std::iter::empty()) });
+        }
+        let range = &scan.range;
+        let end = if range.end.is_empty() { self.place.end(kind) } else { self.place.key(kind, &range.end) };
+        let mut rest = self.reader.walk(Space::State, &self.place.key(kind, &range.start), &end, scan.direction);
+        Ok(RecordCursor { next: rest.next().transpose()?, rest })
+    }
+
+    /// Returns the value of a key at the cut. It is empty if the scan wants only keys.
+    fn find_row(
+        &self,
+        scan: &ScanQuery,
+        value: Option<Bytes>,
+        intent: Option<Bytes>,
+    ) -> Result<Option<FoundRow>, StorageError> {
+        if let Some(record) = self.if_committed(intent)? {
+            let strip = |row| if scan.keys_only { VersionedValue { value: Bytes::new(), ..row } } else { row };
+            return Ok(record.visible(self.now).map(strip).map(FoundRow::Complete));
+        }
+
+        let Some(record) = value else { return Ok(None) };
+        let summary = Summary::decode(record.clone())?;
+        let Some(version) = summary.live_version(self.now) else { return Ok(None) };
+        Ok(Some(if scan.keys_only {
+            FoundRow::Complete(VersionedValue { value: Bytes::new(), version, expires_at_ms: summary.due_ms })
+        } else {
+            FoundRow::Stored { record, length: summary.length.unwrap_or(0) }
+        }))
+    }
+
+    /// Returns the record of an intent whose transaction had committed.
+    fn if_committed(&self, intent: Option<Bytes>) -> Result<Option<ValueRecord>, StorageError> {
+        let record = intent.map(decode_intent).transpose()?.map(|(_, record)| record);
+        Ok(record.filter(|record| self.committed.binary_search(&record.version).is_ok()))
+    }
+}
+
+/// Walks over the records of one kind.
+struct RecordCursor<'a> {
+    next: Option<Record>,
+    rest: RecordIter<'a>,
+}
+
+impl RecordCursor<'_> {
+    /// Consumes the next record if it belongs to `key`, and counts its work. Returns its value, unless it is deleted.
+    fn take(&mut self, key: &[u8], work: &mut usize) -> Result<Option<Bytes>, StorageError> {
+        let Some(record) = self.next.take_if(|next| next.key[STATE_PREFIX..] == *key) else { return Ok(None) };
+        self.next = self.rest.next().transpose()?;
+        *work += record.work();
         Ok(record.value)
     }
+}
+
+/// Merges values and intents by their keys.
+fn next_key(
+    scan: &ScanQuery,
+    values: &mut RecordCursor<'_>,
+    intents: &mut RecordCursor<'_>,
+) -> Result<Option<KeyRecords>, StorageError> {
+    let candidates = values.next.iter().chain(&intents.next);
+    let first = candidates.min_by(|a, b| scan.direction.compare(&a.key[STATE_PREFIX..], &b.key[STATE_PREFIX..]));
+    let Some(key) = first.map(|record| record.key.slice(STATE_PREFIX..)) else { return Ok(None) };
+
+    let mut work = 0;
+    let value = values.take(&key, &mut work)?;
+    let intent = intents.take(&key, &mut work)?;
+    Ok(Some(KeyRecords { key, value, intent, work }))
 }

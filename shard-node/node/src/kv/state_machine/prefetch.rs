@@ -8,7 +8,7 @@
 use super::value::NO_EXPIRY;
 use super::{Command, StateMachine, SweepLimits};
 use fulcrum_storage::Store;
-use fulcrum_types::{Condition, Entry, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest};
+use fulcrum_types::{Condition, CutStep, Entry, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest};
 
 impl StateMachine {
     /// Reads the records for an entry with this command.
@@ -35,6 +35,11 @@ impl StateMachine {
             Some(Command::Forget(ids)) => {
                 for id in ids {
                     self.transactions.prefetch_overdue(store, *id, now);
+                }
+            }
+            Some(Command::Cut(CutStep::Resume { transactions, .. })) => {
+                for id in transactions {
+                    drop(self.transactions.cut_verdict(store, *id, now));
                 }
             }
             Some(Command::Split(_) | Command::Cut(_) | Command::Upgrade(_)) | None => {}

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::Xxh3;
 const SEEK_AFTER: usize = 32;
 
 /// Maximum work that one scan spends on records that it does not return. A small record counts 1.
-const SKIPPED_MAX: usize = 2_048;
+pub(super) const SKIPPED_MAX: usize = 2_048;
 
 /// The result of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +31,19 @@ pub struct Rows {
     pub rows: Vec<(Bytes, VersionedValue)>,
     /// The boundary at which the scan ended. `None` if it reached the end of the range.
     pub next: Option<Bytes>,
+}
+
+impl Rows {
+    /// Ends the page before an oversized row, unless the scan begins exactly at its key. The router scans many groups
+    /// at once, so such rows could exhaust its memory.
+    pub(crate) fn defer_oversized_row(&mut self, scan: &ScanQuery) {
+        if let [(key, row)] = &self.rows[..]
+            && key.len() + row.value.len() > scan.max_bytes as usize
+            && !scan.begins_at(key)
+        {
+            *self = Self { rows: Vec::new(), next: Some(scan.direction.before(key)) };
+        }
+    }
 }
 
 impl StateMachine {

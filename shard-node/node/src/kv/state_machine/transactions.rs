@@ -50,7 +50,9 @@ use super::outcome::ApplyRejection;
 use super::place::Place;
 use super::writer::EntryWriter;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
-use fulcrum_types::{AbortCause, Decision, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote};
+use fulcrum_types::{
+    AbortCause, CutVerdict, Decision, ReplicatedTime, TransactionAnswer, TransactionId, Verdict, Vote,
+};
 use ranges::EntryRanges;
 use std::sync::Arc;
 use table::OpenTransactions;
@@ -146,6 +148,21 @@ impl Transactions {
                 Some(Verdict::Abort { of: None, cause })
             }
             Some(TransactionRecord::Prepared(_)) | None => None,
+        })
+    }
+
+    /// Returns whether this home group has committed a transaction. A participant may have resolved it since its own
+    /// pause, so a missing record means "not committed" only up to the maximum transaction age.
+    pub(super) fn cut_verdict(
+        &self,
+        store: &Store,
+        id: TransactionId,
+        now: ReplicatedTime,
+    ) -> Result<CutVerdict, StorageError> {
+        Ok(match self.record(store, id)? {
+            Some(TransactionRecord::Committed(commit)) => CutVerdict::Committed(commit.fingerprint),
+            None if self.is_too_old(id, now) => CutVerdict::Expired,
+            Some(_) | None => CutVerdict::NotCommitted,
         })
     }
 

@@ -18,7 +18,7 @@ use super::place::Place;
 use bytes::Bytes;
 use fulcrum_storage::{Reader, Space, StateKind, StorageError};
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{DataSize, Mutation, ReplicatedTime, Version, VersionedValue};
+use fulcrum_types::{DataSize, ReplicatedTime, Version, VersionedValue};
 use serde::{Deserialize, Serialize};
 
 // The first byte of a stored record.
@@ -172,11 +172,6 @@ impl Summary {
 
     pub(super) fn is_large(&self) -> bool {
         self.length.is_some() && self.small_value.is_none()
-    }
-
-    /// Whether the record holds a counter, even if it has expired.
-    pub(super) fn is_counter(&self) -> bool {
-        self.small_value.as_deref().is_some_and(|value| Mutation::add_to_counter(Some(value), 0).is_ok())
     }
 
     /// Returns the version of the value, unless the key is deleted or the value has expired by `now`.

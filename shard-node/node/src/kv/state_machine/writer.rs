@@ -11,7 +11,8 @@ use super::values::Values;
 use bytes::Bytes;
 use fulcrum_storage::{Space, StorageError, Store, put_annotation};
 use fulcrum_types::{
-    Entry, Epoch, GroupId, Index, LogPosition, Mutation, ReplicatedTime, Version, WriteOp, WriteOutcome, codec,
+    Entry, Epoch, GroupId, Index, LogPosition, Mutation, ReplicatedTime, TransactionId, Version, WriteOp, WriteOutcome,
+    codec,
 };
 
 /// Shortest and longest delay of an expiry whose slot is sealed, in milliseconds.
@@ -135,7 +136,12 @@ impl<'a> EntryWriter<'a> {
     }
 
     /// Makes the intent of a committed transaction the record of its key.
-    pub(super) fn commit_intent(&mut self, key: &Bytes, record: ValueRecord) -> Result<(), StorageError> {
+    pub(super) fn commit_intent(
+        &mut self,
+        transaction: TransactionId,
+        key: &Bytes,
+        record: ValueRecord,
+    ) -> Result<(), StorageError> {
         let now = self.moment.expiry_time;
         let replaced = self.read_summary(key)?;
         self.replace(key, &replaced, &record);
@@ -146,6 +152,7 @@ impl<'a> EntryWriter<'a> {
         let keeps_expiry = !is_delete && record.due_ms() == replaced.due_ms;
         let deletes_nothing = is_delete && replaced.live_version(now).is_none();
         self.annotation.committed.push(CommittedWrite {
+            transaction,
             key: key.clone(),
             upon_expired: if keeps_expiry { None } else { replaced.expired_version(now) },
             record: if deletes_nothing { None } else { Some(record) },
@@ -176,9 +183,9 @@ impl<'a> EntryWriter<'a> {
             match found.expired_version(now) {
                 // Only the group that serves a slot may remove a value, because a watch must see the expiry once.
                 Some(_) if !self.ownership.serves_keys([&key].into_iter()) => self.postpone(&key, &found),
-                // The intent may be an increment, which precedes this expiry if it commits. Watches must see that
-                // order, so the resolve schedules the key again.
-                Some(_) if has_intent(&key) && found.is_counter() => {}
+                // The expiry waits for the resolve. An increment precedes the expiry if it commits. And a snapshot can
+                // include the intent, so a watch that begins there would remove the new value.
+                Some(_) if has_intent(&key) => {}
                 Some(version) => self.expire(key, &found, version),
 
                 // The key has no expired value. It may have been renewed or overwritten since it was scheduled.

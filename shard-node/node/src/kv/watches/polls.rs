@@ -11,7 +11,7 @@ use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::kv::read_table::{Read, ReadKind};
 use crate::kv::replica::LocalReplica;
-use crate::log::{ReplicaFault, ReplicatedLog};
+use crate::log::ReplicaFault;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_storage::Fetch;
 use fulcrum_types::{Change, ChangesQuery, Cursor, Index, LogPosition, Mono, Query, SelectionIndex};
@@ -77,8 +77,6 @@ pub(crate) struct Watches {
     shared_cursor: Cursor,
     /// All polls, by the end of their wait.
     waits: BTreeSet<(Mono, RequestId)>,
-    /// The time until which the group counts as watched and retains extra log for watches.
-    watched_until: Option<Mono>,
 }
 
 impl Watches {
@@ -142,7 +140,11 @@ impl Watches {
         replica: &LocalReplica,
         node: &NodeContext,
     ) -> Result<(), ReplicaFault> {
-        if self.is_index_behind(replica.applied().index) {
+        // One iteration can apply more entries than one search covers.
+        for _ in 0..node.settings.watch_steps_per_iteration {
+            if !self.is_index_behind(replica.applied().index) {
+                break;
+            }
             match search_in_memory(replica, node, &mut Fetch::default(), self.shared_cursor, u32::MAX, |_| true)? {
                 Some(found) => self.advance_index(&found),
                 None => self.unindex_all(),
@@ -190,31 +192,5 @@ impl Watches {
     pub(super) fn take_overdue(&mut self, now: Mono) -> Option<(RequestId, WatchPoll)> {
         let (_, id) = *self.waits.first().filter(|(until, _)| *until <= now)?;
         self.take(id).map(|poll| (id, poll))
-    }
-}
-
-/// Log retention.
-impl Watches {
-    /// Marks the group as watched after a restart, if its log still has entries that were retained for watches.
-    pub(crate) fn resume(&mut self, log: &mut ReplicatedLog, node: &NodeContext, now: Mono) {
-        if log.kept_after() < log.base().position.index {
-            self.count_as_watched(log, node, now);
-        }
-    }
-
-    /// Makes the group retain extra log for watches, for the next `watched_for`.
-    pub(crate) fn count_as_watched(&mut self, log: &mut ReplicatedLog, node: &NodeContext, now: Mono) {
-        if self.watched_until.is_none() {
-            log.keep_for_watches(node.settings.watch_log_bytes);
-        }
-        self.watched_until = Some(now + node.settings.watched_for);
-    }
-
-    /// Releases the extra log if that time has passed.
-    pub(super) fn expire_retention(&mut self, log: &mut ReplicatedLog, now: Mono) {
-        if self.watched_until.is_some_and(|until| until <= now) {
-            self.watched_until = None;
-            log.keep_for_watches(0);
-        }
     }
 }

@@ -15,9 +15,9 @@ use fulcrum_storage::Fetch;
 use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, ReplicatedTime, RequestError, Split};
 
 /// About how many bytes of log one poll searches at a time.
-const LOG_BYTES_PER_SEARCH: usize = 512 * 1024;
+const LOG_BYTES_PER_SEARCH: usize = 1024 * 1024;
 /// How many entries one poll searches at a time.
-const ENTRIES_PER_SEARCH: usize = 2_048;
+const ENTRIES_PER_SEARCH: usize = 4_096;
 /// Fixed overhead in bytes that a log search adds to the size of each entry and each change when it checks its size
 /// limits.
 const OVERHEAD_BYTES: usize = 64;
@@ -148,7 +148,7 @@ fn search_log(
 
         // The search ends only between two entries.
         found.reached = Cursor::behind(position);
-        searched_bytes += annotated.entry.size() + OVERHEAD_BYTES;
+        searched_bytes += annotated.size() + OVERHEAD_BYTES;
         if found_bytes >= max_bytes as usize || searched_bytes >= LOG_BYTES_PER_SEARCH {
             break;
         }

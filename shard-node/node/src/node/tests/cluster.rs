@@ -5,6 +5,7 @@ mod cuts;
 mod damage;
 mod expiry;
 mod failovers;
+mod history;
 mod leaderless;
 mod memory;
 mod quiescence;

@@ -150,6 +150,7 @@ impl OrderedReplica {
             Body::NodeHeartbeat(_)
             | Body::Leaderless(_)
             | Body::Split(_)
+            | Body::Backfill(_)
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
             | Body::DiskFull { .. }

@@ -77,7 +77,7 @@ fn version_of(change: &Change) -> Option<Version> {
     }
 }
 
-fn value_of(change: &Change) -> Option<&VersionedValue> {
+pub(super) fn value_of(change: &Change) -> Option<&VersionedValue> {
     match &change.kind {
         ChangeKind::Put(value) => Some(value),
         _ => None,
@@ -255,7 +255,10 @@ impl World {
         Ok(Some(joined))
     }
 
-    fn replay_all(&self, disks: &BTreeMap<(GroupId, NodeId), Inspection>) -> Result<BTreeMap<GroupId, Replay>, String> {
+    pub(super) fn replay_all(
+        &self,
+        disks: &BTreeMap<(GroupId, NodeId), Inspection>,
+    ) -> Result<BTreeMap<GroupId, Replay>, String> {
         let mut replays = BTreeMap::new();
         for plan in &self.plan.groups {
             let group = plan.group;
@@ -312,6 +315,9 @@ impl World {
     fn check_keyspace_watches(&mut self, joined: &JoinedLogs) -> Result<(), String> {
         for watch in &mut self.splits.watches {
             if watch.has_ended && self.plan.mode.may_lose_writes() {
+                if watch.began_at.iter().any(|(group, position)| !joined.survived(*group, *position)) {
+                    continue;
+                }
                 watch.received.retain(|(group, change)| joined.survived(*group, change.position));
             }
             let mut keys = joined.keys.iter().filter(|((keyspace, _), _)| *keyspace == KEYSPACE);

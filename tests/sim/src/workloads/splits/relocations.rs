@@ -142,7 +142,8 @@ impl World {
             }
             return;
         }
-        if is_removed {
+        let is_backfilling = |node: &NodeId| *node != old && self.kept_after(group, *node).is_none();
+        if is_removed || (self.plan.has(Feature::History) && stored.replicas.iter().any(is_backfilling)) {
             return;
         }
 

@@ -1,8 +1,10 @@
 //! Watches that follow a keyspace or one key across splits, with the token of a router.
 //!
-//! For each key, a watch must receive exactly the changes of the joined logs, in their order.
+//! For each key, a watch must receive exactly the changes of the joined logs, in their order. A watch that
+//! begins at a snapshot must receive those after the value that the snapshot has shown.
 
 use super::SplitEvent;
+use super::judge::value_of;
 use crate::environment::time::MS;
 use crate::plan::Plan;
 use crate::plan::features::Feature;
@@ -10,19 +12,28 @@ use crate::run::situations::Situation;
 use crate::world::World;
 use crate::world::group_calls::Owner;
 use bytes::Bytes;
+use fulcrum_api::watch_token::WatchToken;
+use fulcrum_checker::snapshots::Snapshot;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangesQuery, GroupId, KeyspaceId, Level, Operation, Participant, Query, ReadRequest,
-    RequestError, Selection, WatchPosition, WatchToken,
+    Answer, Answered, Change, ChangesQuery, GroupId, KeyspaceId, Level, LogPosition, Operation, Participant, Query,
+    ReadRequest, RequestError, Selection, SnapshotToken, VersionedValue, WatchPosition,
 };
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// A watch ends after this many `Compacted` errors. Another replica can still have the entries.
 const COMPACTED_ERRORS_MAX: u32 = 20;
+/// Maximum number of watches in a run.
+const WATCHES_MAX: usize = 8;
 
-/// A watch that begins before the first entry of each log.
+/// A watch that begins at a snapshot, or before the first entry of each log.
 pub(super) struct Watch {
+    /// The positions of the snapshot. Empty without one.
+    pub(super) began_at: Vec<(GroupId, LogPosition)>,
+    /// The values of the snapshot.
+    loaded: BTreeMap<Bytes, VersionedValue>,
     selection: Selection,
     token: WatchToken,
     pub(super) received: Vec<(GroupId, Change)>,
@@ -32,6 +43,18 @@ pub(super) struct Watch {
 }
 
 impl Watch {
+    fn new(selection: Selection, token: WatchToken) -> Self {
+        Self {
+            began_at: Vec::new(),
+            loaded: BTreeMap::new(),
+            selection,
+            token,
+            received: Vec::new(),
+            compacted_errors: 0,
+            has_ended: false,
+        }
+    }
+
     pub(super) fn all_of(plan: &Plan) -> Vec<Self> {
         let Some(keyspace) = plan.map.keyspace(KEYSPACE).filter(|_| plan.has(Feature::KeyspaceWatches)) else {
             return Vec::new();
@@ -39,7 +62,7 @@ impl Watch {
         let watch = |selection, slot, groups: Vec<GroupId>| {
             let groups = groups.into_iter().map(|group| (group, WatchPosition::default())).collect();
             let token = WatchToken { groups, slot, ..WatchToken::default() };
-            Self { selection, token, received: Vec::new(), compacted_errors: 0, has_ended: false }
+            Self::new(selection, token)
         };
 
         let mut watches = vec![watch(Selection::All, None, plan.map.groups_of(KEYSPACE).collect())];
@@ -51,6 +74,23 @@ impl Watch {
 
     /// Checks that the watch has received the changes of a key up to its cursor.
     pub(super) fn check(&self, key: &Bytes, logged: &[(GroupId, Change)]) -> Result<(), String> {
+        if self.began_at.is_empty() {
+            return self.check_received(key, logged);
+        }
+
+        // A key without a value fits several points of its history. A renewal changes an expiry without a change.
+        let loaded = self.loaded.get(key);
+        let fits = |start: &usize| match (loaded, logged[..*start].last().and_then(|(_, change)| value_of(change))) {
+            (Some(loaded), Some(put)) => loaded.version == put.version && loaded.value == put.value,
+            (Some(_), None) => false,
+            (None, put) => put.is_none_or(|put| put.expires_at_ms != 0),
+        };
+        let verdicts = (0..=logged.len()).filter(fits).map(|start| self.check_received(key, &logged[start..]));
+        let verdict = verdicts.reduce(Result::or).unwrap_or_else(|| Err("no log has that value".to_owned()));
+        verdict.map_err(|why| format!("the snapshot at {:?} had {loaded:?} for {key:?}: {why}", self.began_at))
+    }
+
+    fn check_received(&self, key: &Bytes, logged: &[(GroupId, Change)]) -> Result<(), String> {
         let mut logged = logged.iter().filter(|_| is_watched(&self.selection, key));
         for received in self.received.iter().filter(|(_, change)| change.key == key) {
             let expected = logged.next();
@@ -66,6 +106,22 @@ impl Watch {
 }
 
 impl World {
+    /// Starts a watch at a snapshot whose groups were all read.
+    pub(crate) fn watch_after_snapshot(&mut self, snapshot: &SnapshotToken, seen: &Snapshot) {
+        let token = WatchToken::after(snapshot, self.plan.map.groups_of(KEYSPACE));
+        let number = self.splits.watches.len();
+        if !self.plan.has(Feature::KeyspaceWatches) || token.groups.is_empty() || number >= WATCHES_MAX {
+            return;
+        }
+
+        let began_at = token.groups.iter().map(|(group, at)| (*group, at.cursor.position)).collect();
+        let reads = seen.reads().iter().filter(|(key, _)| key.keyspace == KEYSPACE);
+        let loaded = reads.filter_map(|(key, read)| Some((key.key.clone(), read.found.clone()?))).collect();
+        self.splits.watches.push(Watch { began_at, loaded, ..Watch::new(Selection::All, token) });
+        self.record.count(Situation::WatchAfterSnapshot);
+        self.poll_watch(number);
+    }
+
     /// Polls one of the groups of a watch, at any of its replicas.
     pub(super) fn poll_watch(&mut self, number: usize) {
         let watch = &self.splits.watches[number];
@@ -84,7 +140,10 @@ impl World {
     pub(crate) fn on_poll_response(&mut self, number: usize, group: GroupId, result: Result<Answered, RequestError>) {
         let watch = &mut self.splits.watches[number];
         match result.map(|answered| answered.answer) {
-            Ok(Answer::Changes { changes, reached, split, .. }) => {
+            Ok(Answer::Changes { mut changes, reached, split, .. }) => {
+                if watch.token.drop_included(group, &mut changes) {
+                    self.record.count(Situation::WatchSkippedIncluded);
+                }
                 watch.received.extend(changes.into_iter().map(|change| (group, change)));
                 watch.token.groups.insert(group, WatchPosition::at(reached));
                 if let Some(split) = split {

@@ -1,6 +1,5 @@
 //! The end of a run with transactions: ends all faults, waits until all work has finished, and runs the checkers.
 
-use super::backups;
 use super::clients::Client;
 use super::coordinators::Coordinator;
 use super::jobs::Job;
@@ -104,7 +103,7 @@ fn check_in_doubt(world: &mut World, in_doubt: &mut InDoubtSince) {
 #[must_use]
 pub fn is_finished(world: &World) -> bool {
     !world.transactions.clients.iter().any(Client::is_busy)
-        && !world.transactions.backups.is_busy()
+        && world.cuts.is_idle()
         && world.applications.is_idle()
         && world.transactions.coordinators.iter().all(Coordinator::is_idle)
         && unfinished_at_replicas(world).is_empty()
@@ -150,10 +149,8 @@ fn run_checkers(world: &mut World) -> Result<(), RunFailure> {
     // Each cut counts as one more read.
     let (mut lists, mut banks): (Vec<_>, Vec<_>) = world.transactions.clients.iter().map(Client::logs).unzip();
     let of_clients = TransactionHistory::merge(lists.clone());
-    backups::check_cuts(world, of_clients.transactions()).map_err(|why| RunFailure::new("backup", why))?;
-    let (cut_lists, cut_bank) = backups::as_reads(world).map_err(|why| RunFailure::new("backup", why))?;
-    lists.push(cut_lists);
-    banks.push(cut_bank);
+    lists.push(world.check_lists_of_cuts(&of_clients)?);
+    banks.push(world.statements_of_cuts());
 
     check_lists(&TransactionHistory::merge(lists))?;
     check_bank(world, banks)?;

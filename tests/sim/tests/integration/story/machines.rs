@@ -88,7 +88,7 @@ impl Story {
             Owner::Coordinator(..) => "the coordinator",
             Owner::Client(..) | Owner::Script(_) | Owner::Detached | Owner::Batch(..) => "a client",
             Owner::Watch(_) => "a watch",
-            Owner::Backup(_) => "a backup",
+            Owner::Cut(..) => "a router",
         };
         let names = GROUPS.into_iter().zip(&self.world.plan.groups);
         let of = names.into_iter().find(|(_, plan)| plan.group == response.group);

@@ -144,11 +144,7 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
     let through = before[1].entry.position;
     logged.log.change(&mut logged.store, &LogChange::Compact { through, time: ReplicatedTime(0) }).unwrap();
     assert_eq!(logged.log.kept_after(), Index(2));
-    let annotations = |logged: &Logged| {
-        let (start, end) = (GROUP.0.to_be_bytes(), (GROUP.0 + 1).to_be_bytes());
-        let all = logged.store.range(Space::Meta, &start, &end);
-        all.filter(|record| record.as_ref().unwrap().0.len() == 17).count()
-    };
+    let annotations = |logged: &Logged| logged.store.range(Space::Annotations, &[], &[]).count();
     assert_eq!(annotations(&logged), 1, "only the annotation of the last entry must remain");
     logged.log.change(&mut logged.store, &LogChange::DropState { hard_state: Default::default() }).unwrap();
     assert_eq!(annotations(&logged), 0);
@@ -289,4 +285,23 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     assert_eq!(command(T + 100, transact(4, part().put("a", "5").delete("none"))), ["a=5@12"]);
     assert!(command(T + 100, transact(4, part().put("a", "5").delete("none"))).is_empty());
     assert!(command(T + 100, transact(5, part().read("a", 1).put("a", "6"))).is_empty());
+}
+
+/// A watch that begins at a snapshot omits an included transaction, and must then also omit the expiry before it.
+#[test]
+fn the_expiry_under_an_intent_belongs_to_its_transaction() {
+    use super::transactions::{elsewhere, fingerprint, id, part, prepare_at};
+    use crate::kv::state_machine::Command;
+    use fulcrum_types::{Resolution, Verdict};
+    const T: u64 = 1_000_000;
+    let mut logged = Logged::new(MemoryDisk::new());
+    logged.write(T, None, &[put_for("x", "old", 50), put_for("other", "old", 150)]);
+    let request = Box::new(prepare_at(id(1), elsewhere(), part().put("x", "new")));
+    logged.command(T, Command::Prepare { request, give_way: None }.encode());
+    assert!(logged.pass(T + 100).is_empty());
+
+    let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]);
+    assert_eq!(logged.command(T + 200, resolve.encode()), ["x expired@1", "x=new@2", "other expired@1"]);
+    let transactions: Vec<_> = logged.changes(Index(4)).iter().map(|change| change.transaction).collect();
+    assert_eq!(transactions, [Some(id(1)), Some(id(1)), None]);
 }

@@ -1,7 +1,7 @@
 //! The encodings of commands, internal requests, messages between replicas and stored records.
 
 use crate::kv::state_machine::annotation::EntryAnnotation;
-use crate::kv::state_machine::cut::Pause;
+use crate::kv::state_machine::cut::Pauses;
 use crate::kv::state_machine::expiry_clock::Leases;
 use crate::kv::state_machine::ownership::OwnershipRecord;
 use crate::kv::state_machine::retry::{Client, RequestOutcomes};
@@ -28,12 +28,13 @@ fn encodings_match_the_golden_file() {
         .with::<Divergence>("Divergence")
         .with::<EpochNeverLed>("EpochNeverLed")
         .with::<EntryAnnotation>("EntryAnnotation")
-        .with::<Pause>("Pause")
+        .with::<Pauses>("Pauses")
         .with::<OwnershipRecord>("Ownership")
         .with::<Client>("Client")
         .with::<RequestOutcomes>("RequestOutcomes")
         .with::<TransactionRecord>("TransactionRecord")
         .with::<Leases>("Leases")
+        .with::<crate::kv::BackfillMessage>("BackfillMessage")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 

@@ -110,7 +110,8 @@ fn a_page_of_a_backup_has_the_large_values_that_have_not_expired() {
     let page = |at| {
         let (generation, at) = (bench.machine.place.generation, ReplicatedTime(at));
         bench.store.take_work();
-        let page = PinnedState::new(&bench.store, GROUP, generation, &Limits::default(), at).page(b"", 1_000);
+        let cut = PinnedState::open(&bench.store, GROUP, generation, at, &[]).unwrap();
+        let page = cut.scan(&Limits::default(), &ScanQuery::new(KeyRange::default(), 100, 1_000), None);
         assert!(bench.store.take_work() < 2 * VALUE_WORK);
         page.unwrap().rows.into_iter().map(|(_, row)| row.value).collect::<Vec<_>>()
     };

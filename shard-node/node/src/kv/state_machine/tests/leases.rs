@@ -67,8 +67,8 @@ fn a_cut_contains_a_lease_that_has_survived_a_jump() {
     bench.write(0, None, acquire("a", 10_000));
     bench.apply(HOUR, Payload::Noop).unwrap();
     let machine = &bench.machine;
-    let cut = PinnedState::new(&bench.store, GROUP, machine.place.generation, &machine.limits, machine.time());
-    assert_eq!(cut.page(&[], 1_000).unwrap().rows.len(), 1);
+    let cut = PinnedState::open(&bench.store, GROUP, machine.place.generation, machine.time(), &[]).unwrap();
+    assert!(cut.get(&["a".into()]).unwrap()[0].is_some());
 }
 
 #[test]

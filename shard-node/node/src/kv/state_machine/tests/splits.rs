@@ -4,7 +4,7 @@ use super::transactions::{T, committed, fingerprint, here, id, part, prepare_at}
 use super::*;
 use fulcrum_storage::group_range;
 use fulcrum_types::{
-    AbortCause, CutId, CutStep, Decide, Decision, MapVersion, Resolution, SlotSet, SplitPlan, SplitStep,
+    AbortCause, CutId, CutPause, CutStep, Decide, Decision, MapVersion, Resolution, SlotSet, SplitPlan, SplitStep,
     TransactionState, Verdict,
 };
 
@@ -126,10 +126,15 @@ fn a_commit_skips_the_keys_that_a_group_has_lost_without_a_seal() {
 fn a_paused_group_does_not_seal() {
     let mut parent = Bench::new(Limits::default());
     let id = CutId::default();
-    parent.command(T, Command::Cut(CutStep::Pause { id, pause: Duration::from_secs(2) }));
+    parent.command(T, Command::Cut(CutStep::Pause(CutPause::of_backup(id, Duration::from_secs(2)))));
     assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
-    parent.command(T, Command::Cut(CutStep::Resume { id }));
+    parent.command(T, Command::Cut(CutStep::Resume { id, transactions: Vec::new() }));
     assert_eq!(parent.step(seal()), SEALED);
+
+    // The next cut learns that the group may have a child.
+    let outcome = parent.command(T, Command::Cut(CutStep::Pause(CutPause { id: CutId(1), ..CutPause::default() })));
+    let ApplyOutcome::Cut(CutAnswer::Paused(group)) = outcome else { panic!("{outcome:?}") };
+    assert!((group.slots.unwrap() as usize) < SlotSet::ALL.len());
 }
 
 #[test]

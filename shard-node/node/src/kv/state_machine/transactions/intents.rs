@@ -90,9 +90,9 @@ impl Transactions {
 
             // A commit stores the record of the intent. An abort leaves the old value.
             if ending == Ending::Commit {
-                writer.commit_intent(key, record)?;
+                writer.commit_intent(id.of_client(prepared.priority), key, record)?;
             } else if writer.read_summary(key)?.expired_version(now).is_some() {
-                // The sweep has skipped this key if it is a counter, because of the intent. Schedule its expiry again.
+                // The sweep has skipped this key because of the intent. Schedule its expiry again.
                 writer.values.schedule(writer.store, now.0, key);
             }
         }

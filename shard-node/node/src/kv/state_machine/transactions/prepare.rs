@@ -16,7 +16,7 @@
 use super::conflicts::{LockConflict, LockKeys};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions, decided, vote};
-use crate::kv::state_machine::cut::LastCut;
+use crate::kv::state_machine::cut::Pauses;
 use crate::kv::state_machine::ownership::Ownership;
 use crate::kv::state_machine::writer::{EntryWriter, Moment, effect_of};
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
@@ -33,7 +33,7 @@ impl Transactions {
     pub(crate) fn transact(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        last_cut: &LastCut,
+        pauses: &Pauses,
         here: Participant,
         request: &Transact,
     ) -> Result<ApplyOutcome, StorageError> {
@@ -45,7 +45,7 @@ impl Transactions {
         }
 
         // These checks leave no record, so a later attempt can pass them.
-        if let Err(rejection) = self.check_time(writer, last_cut, id) {
+        if let Err(rejection) = self.check_time(writer, pauses, id) {
             return Ok(ApplyOutcome::Rejected(rejection));
         }
         let keys = LockKeys::of(&request.part);
@@ -76,7 +76,7 @@ impl Transactions {
     pub(crate) fn prepare(
         &mut self,
         writer: &mut EntryWriter<'_>,
-        last_cut: &LastCut,
+        pauses: &Pauses,
         request: &PrepareRequest,
         give_way: Option<TransactionId>,
     ) -> Result<ApplyOutcome, StorageError> {
@@ -94,7 +94,7 @@ impl Transactions {
         }
 
         // These checks leave no record, so a later attempt can pass them.
-        let keys = match self.admit_prepare(writer, last_cut, request) {
+        let keys = match self.admit_prepare(writer, pauses, request) {
             Ok(keys) => keys,
             Err(rejection) => return Ok(ApplyOutcome::Rejected(rejection)),
         };
@@ -130,10 +130,10 @@ impl Transactions {
     fn admit_prepare(
         &self,
         writer: &EntryWriter<'_>,
-        last_cut: &LastCut,
+        pauses: &Pauses,
         request: &PrepareRequest,
     ) -> Result<LockKeys, ApplyRejection> {
-        self.check_time(writer, last_cut, request.id)?;
+        self.check_time(writer, pauses, request.id)?;
         let takes_locks = !request.decides();
         if takes_locks && self.open.prepared().len() >= self.limits.prepared {
             return Err(ApplyRejection::TooManyPrepared);
@@ -148,14 +148,9 @@ impl Transactions {
         Ok(keys)
     }
 
-    /// Checks that the group is not paused for a backup, and that the transaction is neither too old nor too new.
-    fn check_time(
-        &self,
-        writer: &EntryWriter<'_>,
-        last_cut: &LastCut,
-        id: TransactionId,
-    ) -> Result<(), ApplyRejection> {
-        if last_cut.is_paused(writer.moment.time) {
+    /// Checks that the group is not paused for a cut, and that the transaction is neither too old nor too new.
+    fn check_time(&self, writer: &EntryWriter<'_>, pauses: &Pauses, id: TransactionId) -> Result<(), ApplyRejection> {
+        if pauses.is_paused(writer.moment.time) {
             return Err(ApplyRejection::PausedForBackup);
         }
         self.check_age(id.begun_at_ms, writer.moment.time)

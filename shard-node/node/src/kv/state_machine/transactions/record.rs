@@ -97,7 +97,7 @@ impl TransactionRecord {
         place.key(StateKind::Transaction, &id_key(id))
     }
 
-    /// Reads the record of a transaction, from the current state or from a pinned snapshot.
+    /// Reads the record of a transaction.
     pub(crate) fn read(reader: &impl Reader, place: Place, id: TransactionId) -> Result<Option<Self>, StorageError> {
         read_decoded(reader, &Self::key(place, id), "transaction")
     }

@@ -2,14 +2,18 @@
 //! time.
 
 use super::*;
-use crate::kv::SNAPSHOTS_MAX;
-use crate::timers::SNAPSHOT_LEASE;
+use crate::kv::BACKUPS_MAX;
+use crate::timers::PIN_LEASE;
 use bytes::Bytes;
 
 const PAUSE: Duration = Duration::from_secs(2);
 
 fn step(step: CutStep) -> Operation {
     Operation::Cut(CutOperation::Step(step))
+}
+
+fn for_snapshots(id: u64, readers: &[u64]) -> CutPause {
+    CutPause { id: CutId(id), duration: PAUSE, readers: readers.iter().copied().map(CutId).collect(), is_limited: true }
 }
 
 impl World {
@@ -20,19 +24,29 @@ impl World {
         }
     }
 
+    /// Makes a cut for the snapshots of these readers.
+    fn share(&mut self, id: u64, readers: &[u64]) -> CutPoint {
+        let point = self.pause_with(for_snapshots(id, readers));
+        self.resume(id);
+        point
+    }
+
     fn pause(&mut self, id: u64) -> CutPoint {
+        self.pause_with(CutPause::of_backup(CutId(id), PAUSE))
+    }
+
+    fn pause_with(&mut self, pause: CutPause) -> CutPoint {
         let primary = self.primary();
-        let id = CutId(id);
-        match self.step(primary, CutStep::Pause { id, pause: PAUSE }) {
-            CutAnswer::Paused(point) => point,
+        match self.step(primary, CutStep::Pause(pause)) {
+            CutAnswer::Paused(group) => group.point,
             other => panic!("{other:?}"),
         }
     }
 
     fn resume(&mut self, id: u64) {
         let primary = self.primary();
-        let answer = self.step(primary, CutStep::Resume { id: CutId(id) });
-        assert!(matches!(answer, CutAnswer::Paused(_)), "{answer:?}");
+        let answer = self.step(primary, CutStep::Resume { id: CutId(id), transactions: Vec::new() });
+        assert!(matches!(answer, CutAnswer::Resumed { .. }), "{answer:?}");
     }
 
     fn put(&mut self, key: &'static str, value: &'static str) {
@@ -44,11 +58,10 @@ impl World {
     /// Reads the rows of a cut from one replica's pinned snapshot. Returns an error if the replica has no such
     /// snapshot.
     fn pinned(&mut self, node: NodeId, id: u64, point: CutPoint) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
-        let read = CutOperation::Read { id: CutId(id), at: point.position, start: Bytes::new(), max_bytes: 1_000 };
-        match self.ask(node, Operation::Cut(read))?.answer {
-            Answer::Cut(CutAnswer::Page(page)) => {
-                Ok(page.rows.into_iter().map(|(key, row)| (key, row.value)).collect())
-            }
+        let cut = Cut { points: [(Participant::new(KEYSPACE, GROUP), point)].into(), ..Cut::default() };
+        let scan = Query::Scan(ScanQuery::new(KeyRange::default(), 100, 1_000));
+        match self.ask(node, cut.token(CutId(id), MapVersion(1)).read(GROUP, None, scan).unwrap())?.answer {
+            Answer::Rows { rows, .. } => Ok(rows.into_iter().map(|(key, row)| (key, row.value)).collect()),
             other => panic!("{other:?}"),
         }
     }
@@ -64,7 +77,7 @@ fn rows(all: &[(&'static str, &'static str)]) -> Result<Vec<(Bytes, Bytes)>, Req
     Ok(all.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
 }
 
-const GONE: Result<Vec<(Bytes, Bytes)>, RequestError> = Err(RequestError::BackupCutExpired { group: GROUP });
+const GONE: Result<Vec<(Bytes, Bytes)>, RequestError> = Err(RequestError::SnapshotLost { group: GROUP });
 
 #[test]
 fn every_replica_pins_the_state_at_the_pause_despite_later_writes() {
@@ -119,7 +132,7 @@ fn a_pinned_snapshot_expires_unless_it_is_renewed() {
     world.put("a", "1");
     let point = world.pause(7);
     world.resume(7);
-    let lease = SNAPSHOT_LEASE.as_millis() as u64;
+    let lease = PIN_LEASE.as_millis() as u64;
     world.pass(lease - 1_000);
     let primary = world.primary();
     assert_eq!(world.step(primary, CutStep::Keep { id: CutId(7) }), CutAnswer::Done);
@@ -130,7 +143,7 @@ fn a_pinned_snapshot_expires_unless_it_is_renewed() {
 }
 
 #[test]
-fn a_full_disk_releases_only_restricted_cuts() {
+fn a_full_disk_releases_only_snapshots_and_restricted_backups() {
     let mut world = world();
     world.put("a", "1");
     let restricted = CutId(2).restricted().0;
@@ -141,11 +154,15 @@ fn a_full_disk_releases_only_restricted_cuts() {
     });
     let primary = world.primary();
     assert_eq!(world.pinned(primary, restricted, points[1]), rows(&[("a", "1")]));
+    let shared = world.share(3, &[30]);
 
     world.disks[&primary].set_fullness(fulcrum_storage::Fullness::Full);
     world.pass(500);
     assert_eq!(world.pinned(primary, 1, points[0]), rows(&[("a", "1")]));
     assert_eq!(world.pinned(primary, restricted, points[1]), GONE);
+    assert_eq!(world.pinned(primary, 30, shared), GONE);
+    let refused = world.ask(primary, step(CutStep::Pause(for_snapshots(4, &[40])))).unwrap_err();
+    assert!(refused.to_string().contains("almost full"), "{refused}");
 }
 
 #[test]
@@ -153,16 +170,20 @@ fn a_replica_pins_a_limited_number_of_snapshots() {
     let mut world = world();
     world.put("a", "1");
     let mut points = Vec::new();
-    for id in 0..SNAPSHOTS_MAX as u64 {
+    for id in 0..BACKUPS_MAX as u64 {
         points.push(world.pause(id));
         world.resume(id);
         world.pass(20);
     }
     let primary = world.primary();
-    let pause = |id| CutStep::Pause { id: CutId(id), pause: PAUSE };
+    let pause = |id| CutStep::Pause(CutPause::of_backup(CutId(id), PAUSE));
     let refused = world.ask(primary, step(pause(99)));
-    let full = RequestError::TooManyBackups { group: GROUP, most: SNAPSHOTS_MAX as u32 };
+    let full = RequestError::TooManySnapshots { group: GROUP, most: BACKUPS_MAX as u32 };
     assert_eq!(refused.map(|answered| answered.answer), Err(full), "a new backup must not replace a pinned snapshot");
+    // Snapshots have a limit of their own.
+    for id in 10..20 {
+        world.share(id, &[100 + id]);
+    }
     // The group applies a repeated pause of an earlier cut, but does not pin a new snapshot for it.
     let again = world.pause(0);
     world.resume(0);
@@ -175,7 +196,7 @@ fn a_replica_pins_a_limited_number_of_snapshots() {
     let point = world.pause(99);
     world.resume(99);
     assert_eq!(world.pinned(primary, 99, point), rows(&[("a", "1")]));
-    world.pass(SNAPSHOT_LEASE.as_millis() as u64 + 1_000);
+    world.pass(PIN_LEASE.as_millis() as u64 + 1_000);
     world.pause(100);
     assert_eq!(world.nodes[&primary].status().pinned, 1);
 }
@@ -185,11 +206,39 @@ fn invalid_cut_requests_are_rejected() {
     let mut world = world();
     let primary = world.primary();
     for pause in [Duration::ZERO, Duration::from_secs(60)] {
-        let result = world.ask(primary, step(CutStep::Pause { id: CutId(1), pause }));
+        let result = world.ask(primary, step(CutStep::Pause(CutPause::of_backup(CutId(1), pause))));
         assert!(matches!(result, Err(RequestError::Invalid { .. })), "{result:?}");
     }
-    let point = world.pause(7);
-    let look_up = CutOperation::LookUp { id: CutId(7), at: point.position, transactions: Vec::new() };
-    let result = world.ask(primary, Operation::Cut(look_up));
-    assert!(matches!(result, Err(RequestError::Invalid { .. })), "{result:?}");
+}
+
+#[test]
+fn a_shared_pin_ends_with_its_last_reader() {
+    let mut world = world();
+    world.put("a", "1");
+    let point = world.share(7, &[70, 71]);
+    let primary = world.primary();
+    let release = |reader| CutStep::Release { readers: vec![CutId(reader)] };
+    for step in [release(70), release(70), CutStep::End { id: CutId(70) }] {
+        world.step(primary, step);
+    }
+    assert_eq!(world.pinned(primary, 70, point), GONE);
+    assert_eq!(world.pinned(primary, 71, point), rows(&[("a", "1")]));
+
+    world.step(primary, release(71));
+    world.pass(200);
+    assert!(world.nodes.values().all(|node| node.status().pinned == 0));
+}
+
+#[test]
+fn a_snapshot_in_use_stays_and_an_abandoned_one_expires() {
+    let mut world = world();
+    world.put("a", "1");
+    let used = world.share(7, &[70]);
+    let abandoned = world.share(8, &[80]);
+    let primary = world.primary();
+    for _ in 0..2 {
+        world.pass(PIN_LEASE.as_millis() as u64 / 2 + 1_000);
+        assert_eq!(world.pinned(primary, 70, used), rows(&[("a", "1")]));
+    }
+    assert_eq!(world.pinned(primary, 80, abandoned), GONE);
 }

@@ -5,6 +5,7 @@ mod doubt;
 mod failovers;
 mod intent_reads;
 mod lock_waits;
+mod pauses;
 mod ranges;
 
 use super::*;

@@ -214,10 +214,9 @@ fn an_absent_replica_gets_only_the_missed_entries_from_a_new_primary_that_has_re
         run.start_learner();
         assert_eq!(run.finish(), 0, "{mode}");
         assert!(run.sent_values() < KEYS / 3, "{mode}: {:?}", run.sent);
-        // After a restart, the entries also stay for watches.
-        for (id, node) in run.world.nodes.iter().filter(|(id, _)| **id != backup) {
+        for (id, node) in &run.world.nodes {
             let log = node.replicas[&GROUP].ordered().unwrap().log();
-            assert_eq!(log.kept_after(), log.base().position.index, "{mode}: {id} must release the entries");
+            assert_eq!(log.storage().backlog_bytes(), 0, "{mode}: {id} must release the entries");
         }
     }
 }

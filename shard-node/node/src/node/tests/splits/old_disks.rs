@@ -289,7 +289,7 @@ fn a_late_fork_with_other_writes_at_the_position_of_the_seal_takes_the_state_of_
     (0..5).for_each(|_| scene.put(&keys[0], "child"));
     let child = scene.split(PARENT);
     scene.pass(100);
-    let seal = scene.world.nodes[&node].service(child).unwrap().log().base().position;
+    let seal = scene.world.nodes[&node].service(child).unwrap().log().storage().base().position;
     let current = scene.world.copy_disk(node);
 
     scene.world.newest_map_after_ms = 60_000;

@@ -111,3 +111,26 @@ fn descendants_report_lost_history_only_to_sessions_whose_writes_the_parent_has_
         }
     }
 }
+
+#[test]
+fn a_child_keeps_its_changes_for_a_snapshot_of_its_parent() {
+    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 3), 0);
+    let key = scene.key_in(scene.half_of(PARENT));
+    let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(1), Duration::from_millis(100)) };
+    scene.ask(&key, &Operation::Cut(CutOperation::Step(CutStep::Pause(pause))));
+    scene.pass(500);
+    let child = scene.split(PARENT);
+
+    scene.world.nodes.values_mut().for_each(|node| node.context.settings.log_bytes = 32 * 1024);
+    for _ in 0..40 {
+        scene.write(&key, Mutation::put(vec![7_u8; 8 * 1024]), &Bytes::new());
+        scene.pass(20);
+    }
+    scene.pass(500);
+
+    for node in scene.world.map().replicas(child) {
+        let mut statuses = scene.world.nodes[node].group_statuses(at(scene.world.ms));
+        let history = statuses.find(|status| status.group == child).unwrap().history;
+        assert!(history.bytes > 30 * 8 * 1024, "{node} keeps {} bytes", history.bytes);
+    }
+}

@@ -1,13 +1,30 @@
-//! Groups that are paused for a backup, and reads of the consistent cut.
+//! Groups that are paused for a consistent cut, and reads of that cut.
 
 use super::*;
-use fulcrum_types::{CutId, CutPage, CutPoint, CutStep, CutVerdict};
+use fulcrum_types::{CutId, CutPause, CutPoint, CutStep, CutTransaction, CutVerdict, PausedGroup};
 
 const CUT: CutId = CutId(70);
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn paused(index: u64, time: u64) -> ApplyOutcome {
-    ApplyOutcome::Cut(CutAnswer::Paused(CutPoint { position: LogPosition::new(1, index), time: ReplicatedTime(time) }))
+    paused_with(index, time, &[])
+}
+
+/// Each transaction of `prepared` has its number as its version.
+fn paused_with(index: u64, time: u64, prepared: &[u64]) -> ApplyOutcome {
+    let point = CutPoint { position: LogPosition::new(1, index), time: ReplicatedTime(time) };
+    let describe = |&n: &u64| CutTransaction {
+        id: id(n),
+        fingerprint: fingerprint(id(n)),
+        home: elsewhere(),
+        version: Version(n),
+    };
+    let prepared = prepared.iter().map(describe).collect();
+    ApplyOutcome::Cut(CutAnswer::Paused(Box::new(PausedGroup { point, slots: None, prepared })))
+}
+
+fn resumed(index: u64, verdicts: &[CutVerdict]) -> ApplyOutcome {
+    ApplyOutcome::Cut(CutAnswer::Resumed { since: LogPosition::new(1, index), verdicts: verdicts.to_vec() })
 }
 
 const LAPSED: ApplyOutcome = ApplyOutcome::Cut(CutAnswer::Lapsed);
@@ -16,19 +33,17 @@ const PAUSED_FOR_BACKUP: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::P
 
 impl Bench {
     fn pause(&mut self, time: u64, id: CutId) -> ApplyOutcome {
-        self.command(time, Command::Cut(CutStep::Pause { id, pause: PAUSE }))
+        self.command(time, Command::Cut(CutStep::Pause(CutPause::of_backup(id, PAUSE))))
     }
 
     fn resume(&mut self, time: u64, id: CutId) -> ApplyOutcome {
-        self.command(time, Command::Cut(CutStep::Resume { id }))
+        self.command(time, Command::Cut(CutStep::Resume { id, transactions: Vec::new() }))
     }
 
-    fn page(&self, start: &'static str, max_bytes: usize) -> CutPage {
-        let machine = &self.machine;
-        let (at, start) = (machine.time(), start.as_bytes());
-        PinnedState::new(&self.store, GROUP, machine.place.generation, &machine.limits, at)
-            .page(start, max_bytes)
-            .unwrap()
+    /// Returns whether the group has paused.
+    fn pause_for_snapshots(&mut self, time: u64, id: u64) -> bool {
+        let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(id), PAUSE) };
+        matches!(self.command(time, Command::Cut(CutStep::Pause(pause))), ApplyOutcome::Cut(CutAnswer::Paused(_)))
     }
 }
 
@@ -41,7 +56,7 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     let mut bench = bench();
     assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.prepare(id(2), part().put("b", "1")), prepared(2));
-    assert_eq!(bench.pause(T, CUT), paused(3, T));
+    assert_eq!(bench.pause(T, CUT), paused_with(3, T, &[1, 2]));
     assert_eq!(bench.prepare(id(3), part().put("c", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.prepare_home(id(4), part().put("c", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.transact(T, id(5), part().put("c", "1")), PAUSED_FOR_BACKUP);
@@ -53,7 +68,7 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     assert_eq!(bench.abort(id(2)), Resolved::Now);
     assert_eq!(bench.decide(T, id(6), AbortCause::Abandoned), reported_aborted(AbortCause::Abandoned));
     assert_eq!(bench.write(T, None, put("c", "2")), applied(11, false));
-    assert_eq!(bench.resume(T, CUT), paused(3, T));
+    assert_eq!(bench.resume(T, CUT), resumed(3, &[]));
     assert_eq!(bench.prepare(id(3), part().put("d", "1")), prepared(13));
     assert_eq!(bench.transact(T, id(5), part().put("e", "1")), one_group_commit(id(5), 14));
 }
@@ -75,10 +90,10 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
     assert_eq!(bench.pause(T + 50, CUT), paused(1, T));
-    assert_eq!(bench.pause(T + 50, CutId(71)), PAUSED_FOR_BACKUP);
+    assert_eq!(bench.resume(T + 50, CutId(71)), LAPSED);
     bench.reopen();
-    assert_eq!(bench.resume(T + 60, CUT), paused(1, T));
-    assert_eq!(bench.resume(T + 600, CUT), paused(1, T));
+    assert_eq!(bench.resume(T + 60, CUT), resumed(1, &[]));
+    assert_eq!(bench.resume(T + 600, CUT), resumed(1, &[]));
     assert_eq!(bench.pause(T + 600, CUT), LAPSED);
     assert_eq!(bench.pause(T + 600, CutId(71)), paused(7, T + 600));
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::Keep { id: CUT })), DONE);
@@ -89,34 +104,54 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
     assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), one_group_commit(id(1), 13));
 }
 
-/// The steps of two backups interleave, and the group keeps only the record of the last cut. The group must never
-/// confirm an expired pause. Late steps of one backup must not affect the other backup.
 #[test]
-fn interleaved_cuts_do_not_confirm_each_others_pauses() {
+fn overlapping_pauses_end_separately() {
     const OTHER: CutId = CutId(71);
-    let end = |id| Command::Cut(CutStep::End { id });
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
-    assert_eq!(bench.pause(T, OTHER), PAUSED_FOR_BACKUP);
-    // The `Resume` and `End` steps of the rejected second backup must not end the first backup's pause.
-    assert_eq!(bench.resume(T, OTHER), LAPSED);
-    assert_eq!(bench.command(T, end(OTHER)), DONE);
+    assert_eq!(bench.pause(T, OTHER), paused(2, T));
+    assert_eq!(bench.resume(T, OTHER), resumed(2, &[]));
+    assert_eq!(bench.command(T, Command::Cut(CutStep::End { id: OTHER })), DONE);
+    for other in (100..120).map(CutId) {
+        bench.pause(T, other);
+        bench.resume(T, other);
+    }
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(bench.resume(T, CUT), paused(1, T));
-    // The first backup has resumed this group, but not yet all other groups. The second backup may now pause this
-    // group, which replaces the first backup's record.
-    assert_eq!(bench.pause(T, OTHER), paused(7, T));
-    assert_eq!(bench.resume(T, CUT), LAPSED, "the record of the first pause was replaced");
-    assert_eq!(bench.command(T, end(CUT)), DONE);
-    assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(bench.pause(T, CUT), PAUSED_FOR_BACKUP);
-    assert_eq!(bench.resume(T, OTHER), paused(7, T));
-    // A delayed `Pause` of the first backup starts a new pause at another log position. The `Resume` answer contains
-    // this position, so the backup can tell the new pause from its original one.
-    assert_eq!(bench.pause(T + 1, CUT), paused(13, T + 1));
-    assert_eq!(bench.resume(T + 1, OTHER), LAPSED);
-    assert_eq!(bench.resume(T + 1, CUT), paused(13, T + 1));
-    assert_eq!(bench.transact(T + 1, id(1), part().put("a", "1")), one_group_commit(id(1), 16));
+    assert_eq!(bench.resume(T, CUT), resumed(1, &[]));
+    assert_eq!(bench.transact(T, id(1), part().put("a", "1")), one_group_commit(id(1), 47));
+
+    // The group has dropped this record, so a delayed duplicate begins a pause at another position.
+    assert_eq!(bench.pause(T, OTHER), paused(48, T));
+}
+
+#[test]
+fn a_repeated_pause_fails_if_it_would_omit_an_intent_of_the_pin() {
+    let mut bench = bench();
+    bench.prepare(id(1), part().put("a", "1"));
+    assert_eq!(bench.pause(T, CUT), paused_with(2, T, &[1]));
+    bench.commit(id(1));
+    assert_eq!(bench.pause(T, CUT), LAPSED);
+}
+
+#[test]
+fn routers_that_never_wait_or_resume_pause_less_than_a_tenth_of_the_time() {
+    let mut bench = bench();
+    let mut paused_steps = 0;
+    for step in 0..3_000 {
+        let now = T + 10 * step;
+        bench.pause_for_snapshots(now, 100 + step);
+        paused_steps += u64::from(bench.machine.pause_left(ReplicatedTime(now + 5)).is_some());
+    }
+    assert!((200..300).contains(&paused_steps), "{paused_steps} of 3,000");
+
+    // A backup does not wait, and all routers that follow the probe get their pause.
+    bench.reopen();
+    let now = T + 30_100;
+    assert_eq!(bench.pause(now, CUT), paused(3_001, now));
+    let ApplyOutcome::Cut(CutAnswer::Resting(wait)) = bench.command(now, Command::Cut(CutStep::Probe)) else {
+        panic!("a probe must return the time to wait")
+    };
+    assert!((1..10).all(|router| bench.pause_for_snapshots(now + wait.as_millis() as u64 + 10 * router, router)));
 }
 
 /// The pause of the first backup times out before another backup pauses the group.
@@ -129,73 +164,61 @@ fn an_expired_pause_stays_expired_after_another_cut() {
     assert_eq!(bench.resume(T + 101, CUT), LAPSED);
     bench.reopen();
     assert_eq!(bench.resume(T + 102, CUT), LAPSED);
-    assert_eq!(bench.resume(T + 102, OTHER), paused(2, T + 101));
+    assert_eq!(bench.resume(T + 102, OTHER), resumed(2, &[]));
 }
 
 #[test]
-fn pages_contain_each_value_and_intent_once() {
+fn reads_of_a_pin_apply_exactly_the_committed_intents() {
     let mut bench = bench();
     for (key, value) in [("a", "1"), ("b", "1"), ("c", "1"), ("e", "1")] {
         bench.write(T, None, put(key, value));
     }
     bench.write(T, None, put_for("gone", "1", 10));
     bench.write(T + 20, None, delete("c"));
-    let wanted = part().put("b", "2").delete("d").put_for("f", "2", 1_000);
-    bench.prepare_with(T + 20, prepare_at(id(1), elsewhere(), wanted), None);
-    let whole = bench.page("", 1_000);
-    let keys = |page: &CutPage| page.rows.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
-    assert_eq!(keys(&whole), ["a", "b", "e"]);
-    let intents: Vec<_> = whole
-        .intents
-        .iter()
-        .map(|intent| {
-            assert_eq!((intent.id, intent.home), (id(1), elsewhere()));
-            assert_eq!(intent.fingerprint, fingerprint(id(1)));
-            let becomes = intent.becomes.as_ref();
-            (&intent.key[..], becomes.map(|value| (&value.value[..], value.expires_at_ms)))
-        })
-        .collect();
-    let b = (&b"b"[..], Some((&b"2"[..], 0)));
-    let f = (&b"f"[..], Some((&b"2"[..], T + 1_020)));
-    assert_eq!(intents, [b, (&b"d"[..], None), f]);
-    assert_eq!(whole.next, None);
+    let wanted = part().put("b", "2").delete("e").put_for("f", "2", 1_000);
+    assert_eq!(bench.prepare_with(T + 20, prepare_at(id(1), elsewhere(), wanted), None), prepared(7));
+    bench.prepare_with(T + 20, prepare_at(id(2), elsewhere(), part().put("a", "3").put("d", "3")), None);
 
-    // Reading page by page gives the same result.
-    let (mut together, mut start, mut pages) = (CutPage::default(), Bytes::new(), 0);
-    loop {
-        let machine = &bench.machine;
-        let one = PinnedState::new(&bench.store, GROUP, machine.place.generation, &machine.limits, machine.time())
-            .page(&start, 1)
-            .unwrap();
-        together.rows.extend(one.rows);
-        together.intents.extend(one.intents);
-        pages += 1;
-        match one.next {
-            Some(next) => start = next,
-            None => break,
+    let machine = &bench.machine;
+    for (committed, expected) in [(&[][..], ["a1", "b1", "e1"]), (&[Version(7)], ["a1", "b2", "f2"])] {
+        let state =
+            PinnedState::open(&bench.store, GROUP, machine.place.generation, machine.time(), committed).unwrap();
+        let mut scan = ScanQuery::new(KeyRange::default(), 100, 1_000);
+        let whole = state.scan(&machine.limits, &scan, None).unwrap().rows;
+        let pairs: Vec<Bytes> = whole.iter().map(|(key, row)| [&key[..], &row.value].concat().into()).collect();
+        assert_eq!(pairs, expected);
+        assert_eq!(state.scan(&machine.limits, &scan, Some(Default::default())).unwrap().rows, []);
+
+        let keys = ["a", "b", "c", "d", "e", "f", "gone"].map(Bytes::from);
+        assert!(state.get(&keys).unwrap().iter().flatten().eq(whole.iter().map(|(_, row)| row)));
+
+        // Pages of one row give the same result in reverse.
+        scan.direction = Direction::Reverse;
+        scan.limit = 1;
+        for row in whole.into_iter().rev() {
+            let page = state.scan(&machine.limits, &scan, None).unwrap();
+            assert_eq!(page.rows, [row]);
+            scan.range.end = page.next.unwrap_or_default();
         }
     }
-    assert_eq!((together, pages), (whole, 7), "each key must have its own page, even a tombstone");
 }
 
 #[test]
-fn a_home_group_reports_the_commits_in_its_snapshot() {
+fn a_home_group_reports_its_commits_once_when_it_resumes() {
     let mut bench = bench();
     bench.prepare_home(id(1), part().put("a", "1"));
     bench.decide(T, id(2), AbortCause::Client);
     bench.prepare(id(3), part().put("b", "1"));
-    let ask = |bench: &Bench, ids: &[TransactionId]| {
-        let machine = &bench.machine;
-        PinnedState::new(&bench.store, GROUP, machine.place.generation, &machine.limits, machine.time())
-            .verdicts(ids)
-            .unwrap()
-    };
+    let resume = |id, ids: &[TransactionId]| Command::Cut(CutStep::Resume { id, transactions: ids.to_vec() });
     let committed = CutVerdict::Committed(fingerprint(id(1)));
-    let found = ask(&bench, &[id(1), id(2), id(3), id(4)]);
     let not = CutVerdict::NotCommitted;
-    assert_eq!(found, [committed, not, not, not]);
+    bench.pause(T, CUT);
+    assert_eq!(bench.command(T, resume(CUT, &[1, 2, 3, 4].map(id))), resumed(4, &[committed, not, not, not]));
+    assert_eq!(bench.command(T, resume(CUT, &[id(4)])), LAPSED, "the transaction could have committed since");
+
     // After the maximum transaction age, transaction 1 still has its commit record, because some participants have not
     // resolved the commit. Transaction 4 has no record, so it is reported as `Expired`.
-    bench.write(T + MAX_AGE + 10, None, put("c", "1"));
-    assert_eq!(ask(&bench, &[id(1), id(4)]), [committed, CutVerdict::Expired]);
+    let later = T + MAX_AGE + 10;
+    bench.pause(later, CutId(71));
+    assert_eq!(bench.command(later, resume(CutId(71), &[id(1), id(4)])), resumed(7, &[committed, CutVerdict::Expired]));
 }

@@ -1,0 +1,47 @@
+//! Selects what `scan` and `export` read: the current values, or a snapshot.
+
+use super::{Context, scan_at_levels};
+use crate::args::ReadArgs;
+use crate::exit::{CliError, OrFail};
+use fulcrum_client::{Keyspace, Range, Scan, Snapshot, WatchToken};
+use fulcrum_types::SnapshotToken;
+
+/// A keyspace, and its snapshot if the command has `--snapshot`.
+pub struct ScanSource<'a> {
+    keyspace: &'a Keyspace,
+    snapshot: Option<Snapshot>,
+}
+
+impl<'a> ScanSource<'a> {
+    /// Takes the snapshot, if one is wanted.
+    pub async fn open(context: &Context, keyspace: &'a Keyspace, wants_snapshot: bool) -> Result<Self, CliError> {
+        if !wants_snapshot {
+            return Ok(Self { keyspace, snapshot: None });
+        }
+
+        let what = format!("cannot take a snapshot of '{}'", keyspace.name());
+        let snapshot = context.client().await?.snapshot([keyspace.name()]).await.or_fail(what)?;
+        Ok(Self { keyspace, snapshot: Some(snapshot) })
+    }
+
+    /// Returns the scan of a range.
+    pub fn scan(&self, range: Range, read: &ReadArgs) -> Scan {
+        match &self.snapshot {
+            Some(snapshot) => snapshot.keyspace(self.keyspace.name()).scan(range),
+            None => scan_at_levels(self.keyspace.scan(range), read),
+        }
+    }
+
+    /// Returns the token of a watch that reports the changes after the snapshot, if there is one.
+    pub fn watch_token(&self) -> Option<WatchToken> {
+        let snapshot = SnapshotToken::decode(self.snapshot.as_ref()?.token()).ok()?;
+        Some(WatchToken::after(&snapshot, snapshot.groups.keys().copied()))
+    }
+
+    /// Releases the snapshot. If the process exits without this call, the snapshot expires within 60 s.
+    pub async fn close(self) {
+        if let Some(snapshot) = self.snapshot {
+            snapshot.end().await;
+        }
+    }
+}

@@ -1,0 +1,126 @@
+"""Snapshots. Their reads are ordinary gets and scans that carry a token."""
+
+import asyncio
+import contextlib
+import os
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import Any, Self, Unpack, cast
+
+from fulcrum import _wire as wire
+from fulcrum._access import Access
+from fulcrum._codecs import BYTES, V
+from fulcrum._core import Core, Retries
+from fulcrum._keys import Key
+from fulcrum._keyspace import Keyspace, Scan
+from fulcrum._results import Row
+from fulcrum._runtime import cancel, detach, spawn
+from fulcrum._session import Session
+from fulcrum._transaction import Handle
+from fulcrum._wire import ReadOptions, ScanOptions, Seconds, SnapshotScanOptions
+from fulcrum.errors import FulcrumError, InvalidError
+from fulcrum.v1 import kv_pb2 as kv
+
+# Seconds for the release. A snapshot expires without it.
+RELEASE_TIMEOUT = 2.0
+
+
+class Snapshot:
+    """Keyspaces at one cut. A keyspace is a name, or a handle that supplies its codec.
+
+    The client renews the snapshot for up to 24 hours, until it is closed or garbage collected. It expires 60 s after
+    its last renewal, so an asyncio program must not block the event loop that began it.
+    """
+
+    def __init__(self, core: Core, begun: kv.BeginSnapshotResponse) -> None:
+        self._core = core
+        self._token = begun.snapshot
+        self._pid = os.getpid()
+        self._is_closed = False
+        self._renewals = detach(_renew(core, begun, weakref.ref(self)))
+
+    async def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Row[V] | None:
+        """Reads a key. Returns `None` if it had no value.
+
+        Raises `InvalidError` with `SNAPSHOT_LOST` if the snapshot is closed or lost. Start again with a new one then.
+        Raises `UnavailableError` after the timeout, and `InvalidError` for a keyspace outside the snapshot.
+        """
+        return (await self.get_many(keyspace, [key], timeout=timeout))[0]
+
+    async def get_many(
+        self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
+    ) -> list[Row[V] | None]:
+        """Reads any number of keys, and returns a row or `None` for each. Raises the errors of `get`."""
+        options: ReadOptions = {} if timeout is None else {"timeout": timeout}
+        return await self._view(keyspace).get_many(keys, **options)
+
+    def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
+        """Yields the keys with a prefix, in order. The iteration raises the errors of `get`."""
+        return self._view(keyspace).scan(prefix, **cast(ScanOptions, options))
+
+    async def count(
+        self, keyspace: Handle[Any] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]
+    ) -> int:
+        """Counts the keys that `scan` would yield. Raises the errors of `get`."""
+        return await self._view(keyspace).count(prefix, **cast(ScanOptions, options))
+
+    def _view(self, keyspace: Handle[Any] | str) -> Keyspace[Any]:
+        return Keyspace(_SnapshotAccess(self, keyspace))
+
+    async def close(self) -> None:
+        """Releases the snapshot. A forked child does nothing. Raises nothing: after a failure, the snapshot expires."""
+        if self._is_closed or os.getpid() != self._pid:
+            return
+
+        self._is_closed = True
+        cancel(self._renewals)
+        request = kv.EndSnapshotRequest(snapshot=self._token)
+        retries = Retries(self._core.deadline(RELEASE_TIMEOUT))
+        with contextlib.suppress(FulcrumError):
+            await asyncio.shield(spawn(self._core.call(wire.END_SNAPSHOT, request, retries)))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class _SnapshotAccess(Access):
+    """Has a session of its own, because the receipts of a snapshot say nothing about the keyspace's default level."""
+
+    def __init__(self, snapshot: Snapshot, keyspace: Handle[Any] | str) -> None:
+        super().__init__(snapshot._core, _name_of(keyspace), getattr(keyspace, "codec", BYTES), Session())
+        self._snapshot = snapshot
+
+    def read_options(self, options: Mapping[str, object], names: frozenset[str] = frozenset()) -> kv.ReadOptions:
+        wire.check_names(options, SnapshotScanOptions.__optional_keys__)
+        if self._snapshot._is_closed:
+            reason = "the snapshot is closed; nothing was read; finish all reads inside its `with` block"
+            raise InvalidError(reason, code="SNAPSHOT_LOST")
+        return kv.ReadOptions(snapshot=self._snapshot._token)
+
+
+def _name_of(keyspace: Handle[Any] | str) -> str:
+    if isinstance(keyspace, str):
+        return keyspace
+    if not hasattr(keyspace, "_access"):
+        raise TypeError(f"expected a keyspace or its name, not {type(keyspace).__name__}")
+    return keyspace._access.name
+
+
+async def begin(core: Core, keyspaces: Iterable[Handle[Any] | str], timeout: Seconds) -> Snapshot:
+    request = kv.BeginSnapshotRequest(keyspaces=[_name_of(keyspace) for keyspace in keyspaces])
+    return Snapshot(core, await core.call(wire.BEGIN_SNAPSHOT, request, Retries(core.deadline(timeout))))
+
+
+async def _renew(core: Core, begun: kv.BeginSnapshotResponse, snapshot: weakref.ref[Snapshot]) -> None:
+    """Ignores errors, because the next read reports a loss."""
+    period = begun.keep_every_ms / 1000
+    request = kv.KeepSnapshotRequest(snapshot=begun.snapshot)
+    while True:
+        await asyncio.sleep(period)
+        if not snapshot() or core._is_closed:
+            return
+        with contextlib.suppress(FulcrumError):
+            await core.call(wire.KEEP_SNAPSHOT, request, Retries(core.deadline(period)))

@@ -1,0 +1,38 @@
+"""A report that sums 50,000 accounts during transfers. A plain scan would see only one side of some transfers."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+
+import fulcrum
+
+db = fulcrum.connect(timeout=60)
+accounts = db.create_keyspace("bank", exist_ok=True, groups=4, codec=fulcrum.JSON)
+
+
+@db.transactional
+def transfer(t: fulcrum.Transaction, payer: int, payee: int, amount: int) -> None:
+    t.increment(accounts, ("account", payer), -amount)
+    t.increment(accounts, ("account", payee), amount)
+
+
+def total() -> int:
+    with db.snapshot(accounts) as s:  # contains each transfer wholly or not at all
+        return sum(row.value for row in s.scan(accounts, ("account",)))
+
+
+def main(count: int = 50_000, reports: int = 10) -> list[int]:
+    """Opens accounts with 100 each, and returns the sums of the reports."""
+    accounts.put_many({("account", number): 100 for number in range(count)})
+
+    def transfer_meanwhile(_: int) -> None:
+        while not sums.done():
+            transfer(random.randrange(count), random.randrange(count), random.randint(1, 50))
+
+    with ThreadPoolExecutor(5) as threads:
+        sums = threads.submit(lambda: [total() for _ in range(reports)])
+        list(threads.map(transfer_meanwhile, range(4)))
+    return sums.result()
+
+
+if __name__ == "__main__":
+    print(main())

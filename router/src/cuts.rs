@@ -1,0 +1,185 @@
+//! Consistent cuts, which backups and snapshots share.
+//!
+//! - [`Cutter`] sends the steps that `fulcrum_two_phase::cut` decides.
+//! - [`Snapshots`] lets the clients that wait for a snapshot share a cut.
+//! - [`KeyspaceSnapshot`] directs reads to the groups that owned the keys at the cut.
+//!
+//! Routers store nothing about a finished cut. The client sends it with every call, so any router can continue.
+
+mod keyspace;
+mod snapshots;
+
+pub(crate) use keyspace::{KeyspaceSnapshot, decode_charged, names_snapshot, snapshot_of};
+pub(crate) use snapshots::Snapshots;
+
+use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
+use crate::timers::CUT_STEP_TIMEOUT;
+use fulcrum_cluster::ClusterMap;
+use fulcrum_metadata::ClusterStore;
+use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
+use fulcrum_two_phase::cut::{CutAttempt, CutError};
+use fulcrum_types::{
+    Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, KeyspaceId, Operation, Participant, RequestError,
+};
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time limit for a group to keep or release a pin. It covers a failover.
+const PIN_STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a router made no cut.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum CutFailure {
+    /// No group was paused.
+    #[error("{group} has no primary that responds ({})", error.why())]
+    Silent { group: String, error: RequestError },
+    #[error("a group is splitting, and the metadata store did not return the cluster map in time")]
+    NoMap,
+    #[error(transparent)]
+    Attempt(CutError),
+}
+
+impl CutFailure {
+    /// Returns the error for the client. It is retryable, unless a group has too many pins.
+    pub(crate) fn into_error(self, advice: &str) -> RequestError {
+        match self {
+            Self::Attempt(CutError::Rejected { error: error @ RequestError::TooManySnapshots { .. }, .. }) => error,
+            other => RequestError::Unreachable { reason: format!("{other}; {advice}") },
+        }
+    }
+}
+
+/// Makes, keeps and ends cuts.
+#[derive(Clone)]
+pub(crate) struct Cutter {
+    pub(crate) groups: Arc<dyn GroupClient>,
+    pub(crate) table: Arc<RoutingTable>,
+    pub(crate) store: ClusterStore,
+}
+
+impl Cutter {
+    /// Checks that the groups respond, so that a silent one does not keep the others paused. Returns how long a limited
+    /// pause should wait.
+    pub(crate) async fn probe(&self, groups: Vec<Participant>) -> Result<Duration, CutFailure> {
+        let probe = |at| self.ask(at, CutOperation::Step(CutStep::Probe), CUT_STEP_TIMEOUT);
+        let mut wait = Duration::ZERO;
+        for (at, answer) in join_all(groups.into_iter().map(probe)).await {
+            let silent = |error| CutFailure::Silent { group: describe_group(&self.table.view().map, at), error };
+            if let CutAnswer::Resting(rest) = answer.map_err(silent)? {
+                wait = wait.max(rest);
+            }
+        }
+        Ok(wait)
+    }
+
+    /// Makes one attempt to cut these keyspaces. Returns the cut, and a map that has exactly its groups.
+    pub(crate) async fn cut(
+        &self,
+        mut map: Arc<ClusterMap>,
+        keyspaces: &BTreeSet<KeyspaceId>,
+        pause: CutPause,
+    ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
+        let id = pause.id;
+        let (mut attempt, requests) = CutAttempt::new(pause, groups_of(&map, keyspaces));
+        let send = |(at, operation)| self.ask(at, operation, CUT_STEP_TIMEOUT);
+        let mut in_flight: FuturesUnordered<_> = requests.into_iter().map(send).collect();
+
+        while let Some((at, answer)) = in_flight.next().await {
+            let mut progress = attempt.answered(at, answer);
+            if let Some(ended) = progress.ended {
+                self.send_without_waiting(progress.requests);
+                return ended.map(|cut| (cut, map)).map_err(CutFailure::Attempt);
+            }
+
+            // Only the metadata store knows whether a sealed child has begun to serve.
+            if attempt.is_paused() && attempt.has_split(|at| mapped_slots(&map, at)) {
+                let Some(newest) = self.stored_map().await else {
+                    self.send_without_waiting(attempt.abandon());
+                    return Err(CutFailure::NoMap);
+                };
+                map = newest;
+                let pauses = attempt.add(groups_of(&map, keyspaces));
+                if !pauses.is_empty() {
+                    progress.requests = pauses;
+                }
+            }
+            in_flight.extend(progress.requests.into_iter().map(send));
+        }
+
+        // A backup of only leaderless keyspaces has no group to pause.
+        Ok((Cut { id, ..Cut::default() }, map))
+    }
+
+    /// Returns the newest map, once the routing table knows its groups.
+    async fn stored_map(&self) -> Option<Arc<ClusterMap>> {
+        let until = Instant::now() + CUT_STEP_TIMEOUT;
+        let map = tokio::time::timeout_at(until, self.store.load_map()).await.ok()?.ok()?;
+        self.table.catch_up(map.version(), until).await.ok()?;
+        Some(map)
+    }
+
+    /// Postpones the expiry of a reader's pins in those groups that still exist.
+    pub(crate) async fn keep(&self, reader: CutId, mut groups: Vec<Participant>) -> Result<(), RequestError> {
+        charge_call(groups.len() * GROUP_BYTES)?;
+        let map = self.table.view().map.clone();
+        groups.retain(|at| !map.is_removed(at.group));
+
+        // Wait for all groups, even if one fails.
+        let keep = |at| self.ask(at, CutOperation::Step(CutStep::Keep { id: reader }), PIN_STEP_TIMEOUT);
+        for (_, answer) in join_all(groups.into_iter().map(keep)).await {
+            match answer {
+                // A drop may have removed a group meanwhile.
+                Ok(_) | Err(RequestError::WrongGroup { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the groups to drop their pins of the cut.
+    pub(crate) fn end(&self, cut: &Cut) {
+        self.send_without_waiting(cut.points.keys().map(|at| (*at, CutOperation::Step(CutStep::End { id: cut.id }))));
+    }
+
+    /// Sends steps that end pauses or pins. If one is lost, they expire.
+    fn send_without_waiting(&self, requests: impl IntoIterator<Item = (Participant, CutOperation)>) {
+        for (to, operation) in requests {
+            let call = GroupCall { to, operation: Operation::Cut(operation), deadline: PIN_STEP_TIMEOUT, trace: None };
+            self.groups.clone().submit(call, Box::new(|_| {}));
+        }
+    }
+
+    async fn ask(
+        &self,
+        at: Participant,
+        operation: CutOperation,
+        time_limit: Duration,
+    ) -> (Participant, Result<CutAnswer, RequestError>) {
+        let result = self.groups.ask(at, Operation::Cut(operation), time_limit).await;
+        let answer = result.and_then(|answered| match answered.answer {
+            Answer::Cut(answer) => Ok(answer),
+            other => Err(unexpected_answer(&other)),
+        });
+        (at, answer)
+    }
+}
+
+/// Returns the groups of these keyspaces.
+pub(crate) fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<KeyspaceId>) -> Vec<Participant> {
+    keyspaces.iter().flat_map(|keyspace| map.participants_of(*keyspace)).collect()
+}
+
+fn mapped_slots(map: &ClusterMap, at: Participant) -> usize {
+    map.keyspace(at.keyspace).map_or(0, |keyspace| keyspace.slots.set_of(at.group).len())
+}
+
+fn describe_group(map: &ClusterMap, at: Participant) -> String {
+    match map.keyspace(at.keyspace) {
+        Some(keyspace) => format!("group {} of keyspace '{}'", at.group, keyspace.name),
+        None => format!("group {}", at.group),
+    }
+}

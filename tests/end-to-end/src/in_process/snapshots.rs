@@ -1,0 +1,88 @@
+//! Snapshots of a real cluster: during transfers and splits, after failures, and at their end.
+
+use crate::in_process::scale_load::{ACCOUNT, FIXED, LIMIT, NAME, Scene, balance};
+use crate::in_process::support::create;
+use fulcrum_client::{Client, Config, Feature, Mode, Range, RequestError, Row, Scan, Snapshot};
+use fulcrum_test_support::eventually;
+use futures::TryStreamExt;
+use futures::future::join_all;
+
+async fn rows(scan: Scan) -> Vec<Row> {
+    scan.rows().try_collect().await.unwrap()
+}
+
+/// Checks that all kinds of reads return exactly the fixed rows.
+async fn check_fixed(snapshot: &Snapshot, fixed: &[Row]) {
+    let orders = snapshot.keyspace(NAME);
+    let scan = || orders.scan(Range::prefix(FIXED));
+    assert!(rows(scan()).await == fixed);
+    assert!(rows(scan().reverse().limit(7)).await.iter().eq(fixed.iter().rev().take(7)));
+    assert_eq!(scan().count().await.unwrap(), fixed.len() as u64);
+    assert_eq!(orders.get(fixed[0].key.clone()).await.unwrap().value.as_ref(), Some(&fixed[0].value));
+
+    let items = orders.batch_get(fixed.iter().map(|row| row.key.clone())).await.unwrap().items;
+    assert!(items.into_iter().map(|item| item.unwrap().unwrap()).eq(fixed.iter().map(|row| row.value.clone())));
+}
+
+#[tokio::test]
+async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
+    let mut scene = Scene::new(3, Mode::Sync, 2).await;
+    let second = scene.cluster.add_router().await.unwrap();
+    let clients = [scene.client.clone(), Client::new(Config::new(second.to_string()).deadline(LIMIT)).unwrap()];
+    let load = scene.load().await;
+    let read = async |reader: usize| {
+        let client = &clients[reader % 2];
+        let key = format!("reader/{reader}");
+        let value = fulcrum_os::entropy::random_u64().to_string();
+        client.keyspace(NAME).put(key.clone(), value.clone()).await.unwrap();
+
+        let orders = client.snapshot([NAME]).await.unwrap().keyspace(NAME);
+        assert_eq!(orders.get(key).await.unwrap().value.unwrap().value, value);
+        let accounts = rows(orders.scan(Range::prefix(ACCOUNT))).await;
+        assert_eq!(accounts.iter().map(|row| balance(Some(&row.value.value))).sum::<i64>(), load.total_balance);
+    };
+
+    scene.begin_scale(5).await;
+    eventually!("the scale has ended", {
+        join_all((0..20).map(&read)).await;
+        scene.slots().await.sets().len() == 5
+    });
+    load.finish().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
+    let mut scene = Scene::new(3, Mode::Raft, 1).await;
+    let first = scene.cluster.add_router().await.unwrap();
+    let second = scene.cluster.add_router().await.unwrap();
+    let client = Client::new(Config::new(first.to_string()).or(second.to_string()).deadline(LIMIT)).unwrap();
+    scene.in_sync().await;
+    let before = client.snapshot([NAME]).await.unwrap();
+    let held = scene.hold_seal().await;
+    let during_seal = scene.client.snapshot([NAME]).await.unwrap();
+    scene.release_seal(&held).await;
+    scene.scale(3).await;
+    scene.orders.delete_range(Range::prefix(FIXED)).await.unwrap();
+
+    let primary = scene.primary(held.parent).await;
+    assert!(scene.cluster.crash_node(primary).await && scene.cluster.crash_router(first).await);
+    check_fixed(&before, &scene.fixed).await;
+    check_fixed(&during_seal, &scene.fixed).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
+    let scene = Scene::new(3, Mode::Async, 2).await;
+    create(&scene.client, "carts", "leaderless", 1).await;
+    let refused = scene.client.snapshot([NAME, "carts"]).await.map(drop).unwrap_err();
+    let expected = RequestError::NotInMode { feature: Feature::Snapshots, mode: Mode::Leaderless };
+    assert_eq!(refused.request_error(), Some(&expected));
+
+    scene.in_sync().await;
+    scene.cluster.stop_metadata();
+    let (ended, kept) = tokio::try_join!(scene.client.snapshot([NAME]), scene.client.snapshot([NAME])).unwrap();
+    ended.end().await;
+    let error = eventually!("the snapshot has ended", ended.keyspace(NAME).scan(Range::all()).count().await.err());
+    assert!(matches!(error.request_error(), Some(RequestError::SnapshotLost { .. })), "{error}");
+    check_fixed(&kept, &scene.fixed).await;
+}
