@@ -2,7 +2,8 @@
 
     graph = builder.compile(checkpointer=Checkpointer(fulcrum.connect(), "agents"))
 
-The keyspace must exist, and have transactions. The value of each channel can have up to 1 MiB.
+The keyspace must exist, with the mode `sync`, `raft` or `paxos` and the default partitioning. Values can have any size.
+Each step stores the channels that it has changed, so a long conversation needs `Checkpointer.prune`.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from typing import Any
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple, get_checkpoint_metadata
 
 import fulcrum
+from fulcrum._large import LargeValues, TupleKey
 
 
 class Checkpointer(BaseCheckpointSaver[str]):
@@ -21,49 +23,59 @@ class Checkpointer(BaseCheckpointSaver[str]):
 
     def __init__(self, db: fulcrum.Client, keyspace: str, *, serde: Any = None) -> None:
         super().__init__(serde=serde)
-        self._db = db
         self._keyspace = db.keyspace(keyspace)
+        self._store = LargeValues(self._keyspace)
 
     def _dump(self, value: Any) -> bytes:
         # LangGraph can replace `serde` in a copy of this object, so a codec must not capture it.
         kind, data = self.serde.dumps_typed(value)
         return b"%b\0%b" % (kind.encode(), data)
 
-    def _load(self, row: fulcrum.Row) -> Any:
-        kind, _, data = row.value.partition(b"\0")
+    def _load(self, row: fulcrum.Row | None) -> Any:
+        """Returns `None` if the row does not exist any more."""
+        stored = self._store.read(row)
+        if stored is None:
+            return None
+        kind, _, data = stored.partition(b"\0")
         return self.serde.loads_typed((kind.decode(), data))
 
     def get_next_version(self, current: Any, channel: None) -> str:
         # Two forks of a checkpoint must not store different values under one version.
-        return f"{int(str(current or 0).split('.')[0]) + 1:032}.{secrets.token_hex(8)}"
+        return f"{_number(current or 0) + 1:032}.{secrets.token_hex(8)}"
 
     def put(self, config: Any, checkpoint: Any, metadata: Any, new_versions: Any) -> Any:
         thread, namespace, parent = _place(config)
         values = checkpoint["channel_values"]
         changed = {name: str(version) for name, version in new_versions.items() if name in values}
         stored = {_key("value", thread, namespace, name, changed[name]): self._dump(values[name]) for name in changed}
-        self._keyspace.put_many(stored)
 
         # The checkpoint comes last, so that a reader finds all its values.
         record = [{**checkpoint, "channel_values": {}}, get_checkpoint_metadata(config, metadata), parent]
-        self._keyspace.put(_key("checkpoint", thread, namespace, checkpoint["id"]), self._dump(record))
+        stored[_key("checkpoint", thread, namespace, checkpoint["id"])] = self._dump(record)
+        self._store.create(stored)
         return _config(thread, namespace, checkpoint["id"])
 
     def put_writes(self, config: Any, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
-        indexes = [WRITES_IDX_MAP.get(channel, index) for index, (channel, _) in enumerate(writes)]
-        keys = [_key("write", *_place(config), task_id, index) for index in indexes]
-
-        def store(t: fulcrum.Transaction) -> None:
-            for key, index, write, row in zip(keys, indexes, writes, t.get_many(self._keyspace, keys), strict=True):
+        # All writes of a task are one value. LangGraph takes a task with any stored write for finished.
+        key = _key("write", *_place(config), task_id)
+        while True:
+            row = self._keyspace.get(key)
+            merged = {write[0]: write for write in self._load(row) or []}
+            for position, (channel, value) in enumerate(writes):
                 # A repeated task keeps its first results. Errors and interrupts, with negative indexes, replace theirs.
-                if index < 0 or not row:
-                    t.put(self._keyspace, key, self._dump([task_path, task_id, *write]))
-
-        self._db.transact(store)
+                index = WRITES_IDX_MAP.get(channel, position)
+                if index < 0 or index not in merged:
+                    merged[index] = [index, task_path, task_id, channel, value]
+            if self._store.replace(key, row, self._dump([merged[index] for index in sorted(merged)])):
+                return
 
     def get_tuple(self, config: Any) -> Any:
         thread, namespace, checkpoint_id = _place(config)
-        return next(self.list(_config(thread, namespace, checkpoint_id), limit=1), None)
+        prefix = _key("checkpoint", thread, namespace, *([checkpoint_id] if checkpoint_id else []))
+        while rows := [*self._keyspace.scan(prefix, reverse=True, limit=1)]:
+            if found := self._tuple(rows[0]):
+                return found
+        return None
 
     def list(self, config: Any, *, filter: Any = None, before: Any = None, limit: int | None = None) -> Iterator[Any]:
         prefix: tuple[Any, ...] = ("checkpoint",)
@@ -79,31 +91,92 @@ class Checkpointer(BaseCheckpointSaver[str]):
             checkpoint_id = row.parts[-1]
             if (wanted_id and checkpoint_id != wanted_id) or (before_id and checkpoint_id >= before_id):
                 return False
-            return not filter or filter.items() <= self._load(row)[1].items()
+            return not filter or bool((record := self._load(row)) and filter.items() <= record[1].items())
 
         rows = self._keyspace.scan(prefix, reverse=True, limit=None if filter or before_id or wanted_id else limit)
-        return itertools.islice((self._tuple(row) for row in rows if matches(row)), limit)
+        return itertools.islice((found for row in rows if matches(row) and (found := self._tuple(row))), limit)
 
     def _tuple(self, row: fulcrum.Row) -> Any:
+        """Returns `None` if the checkpoint is deleted meanwhile."""
         _, partition, namespace, checkpoint_id = row.parts
         thread = partition.value
-        checkpoint, metadata, parent = self._load(row)
+        if not (record := self._load(row)):
+            return None
+        checkpoint, metadata, parent = record
 
-        versions = checkpoint["channel_versions"]
-        rows = self._keyspace.get_many(
-            [_key("value", thread, namespace, name, str(versions[name])) for name in versions]
-        )
+        rows = self._keyspace.get_many(_value_keys(thread, namespace, checkpoint).values())
         checkpoint["channel_values"] = {row.parts[-2]: self._load(row) for row in rows if row}
 
-        # The keys order the writes by task and index. LangGraph applies them by path first.
-        writes = map(self._load, self._keyspace.scan(_key("write", thread, namespace, checkpoint_id)))
-        pending = [tuple(write[1:]) for write in sorted(writes, key=lambda write: write[0])]
+        # The writes are stored by task and index. LangGraph applies them by path first.
+        tasks = self._keyspace.scan(_key("write", thread, namespace, checkpoint_id))
+        writes = [write for task in tasks for write in self._load(task) or []]
+        pending = [tuple(write[2:]) for write in sorted(writes, key=lambda write: write[1])]
+
+        # A checkpoint is deleted before its values and writes. If it still exists, none of them was missing.
+        if not self._keyspace.get(row.key):
+            return None
         parent_config = _config(thread, namespace, parent) if parent else None
         return CheckpointTuple(_config(thread, namespace, checkpoint_id), checkpoint, metadata, parent_config, pending)
 
     def delete_thread(self, thread_id: str) -> None:
         for kind in ("checkpoint", "write", "value"):
-            self._keyspace.delete_prefix(_key(kind, thread_id))
+            self._store.delete_prefix(_key(kind, thread_id))
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Deletes all but the latest checkpoint of each graph and subgraph, or with the strategy `delete` everything.
+
+        The ancestors that a `DeltaChannel` needs also stay. A thread may run meanwhile, unless it starts from an older
+        checkpoint. After an interruption, repeat the call.
+        """
+        if isinstance(thread_ids, str):
+            raise TypeError(f"expected a list of thread ids; nothing was deleted; write [{thread_ids!r}]")
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"unknown strategy {strategy!r}; nothing was deleted; use 'keep_latest' or 'delete'")
+
+        for thread in thread_ids:
+            if strategy == "delete":
+                self.delete_thread(thread)
+                continue
+            rows = self._keyspace.scan(_key("checkpoint", thread), keys_only=True)
+            for namespace, latest_id in dict(row.parts[2:] for row in rows).items():
+                self._prune_before(thread, namespace, latest_id)
+
+    def _prune_before(self, thread: str, namespace: str, latest_id: str) -> None:
+        latest = self._keyspace.get(_key("checkpoint", thread, namespace, latest_id))
+        kept = dict(self._needed_checkpoints(thread, namespace, latest_id))
+        if not (latest and kept):
+            return
+
+        for kind in ("checkpoint", "write"):
+            prefix = _key(kind, thread, namespace)
+            older = self._keyspace.scan(prefix, end=(*prefix, latest_id), reverse=True)
+            self._store.delete_rows(row for row in older if row.parts[3] not in kept)
+
+        used = {key for checkpoint in kept.values() for key in _value_keys(thread, namespace, checkpoint).values()}
+        newest = max(map(_number, kept[latest_id]["channel_versions"].values()), default=0)
+
+        def is_obsolete(row: fulcrum.Row) -> bool:
+            # The value of a later checkpoint is written later, and has a higher number. One sign alone would miss
+            # abandoned forks, or values after a restore.
+            is_older = row.version <= latest.version or _number(row.parts[-1]) < newest
+            return is_older and row.parts not in used
+
+        self._store.delete_rows(filter(is_obsolete, self._keyspace.scan(_key("value", thread, namespace))))
+
+    def _needed_checkpoints(self, thread: str, namespace: str, checkpoint_id: str) -> Iterator[tuple[str, Any]]:
+        """Yields a checkpoint, and its ancestors back to the last stored value of each `DeltaChannel`."""
+        deltas = None
+        while record := self._load(self._keyspace.get(_key("checkpoint", thread, namespace, checkpoint_id))):
+            checkpoint, metadata, parent = record
+            yield checkpoint_id, checkpoint
+
+            keys = _value_keys(thread, namespace, checkpoint)
+            if deltas is None:
+                deltas = metadata.get("counters_since_delta_snapshot") or []
+            deltas = [name for name in deltas if name in keys and not self._keyspace.get(keys[name])]
+            if not (deltas and parent):
+                return
+            checkpoint_id = parent
 
     async def aput(self, *arguments: Any, **options: Any) -> Any:
         return await asyncio.to_thread(self.put, *arguments, **options)
@@ -122,9 +195,23 @@ class Checkpointer(BaseCheckpointSaver[str]):
     async def adelete_thread(self, thread_id: str) -> None:
         await asyncio.to_thread(self.delete_thread, thread_id)
 
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        await asyncio.to_thread(self.prune, thread_ids, strategy=strategy)
 
-def _key(kind: str, thread: object, *parts: Any) -> tuple[Any, ...]:
+
+def _key(kind: str, thread: object, *parts: Any) -> TupleKey:
     return kind, fulcrum.partition(str(thread)), *parts
+
+
+def _value_keys(thread: object, namespace: str, checkpoint: Any) -> dict[str, TupleKey]:
+    """The key of each channel's value. That of an empty channel does not exist."""
+    versions = checkpoint["channel_versions"]
+    return {name: _key("value", thread, namespace, name, str(version)) for name, version in versions.items()}
+
+
+def _number(version: object) -> int:
+    """The part of a channel's version that grows with each step."""
+    return int(str(version).split(".")[0])
 
 
 def _place(config: Any) -> tuple[Any, str, Any]:

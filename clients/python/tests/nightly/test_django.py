@@ -53,6 +53,59 @@ def test_the_backend_follows_the_cache_api(cache):
     assert (cache.get("gone"), other.get("kept")) == (None, 1)
 
 
+def test_increments_of_one_key_do_not_conflict(cache):
+    cache.set("hot", 0)
+    assert sorted(concurrently(lambda _: cache.incr("hot"), range(640), threads=64)) == list(range(1, 641))
+
+    cache.set_many({"float": 0.5, "edge": 2**63 - 1, "flag": True, "text": "7"})
+    assert [cache.incr("float"), cache.incr("edge"), cache.incr("hot", 0.5)] == [1.5, 2**63, 640.5]
+    assert cache.get("flag") is True
+    pytest.raises(TypeError, cache.incr, "text")
+
+    cache.set("window", 0, 2)
+    assert cache.incr("window") == 1
+    until(lambda: "window" not in cache)
+
+
+@pytest.mark.parametrize("mode", ["raft", "async"])
+def test_every_call_takes_large_values(cache, fulcrum_db, mode):
+    keyspace = fulcrum_db.create_keyspace(f"large-{mode}", mode=mode, groups=2)
+    cache = type(cache._connections["default"])("", {"OPTIONS": {"keyspace": keyspace.name, "timeout": 30}})
+    large = os.urandom(1_200_000)
+
+    assert cache.add("a", large) and not cache.add("a", large + b"!") and cache.touch("a", None)
+    cache.set_many({"b": large, "c": 1})
+    assert cache.get_or_set("d", large) == large
+    assert cache.get_many("abc") == {"a": large, "b": large, "c": 1}
+
+    cache.set("a", "small")
+    cache.delete_many("bc")
+    assert cache.delete("d") and keyspace.count() == 1
+    with pytest.warns(match="memcached"):
+        assert cache.get_or_set("k" * 5000, large) == large
+    cache.clear()
+    assert keyspace.count() == 0
+
+
+def test_a_session_can_be_large(cache):
+    from django.contrib.sessions.backends.cache import SessionStore
+
+    session = SessionStore()
+    for _ in range(2):
+        session["upload"] = os.urandom(1_200_000)
+        session.save()
+        assert SessionStore(session.session_key)["upload"] == session["upload"]
+
+
+def test_a_failed_write_leaves_no_outdated_value(cache):
+    cache.set_many(dict.fromkeys("abcde", "outdated"))
+    unpicklable = (number for number in [])
+    pytest.raises(TypeError, cache.set, "a", unpicklable)
+    pytest.raises(TypeError, cache.set_many, {"b": unpicklable, "c": 1})
+    pytest.raises(TypeError, asyncio.run, cache.aset_many({"d": unpicklable, "e": 1}))
+    assert cache.get_many("abcde") == {}
+
+
 @pytest.mark.parametrize("options", ["-k sync", "-k sync --preload", "-k gevent", "-k gevent --preload"])
 def test_workers_share_sessions_and_counters(cache, options):
     def browse(name):

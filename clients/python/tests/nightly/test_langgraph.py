@@ -4,11 +4,16 @@ import asyncio
 import operator
 from typing import Annotated, TypedDict
 
+import pytest
+from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.graph import START, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, Send, interrupt
+from support import concurrently
 
 from fulcrum.langgraph import Checkpointer
+
+THREAD = {"configurable": {"thread_id": "t"}}
 
 
 def test_the_conformance_suite_passes(fulcrum_db, fulcrum_keyspace):
@@ -46,3 +51,49 @@ def test_a_graph_resumes_elsewhere_and_forks(fulcrum_db, fulcrum_keyspace):
 
     graph().checkpointer.delete_thread("a/{b}")
     assert fulcrum_keyspace.count() == 0
+
+
+def chat(db, keyspace, state=State):
+    builder = StateGraph(state).add_node("reply", lambda _: {"steps": ["reply"]})
+    return builder.add_edge(START, "reply").compile(Checkpointer(db, keyspace.name))
+
+
+def test_a_task_can_send_any_number_of_items(fulcrum_db, fulcrum_keyspace):
+    builder = StateGraph(State).add_node("work", lambda _: None)
+    builder.add_conditional_edges(START, lambda _: [Send("work", "x" * 1000)] * 1100)
+    graph = builder.compile(Checkpointer(fulcrum_db, fulcrum_keyspace.name), interrupt_before=["work"])
+    graph.invoke({"steps": []}, THREAD)
+    assert len(graph.get_state(THREAD).next) == 1100
+
+
+def test_pruning_leaves_one_copy_of_a_large_conversation(fulcrum_db, fulcrum_keyspace):
+    graph = chat(fulcrum_db, fulcrum_keyspace)
+    message = "x" * 1_100_000
+    for _ in range(2):
+        graph.invoke({"steps": [message]}, THREAD)
+
+    graph.checkpointer.prune(["t"])
+    assert [state.values["steps"] for state in graph.get_state_history(THREAD)] == [[message, "reply"] * 2]
+    assert sum(len(row.value) for row in fulcrum_keyspace.scan()) < 2_210_000
+    graph.checkpointer.prune(["t"], strategy="delete")
+    assert fulcrum_keyspace.count() == 0
+
+
+class DeltaState(TypedDict):
+    steps: Annotated[list[str], DeltaChannel(lambda steps, writes: sum(writes, steps), snapshot_frequency=7)]
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("state", [State, DeltaState])
+def test_pruning_keeps_the_state_of_a_running_thread(fulcrum_db, fulcrum_keyspace, state, durability):
+    graph = chat(fulcrum_db, fulcrum_keyspace, state)
+    calls = [
+        lambda: graph.invoke({"steps": ["ask"]}, THREAD, durability=durability),
+        lambda: [graph.checkpointer.prune(["t"]) for _ in range(3)],
+    ]
+    for turn in range(1, 9):
+        concurrently(lambda call: call(), calls)
+        graph.update_state(THREAD, {"steps": ["edit"]})
+        graph.checkpointer.prune(["t"])
+        assert graph.get_state(THREAD).values["steps"] == ["ask", "reply", "edit"] * turn
+    assert len(list(graph.get_state_history(THREAD))) < 12
