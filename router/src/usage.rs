@@ -59,7 +59,10 @@ impl Series {
     }
 
     fn median_ms(&self, samples_min: usize) -> Option<f64> {
-        median(self.samples_ms.iter().map(|ms| (f64::from(*ms), 1.0))).filter(|_| self.samples_ms.len() >= samples_min)
+        if self.samples_ms.len() < samples_min {
+            return None;
+        }
+        median(self.samples_ms.iter().map(|ms| (f64::from(*ms), 1.0)))
     }
 
     /// Forgets the previous period. Returns whether any event remains.

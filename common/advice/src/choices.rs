@@ -92,7 +92,7 @@ impl Advice {
     /// Returns the choice with these options. `leaderless` has one choice for all zones.
     #[must_use]
     pub fn choice(&self, mode: Mode, primary_zone: Option<&str>) -> Option<&Choice> {
-        let zone = primary_zone.filter(|_| mode.is_ordered());
+        let zone = if mode.is_ordered() { primary_zone } else { None };
         self.choices.iter().find(|choice| choice.mode == mode && choice.primary_zone.as_deref() == zone)
     }
 

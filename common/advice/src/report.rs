@@ -128,7 +128,7 @@ impl Advice {
 
         let delay = |zone: &String| {
             Row::of(format!("in {zone}"), columns, |choice| {
-                let measured = self.measured_visibility_ms.get(zone).filter(|_| choice.is_present);
+                let measured = if choice.is_present { self.measured_visibility_ms.get(zone) } else { None };
                 Cell::time(choice.visibility_ms.get(zone).copied(), measured.copied())
             })
         };
@@ -151,7 +151,8 @@ impl Advice {
             let measured = self.traffic[zone].get(&request).and_then(|demand| demand.measured_ms);
             Row::of(request, columns, |choice| {
                 match choice.latency_ms.get(zone).and_then(|times| times.get(&request)) {
-                    Some(ms) => Cell::time(Some(*ms), measured.filter(|_| choice.is_present)),
+                    Some(ms) if choice.is_present => Cell::time(Some(*ms), measured),
+                    Some(ms) => Cell::time(Some(*ms), None),
                     None => Cell::feature(false),
                 }
             })

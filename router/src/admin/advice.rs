@@ -54,7 +54,9 @@ impl AdminService {
             let commits = requests.commits();
             for (id, total) in &commits {
                 let new = total.saturating_sub(known_commits.get(id).copied().unwrap_or(0));
-                if let Some(keyspace) = view.map.keyspace(*id).filter(|_| new > 0) {
+                if new > 0
+                    && let Some(keyspace) = view.map.keyspace(*id)
+                {
                     usage.commits(keyspace, new);
                 }
             }

@@ -80,8 +80,10 @@ impl Measurements {
         let mut usage = Vec::new();
         for (router, stored) in self.reports.lock().iter() {
             let age = stored.received.elapsed();
-            let report = stored.keyspaces.get(&keyspace).filter(|_| age < REPORT_LIFETIME).cloned();
-            usage.extend(report.map(|report| Usage { router: *router, age_ms: millis(age), report }));
+            let Some(report) = stored.keyspaces.get(&keyspace) else { continue };
+            if age < REPORT_LIFETIME {
+                usage.push(Usage { router: *router, age_ms: millis(age), report: report.clone() });
+            }
         }
         usage
     }
