@@ -24,7 +24,7 @@ pub struct Batch {
 /// The changes of one space, partitioned by group id (the first 8 bytes of each key). The partitions are in key order.
 #[derive(Clone, Debug, Default)]
 struct SpaceChanges {
-    /// Copies of a batch share a partition until one of them changes it.
+    /// Copies of a batch share the changes that a partition had then.
     by_group: BTreeMap<u64, Arc<Changes>>,
     bytes: usize,
     len: usize,
@@ -35,7 +35,7 @@ struct SpaceChanges {
 impl SpaceChanges {
     /// Changes the partition of a group, and keeps the totals up to date.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
-        let part = Arc::make_mut(self.by_group.entry(group).or_default());
+        let part = Changes::make_mut(self.by_group.entry(group).or_default());
         self.bytes -= part.bytes();
         self.len -= part.len();
         self.clears -= part.cleared().len();
@@ -211,6 +211,6 @@ impl Batch {
         let parts = self.spaces[space as usize].within(start, end);
         let start = start.to_vec();
         let end = end.to_vec();
-        Box::new(direction.order(parts.flat_map(move |(group, part)| part.range(*group, &start, &end))))
+        Box::new(direction.order(parts).flat_map(move |(group, part)| part.range(*group, &start, &end, direction)))
     }
 }

@@ -8,18 +8,26 @@
 //! ```text
 //! | group id: 8 bytes | head: up to 23 bytes, inline | tail: the rest, on the heap |
 //! ```
+//!
+//! A snapshot shares the map. A copy of a large map would stall the event loop, so later changes form a new *layer*.
 
 use super::keys::GROUP_BYTES;
 use bytes::Bytes;
-use fulcrum_types::KeyRange;
+use fulcrum_types::{Direction, KeyRange};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::iter::{from_fn, once, successors};
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// The group id and `Key::head` cover this many bytes of a key.
 const HEAD_END: usize = GROUP_BYTES + 23;
 /// Values up to this many bytes are copied into the buffer.
 const SMALL_BYTES: usize = 512;
+/// The n-th layer is copied if it has fewer than n² times this many changes. A million changes have at most 29 layers.
+const COPIED_CHANGES: usize = 128;
+
+type Bounds = (Bound<Key>, Bound<Key>);
 
 /// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
 pub(super) fn group_of(key: &[u8]) -> u64 {
@@ -148,12 +156,29 @@ pub(super) struct Changes {
     by_key: BTreeMap<Key, Change>,
     /// Buffer that holds the small values. It can also contain stale values that later changes replaced.
     small: Vec<u8>,
+    /// Size of the keys and values in `by_key`.
     bytes: usize,
-    /// Ranges whose older records are gone. The changes in `by_key` come after these clears.
+    /// Ranges whose older records are gone. The changes of all layers come after these clears.
     cleared: Vec<KeyRange>,
+    /// The layer below this one. Its `cleared` has no effect here.
+    older: Option<Arc<Changes>>,
 }
 
 impl Changes {
+    /// Like [`Arc::make_mut`], but adds a layer instead of copying a large one.
+    pub(super) fn make_mut(shared: &mut Arc<Self>) -> &mut Self {
+        if Arc::strong_count(shared) > 1 && shared.by_key.len() >= COPIED_CHANGES * shared.layers().count().pow(2) {
+            *shared =
+                Arc::new(Self { cleared: shared.cleared.clone(), older: Some(shared.clone()), ..Self::default() });
+        }
+        Arc::make_mut(shared)
+    }
+
+    /// Newest first.
+    fn layers(&self) -> impl Iterator<Item = &Self> {
+        successors(Some(self), |layer| layer.older.as_deref())
+    }
+
     /// Adds a new value, or a removal if `value` is `None`.
     pub(super) fn set(&mut self, key: &[u8], value: Option<Bytes>) {
         let value = match value {
@@ -187,6 +212,11 @@ impl Changes {
     /// Drops the changes and clears within a range.
     pub(super) fn forget(&mut self, range: &KeyRange) {
         let bounds = bounds(group_of(&range.start), &range.start, &range.end);
+        if let Some(older) = &mut self.older
+            && older.walk(&bounds, Direction::Forward).next().is_some()
+        {
+            Arc::make_mut(older).forget(range);
+        }
         for (key, change) in self.by_key.extract_if(bounds, |_, _| true) {
             self.bytes -= key.len() + change.value.len();
         }
@@ -197,14 +227,21 @@ impl Changes {
     }
 
     /// Merges the changes of `later` into this set. For a key in both sets, the change from `later` wins.
-    pub(super) fn absorb(&mut self, later: Changes) {
+    pub(super) fn absorb(&mut self, mut later: Changes) {
         if self.len() == 0 {
             *self = later;
             return;
         }
 
-        for range in later.cleared {
+        for range in std::mem::take(&mut later.cleared) {
             self.clear(range);
+        }
+        self.insert_layers(later);
+    }
+
+    fn insert_layers(&mut self, later: Changes) {
+        if let Some(older) = later.older {
+            self.insert_layers(Arc::unwrap_or_clone(older));
         }
         for (key, mut change) in later.by_key {
             change.value.relocate(&later.small, &mut self.small);
@@ -261,11 +298,13 @@ impl Changes {
     /// - `Some(None)`: the key is removed, or lies in a cleared range.
     /// - `Some(Some(value))`: the key has this value.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        match self.by_key.get(&Key::new(key)) {
-            Some(change) => Some(change.value.to_bytes(&self.small)),
-            None if self.has_cleared(key) => Some(None),
-            None => None,
+        let wanted = Key::new(key);
+        for layer in self.layers() {
+            if let Some(change) = layer.by_key.get(&wanted) {
+                return Some(change.value.to_bytes(&layer.small));
+            }
         }
+        self.has_cleared(key).then_some(None)
     }
 
     pub(super) fn cleared(&self) -> &[KeyRange] {
@@ -278,8 +317,8 @@ impl Changes {
 
     /// Returns all changes. `group` is the group id of the keys.
     pub(super) fn all(&self, group: u64) -> impl Iterator<Item = (Vec<u8>, Option<&[u8]>)> {
-        let changes = self.by_key.iter();
-        changes.map(move |(key, change)| (key.to_vec(group), change.value.bytes(&self.small)))
+        let changes = self.walk(&(Bound::Unbounded, Bound::Unbounded), Direction::Forward);
+        changes.map(move |(key, value, small)| (key.to_vec(group), value.bytes(small)))
     }
 
     /// Returns the changes from `start` (inclusive) to `end` (exclusive). An empty `end` means no end. Otherwise `end`
@@ -289,24 +328,51 @@ impl Changes {
         group: u64,
         start: &[u8],
         end: &[u8],
-    ) -> impl DoubleEndedIterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
-        let changes = self.by_key.range(bounds(group, start, end));
-        changes.map(move |(key, change)| (key.to_vec(group).into(), change.value.to_bytes(&self.small)))
+        direction: Direction,
+    ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
+        let changes = self.walk(&bounds(group, start, end), direction);
+        changes.map(move |(key, value, small)| (key.to_vec(group).into(), value.to_bytes(small)))
     }
 
-    /// Number of changes and clears.
+    /// Returns the newest change of each key, with the buffer of its layer.
+    fn walk<'a>(
+        &'a self,
+        bounds: &Bounds,
+        direction: Direction,
+    ) -> impl Iterator<Item = (&'a Key, &'a Value, &'a [u8])> + use<'a> {
+        let open = |layer: &'a Self| {
+            let changes = direction.order(layer.by_key.range((bounds.0.as_ref(), bounds.1.as_ref())));
+            changes.map(move |(key, change)| (key, &change.value, layer.small.as_slice())).peekable()
+        };
+        let mut newest = open(self);
+        let mut older: Vec<_> = self.layers().skip(1).map(open).collect();
+
+        from_fn(move || {
+            if older.is_empty() {
+                return newest.next();
+            }
+            let keys = once(&mut newest).chain(&mut older).filter_map(|layer| Some(layer.peek()?.0));
+            let next = if direction == Direction::Forward { keys.min()? } else { keys.max()? };
+
+            // All layers must pass this key.
+            let layers = once(&mut newest).chain(&mut older);
+            layers.filter_map(|layer| layer.next_if(|(key, ..)| *key == next)).reduce(|newer, _| newer)
+        })
+    }
+
+    /// Number of changes and clears. A key counts once for each layer that has it.
     pub(super) fn len(&self) -> usize {
-        self.by_key.len() + self.cleared.len()
+        self.layers().map(|layer| layer.by_key.len()).sum::<usize>() + self.cleared.len()
     }
 
-    /// Total size of keys and values, in bytes.
+    /// Total size of the keys and values of all layers, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.layers().map(|layer| layer.bytes).sum()
     }
 }
 
 /// Returns the bounds of a range among the keys of a group. An empty `end` means no end.
-fn bounds(group: u64, start: &[u8], end: &[u8]) -> (Bound<Key>, Bound<Key>) {
+fn bounds(group: u64, start: &[u8], end: &[u8]) -> Bounds {
     let is_in_group = |key: &[u8]| !key.is_empty() && group_of(key) == group;
     let start = if is_in_group(start) { Bound::Included(Key::new(start)) } else { Bound::Unbounded };
     let end = if is_in_group(end) { Bound::Excluded(Key::new(end)) } else { Bound::Unbounded };
@@ -345,10 +411,76 @@ mod tests {
             let end = end.max(start.clone());
             let is_within = |key: &Bytes| *key >= start && (end.is_empty() || *key < end);
             let expected = model.clone().into_iter().filter(|(key, _)| is_within(key));
-            assert!(changes.range(0, &start, &end).eq(expected), "{start:?} to {end:?}");
+            assert!(changes.range(0, &start, &end, Direction::Forward).eq(expected), "{start:?} to {end:?}");
         }
         let sizes = model.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         assert_eq!(changes.bytes(), sizes.sum::<usize>());
         assert!(changes.small.len() <= 2 * changes.bytes() + 8 * SMALL_BYTES);
+    }
+
+    fn numbered(number: u32) -> Bytes {
+        [&[0; GROUP_BYTES][..], &number.to_be_bytes()].concat().into()
+    }
+
+    #[test]
+    fn frequent_snapshots_cause_few_layers_and_small_copies() {
+        let mut changes = Arc::<Changes>::default();
+        for round in 0..50 {
+            let snapshot = changes.clone();
+            let newest = Changes::make_mut(&mut changes);
+            assert!(newest.by_key.len() < 15_000, "round {round} has copied {} changes", newest.by_key.len());
+            for number in 0..1_000 {
+                newest.set(&numbered(1_000 * round + number), None);
+            }
+            assert_eq!(snapshot.len(), 1_000 * round as usize);
+        }
+        assert!(changes.layers().count() <= 11);
+    }
+
+    /// Makes the same random change in a map with layers, and in one without.
+    fn change_both(random: &mut Rng, both: [&mut Changes; 2]) {
+        let number = random.u32(..3_000);
+        let range = KeyRange::new(numbered(number), numbered(number + 100));
+        let value = Bytes::from(vec![random.u8(..); random.usize(..SMALL_BYTES + 100)]);
+        let choice = random.u32(..500);
+        for changes in both {
+            match choice {
+                0 => changes.clear(range.clone()),
+                1 => changes.forget(&range),
+                2..100 => changes.set(&range.start, None),
+                _ => changes.set(&range.start, Some(value.clone())),
+            }
+        }
+    }
+
+    #[test]
+    fn layers_change_no_read_of_the_map_or_its_snapshots() {
+        let mut random = Rng::with_seed(1);
+        let mut layered = Arc::<Changes>::default();
+        let mut flat = Changes::default();
+        let mut snapshots = Vec::new();
+        for _ in 0..20 {
+            for _ in 0..400 {
+                change_both(&mut random, [Changes::make_mut(&mut layered), &mut flat]);
+            }
+            snapshots.push((layered.clone(), flat.clone()));
+        }
+        assert!(layered.layers().count() >= 4);
+
+        let absorbed = |later: &Changes| {
+            let mut earlier = Changes::default();
+            (0..3_000).step_by(7).for_each(|number| earlier.set_copy(&numbered(number), b"earlier"));
+            earlier.absorb(later.clone());
+            earlier
+        };
+        snapshots.push((Arc::new(absorbed(&layered)), absorbed(&flat)));
+
+        for (layered, flat) in snapshots {
+            assert!((0..3_100).map(numbered).all(|key| layered.get(&key) == flat.get(&key)));
+            assert!(layered.all(0).eq(flat.all(0)));
+            let start = numbered(random.u32(..3_000));
+            let reversed = flat.range(0, &start, &[], Direction::Reverse);
+            assert!(layered.range(0, &start, &[], Direction::Reverse).eq(reversed));
+        }
     }
 }
