@@ -105,6 +105,29 @@ fn acknowledged_entries_survive_older_copies_of_disks_in_a_few_seeds() {
     search(5);
 }
 
+#[test]
+fn restarted_members_replace_one_with_a_longer_log_and_a_hanging_disk() {
+    let mut world = World::new(Options::new(GroupId(1), NodeId(1), Mode::Sync), 3);
+    (1..=3).for_each(|id| world.restart(NodeId(id)));
+    world.pass(600);
+    let old = primary(&world).unwrap();
+    let backups = Vec::from_iter(world.nodes.keys().copied().filter(|id| *id != old));
+    backups.iter().for_each(|id| world.crash(*id));
+    world.propose(old, &["unacknowledged"]);
+    world.pass(25);
+
+    world.crash(old);
+    world.restart(old);
+    world.pass(100);
+    world.nodes.get_mut(&old).unwrap().stalled = true;
+    world.pass(100);
+    backups.iter().for_each(|id| world.restart(*id));
+    world.pass(10_000);
+
+    assert!(primary(&world).is_some_and(|new| new != old), "{:?}", world.configuration);
+    assert!(world.checks.broken.is_empty(), "{:?}", world.checks.broken);
+}
+
 /// Repeats this file's seeded runs with the planted bug `TrustOldCopy`. At least one run must lose acknowledged entries
 /// or fail to recover.
 #[cfg(planted)]

@@ -15,6 +15,7 @@ use super::votes::Election;
 use crate::contract::{Effect, Header};
 use crate::ordered::body::{Body, LogExtent};
 use crate::ordered::local::LocalState;
+use crate::ordered::log::log_order;
 use fulcrum_types::{BootId, Epoch, LogPosition, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -318,9 +319,23 @@ impl Backup {
     }
 
     /// Adds an answer to the current round of probes, if there is one.
-    pub(crate) fn note_probe_answer(&mut self, from: NodeId, header: Header, answer: ProbeAnswer) -> CampaignProgress {
+    pub(crate) fn note_probe_answer(
+        &mut self,
+        local: &LocalState,
+        from: NodeId,
+        header: Header,
+        answer: ProbeAnswer,
+    ) -> CampaignProgress {
         let Some(probe) = &mut self.campaign.probe else { return CampaignProgress::Unchanged };
         probe.newest_epoch = probe.newest_epoch.max(header.epoch);
+
+        // A restarted replica defers to a longer log. An unhealthy peer never campaigns, so it counts as silent.
+        let is_longer = log_order(answer.extent.last) > log_order(local.log().last());
+        let would_defer = is_longer && !local.is_log_confirmed() && !local.is_voting();
+        if would_defer && !answer.healthy {
+            return CampaignProgress::Unchanged;
+        }
+
         probe.answers.insert(from, answer);
         CampaignProgress::Advanced
     }

@@ -13,7 +13,7 @@
 //!
 //! The replica then takes a new data id. No configuration lists that id, so the replica returns as a learner. Before a
 //! restarted replica campaigns, it asks the other members for the extent of their logs. It never campaigns while one of
-//! them has a longer log.
+//! them answers with a longer log and a working disk.
 //!
 //! If the disks of all members of the in-sync set have reverted, the replica with the most advanced log becomes
 //! primary, even if it was not a member. It follows the forced start procedure and opens a loss certificate. If any

@@ -217,7 +217,7 @@ impl OrderedReplica {
             compare_extent(&mut self.local, from, header, answer.extent, effects);
         }
 
-        let progress = self.backup.note_probe_answer(from, header, answer);
+        let progress = self.backup.note_probe_answer(&self.local, from, header, answer);
         if progress == CampaignProgress::Advanced {
             self.campaign(now, effects);
         }

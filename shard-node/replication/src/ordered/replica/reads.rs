@@ -74,8 +74,7 @@ fn check_session(local: &LocalState, seen: LogPosition) -> Result<(), ReadError>
         return Ok(());
     }
 
-    // The session's entry is lost if the committed log has an entry of a later epoch at or before `seen.index`.
-    let is_replaced =
-        local.log().first_index_after_epoch(seen.epoch).is_some_and(|end| end <= seen.index && end <= local.commit());
+    // No entry of the session's epoch can follow a committed one of a later epoch.
+    let is_replaced = local.log().first_index_after_epoch(seen.epoch).is_some_and(|first| first <= local.commit());
     Err(if is_replaced { ReadError::HistoryLost } else { ReadError::Behind })
 }
