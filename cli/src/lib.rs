@@ -84,7 +84,12 @@ fn report(global: &Global, failure: &CliError) {
 /// Runs the command on a single-threaded runtime. In a gRPC benchmark, this halved the CPU time per request, because
 /// requests never move between threads. The services of `dev` and `demo` have their own threads.
 fn run(cli: Cli) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().or_fail("cannot start")?;
+    let mut builder = match &cli.command {
+        // A second thread renews the snapshot while a slow pipe blocks the first.
+        Command::Export(args) if args.snapshot => tokio::runtime::Builder::new_multi_thread(),
+        _ => tokio::runtime::Builder::new_current_thread(),
+    };
+    let runtime = builder.worker_threads(1).enable_all().build().or_fail("cannot start")?;
     let result = runtime.block_on(run_with_telemetry(cli));
     // Do not wait for a thread that is blocked on standard input.
     runtime.shutdown_background();

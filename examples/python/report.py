@@ -1,6 +1,8 @@
 """A report that sums 50,000 accounts during transfers. A plain scan would see only one side of some transfers."""
 
+import contextlib
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import fulcrum
@@ -23,16 +25,22 @@ def total() -> int:
 def main(count: int = 50_000, reports: int = 10) -> list[int]:
     """Opens accounts with 100 each, and returns the sums of the reports."""
     accounts.put_many({("account", number): 100 for number in range(count)})
+    stop = threading.Event()
 
     def transfer_meanwhile(_: int) -> None:
-        while not sums.done():
+        while not stop.is_set():
             transfer(random.randrange(count), random.randrange(count), random.randint(1, 50))
 
-    with ThreadPoolExecutor(5) as threads:
-        sums = threads.submit(lambda: [total() for _ in range(reports)])
-        list(threads.map(transfer_meanwhile, range(4)))
-    return sums.result()
+    with ThreadPoolExecutor(4) as threads:
+        try:
+            transfers = threads.map(transfer_meanwhile, range(4))
+            sums = [total() for _ in range(reports)]
+        finally:
+            stop.set()
+    list(transfers)  # raises the error of a failed transfer
+    return sums
 
 
 if __name__ == "__main__":
-    print(main())
+    with contextlib.suppress(KeyboardInterrupt):
+        print(main())

@@ -48,6 +48,8 @@ def keep_copy(db: fulcrum.Client, name: str, sql: sqlite3.Connection) -> None:
         try:
             follow(db.keyspace(name), sql, stored[0] if stored else load(db, name, sql))
         except fulcrum.FulcrumError as error:
+            if error.code == "NOT_IN_MODE":
+                sys.exit(str(error))
             print(f"{error.code}: {error}; trying again", file=sys.stderr)
             if error.code in ("COMPACTED", "HISTORY_LOST"):
                 with sql:

@@ -2,8 +2,9 @@
 //!
 //! The delete is not atomic. A router deletes page by page, and reports its progress with a token for `--resume`.
 
+use super::prefix_hint::suggest_tuple;
 use super::scan::resume_token;
-use crate::args::DeleteRangeArgs;
+use crate::args::{DeleteRangeArgs, ReadArgs};
 use crate::context::{CommandResult, Context, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, receipt_json, visible};
@@ -24,8 +25,12 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     let range = args.range.range()?;
     show_plan(describe_plan(args)?);
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    let hint = async { suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &ReadArgs::default()).await };
     if args.dry_run {
         let keys = keyspace.scan(range).count().await.or_fail("cannot count the keys")?;
+        if keys == 0 {
+            hint.await;
+        }
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
     }
 
@@ -40,6 +45,10 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
     };
     display.finish();
     session.save()?;
+
+    if matches!(ended, Some(Ok(()))) && progress.deleted == 0 {
+        hint.await;
+    }
 
     // A failure says how much was deleted before it.
     let what = match progress.deleted {

@@ -6,8 +6,9 @@
 
 use super::prefix_hint::suggest_tuple;
 use crate::args::ExportArgs;
-use crate::context::{CommandResult, Context, ScanSource, note, prefix_range, show_plan};
+use crate::context::{CommandResult, Context, ScanSource, key_from, note, prefix_range, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::key::shell_word;
 use crate::output_file::OutputFile;
 use crate::records::{Format, KeyValueRecord, RecordWriter};
 use crate::render::{ProgressDisplay, number_of, span, visible_lines};
@@ -51,7 +52,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     } else {
         note(format!("exported {} in {}", number_of(records, "record"), span(took)));
         if let Some(token) = watch_token {
-            note(format!("follow later changes with `fulcrum watch {} --from {token}`", args.keyspace));
+            note(format!("follow later changes with `{} --from {token}`", watch_command(args)?));
         }
     }
     if records == 0 {
@@ -64,6 +65,15 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         ));
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the command that watches the exported keys.
+fn watch_command(args: &ExportArgs) -> Result<String, CliError> {
+    let command = format!("fulcrum watch {}", args.keyspace);
+    match args.prefix.as_deref() {
+        None | Some("") => Ok(command),
+        Some(prefix) => Ok(format!("{command} --prefix {}", shell_word(&key_from(prefix, false)?))),
+    }
 }
 
 /// Returns a future that completes on Ctrl-C or SIGTERM if the export uses a temporary file. The caller must then drop

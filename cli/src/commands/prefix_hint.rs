@@ -2,12 +2,12 @@
 
 use crate::args::ReadArgs;
 use crate::context::{Context, note, scan_at_levels};
-use crate::key::{is_literal, shell_word, show_key};
+use crate::key::{is_literal, parse_tuple, shell_word, show_key};
 use bytes::Bytes;
 use fulcrum_client::{IntoBytes, Keyspace, Partition, Range, TupleKey};
 use futures::TryStreamExt;
 
-/// Prints a hint if a tuple key begins with the text of a prefix that has matched no key.
+/// Prints a hint if a tuple key begins with the text of a prefix.
 pub(super) async fn suggest_tuple(context: &Context, keyspace: &Keyspace, prefix: Option<&str>, read: &ReadArgs) {
     let Some(text) = prefix.filter(|text| !text.is_empty() && is_literal(text) && !context.json()) else {
         return;
@@ -15,7 +15,7 @@ pub(super) async fn suggest_tuple(context: &Context, keyspace: &Keyspace, prefix
 
     for prefix in tuple_prefixes(text) {
         let scan = scan_at_levels(keyspace.scan(Range::prefix(prefix)), read).keys_only().limit(1);
-        // The command has succeeded, so an error only omits the hint.
+        // An error only omits the hint.
         let Ok(row) = std::pin::pin!(scan.rows()).try_next().await else {
             return;
         };
@@ -35,6 +35,8 @@ fn tuple_prefixes(text: &str) -> Vec<Bytes> {
 
     prefixes.extend(text.split_once(['/', ':', ',']).map(|(first, _)| (first,).into_bytes()));
     prefixes.extend(text.parse::<i64>().ok().map(|number| (number,).into_bytes()));
+    // Python prints a tuple with single quotes.
+    prefixes.extend(parse_tuple(&text.replace('\'', "\"")).ok().map(Bytes::from));
     prefixes
 }
 

@@ -3,7 +3,8 @@
 //! A watch has four kinds of events: a current value, the end of the current values, a change, and the progress of a
 //! group. Each has a form as text (`line`) and as JSON (`as_json`).
 
-use crate::args::WatchArgs;
+use super::prefix_hint::suggest_tuple;
+use crate::args::{ReadArgs, WatchArgs};
 use crate::context::{CommandResult, Context, key_from, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
@@ -33,7 +34,14 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
             None => std::future::pending().await,
         }
     };
+    // The search for a hint must neither delay the watch nor end it.
+    let hint = async {
+        let prefix = args.prefix.as_deref().filter(|_| !args.hex_key);
+        suggest_tuple(context, &keyspace, prefix, &ReadArgs::default()).await;
+        std::future::pending().await
+    };
     let shown = tokio::select! {
+        never = hint => never,
         shown = show_all(context, args, &mut events) => shown,
         () = time_up => Ok(()),
         () = signals.received() => Ok(()),

@@ -57,8 +57,11 @@ impl CsvReader {
     }
 
     fn select_columns(&mut self, layout: &CsvLayout) -> Result<(), String> {
+        let selected = [layout.key_column.as_deref(), layout.value_column.as_deref()];
+        let mut used =
+            self.header.iter().filter(|name| layout.value_column.is_none() || selected.contains(&Some(*name)));
         let mut seen = BTreeSet::new();
-        if let Some(name) = self.header.iter().find(|name| !seen.insert(*name)) {
+        if let Some(name) = used.find(|name| !seen.insert(*name)) {
             return Err(format!("the header has two columns with the name {name:?}; rename one"));
         }
 
@@ -223,7 +226,7 @@ mod tests {
         assert_eq!(rows, [r#"007 = {"name":"a, \"b\"\nc","id":"007"}"#, r#"8 = {"name":"","id":"8"}"#]);
 
         let layout = CsvLayout { value_column: Some("price".into()), delimiter: Some(b';'), ..by_id() };
-        assert_eq!(read(&b"id;price\r(\"tea\", 7);1,50\r"[..], layout).unwrap(), [r#"("tea", 7) = 1,50"#]);
+        assert_eq!(read(&b"id;price;;\r(\"tea\", 7);1,50;;\r"[..], layout).unwrap(), [r#"("tea", 7) = 1,50"#]);
         assert!(read(io::empty(), by_id()).unwrap().is_empty());
     }
 

@@ -319,9 +319,18 @@ fn tuple_keys_and_touch(dev: &DevProcess) {
     assert_eq!(dev.exit(&["get", "copy", &format!("b\"{key}\"")]), Some(3), "the plain key is another one");
     assert_eq!(dev.exit(&["get", "copy", r#"("order", alice)"#]), Some(2));
     assert!(dev.ok(&["scan", "copy", "--prefix", prefix]).contains(key));
-    for (plain, has_hint) in [("order", true), ("ord", true), ("order/7", true), ("orders", false)] {
+    for (plain, has_hint) in
+        [("order", true), ("ord", true), ("order/7", true), ("('order',)", true), ("orders", false)]
+    {
         let notes = text(&dev.run(&["scan", "copy", "--prefix", plain]).stderr);
         assert_eq!(notes.contains(&format!("--prefix '{prefix}'")), has_hint, "{plain}: {notes}");
+    }
+    for command in [
+        ["delete-range", "copy", "--dry-run", "--prefix", "order"],
+        ["export", "copy", "--snapshot", "--prefix", prefix],
+    ] {
+        let notes = text(&dev.run(&command).stderr);
+        assert!(notes.contains(&format!("--prefix '{prefix}'")), "{notes}");
     }
     assert!(dev.ok(&["txn", "run", "-e", &format!("get copy '{key}'")]).contains("tea"));
 

@@ -22,7 +22,7 @@ def key(prefix: str) -> Any:
 
 
 def chunks(values: LargeValues, key: Any) -> list[fulcrum.Row]:
-    return list(values.keyspace.scan(("chunk", *key)))
+    return [row for row in values.keyspace.scan(("chunk", *key)) if row.value]
 
 
 def test_concurrent_writers_leave_one_whole_value(values: LargeValues, key: Any) -> None:
@@ -41,6 +41,26 @@ def test_concurrent_writers_leave_one_whole_value(values: LargeValues, key: Any)
     assert (values.read(outdated), chunks(values, key)) == (b"new", [])
 
 
+@pytest.mark.parametrize("value", [None, b"new", b"new and large"])
+def test_a_write_deletes_all_replaced_chunks_but_no_staged_ones(values: LargeValues, key: Any, value: Any) -> None:
+    values.create({key: b"not swept"})
+    values.create({key: b"concurrent"})
+    staged = values._stage(key, b"staged", None, 0)
+
+    values.set_many({key: value})
+    row = values.keyspace.get(key)
+    assert values.read(row) == value
+    others = [chunk.key for chunk in chunks(values, key) if chunk.key not in _large._chunk_keys(row)]
+    assert others == list(staged.chunks)[1:]
+
+
+def test_a_rejected_write_keeps_the_expiry_of_the_flag(values: LargeValues, key: Any) -> None:
+    values.set(key, b"lives for ever")
+    assert not values.replace(key, None, b"lives briefly", ttl=1)
+    flag, first_chunk, *_ = values.keyspace.scan(("chunk", *key))
+    assert flag.expires_at_ms == first_chunk.expires_at_ms
+
+
 def test_only_published_chunks_last(values: LargeValues, key: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_large, "STAGING_TTL", 0.3)
     values.set(key, b"published")
@@ -48,7 +68,8 @@ def test_only_published_chunks_last(values: LargeValues, key: Any, monkeypatch: 
     until(lambda: not any(values.keyspace.get_many(list(interrupted.chunks))))
     assert values.read(values.keyspace.get(key)) == b"published"
 
-    assert values._swap(values.keyspace.get(key), interrupted)
+    values._publish([interrupted])
+    values._sweep([key])
     assert (values.read(values.keyspace.get(key)), len(chunks(values, key))) == (b"suspended", 3)
 
 

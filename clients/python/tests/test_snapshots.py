@@ -49,3 +49,13 @@ def test_a_snapshot_is_renewed_until_it_is_closed_or_abandoned(
 
     abandoned = fulcrum_db.snapshot(shared, timeout=30)._inner._renewals
     until(lambda: gc.collect() >= 0 and abandoned.done())
+
+
+def test_a_batch_reads_more_than_one_response_from_many_groups(fulcrum_db: fulcrum.Client) -> None:
+    keyspace = fulcrum_db.create_keyspace("wide-batch", groups=12, replication_factor=1)
+    values = {str(number): bytes([number]) * 100_000 for number in range(100)}
+    keyspace.put_many(values)
+    with fulcrum_db.snapshot(keyspace) as snapshot:
+        rows = snapshot.get_many(keyspace, [*values] * 6)
+    assert [row and row.value for row in rows] == [*values.values()] * 6
+    fulcrum_db.drop_keyspace(keyspace.name)

@@ -72,7 +72,7 @@ pub use features::admin::{Admin, Certificate, FailoverReport, KeyspaceInfo, Lost
 pub use features::backup::{Cut, CutGroup, CutPages};
 pub use features::lease::Lease;
 pub use features::lock::{Lock, LockRequest};
-pub use features::snapshot::{Snapshot, SnapshotKeyspace};
+pub use features::snapshot::{Snapshot, SnapshotKeyspace, TypedSnapshotKeyspace};
 pub use features::transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Transaction, TransactionLookUp, TransactionResult,
     TransactionScan, TransactionSnapshot, Transactions, TypedTransaction,

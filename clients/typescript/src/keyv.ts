@@ -4,9 +4,12 @@
  */
 
 import { EventEmitter } from 'node:events';
+import { encodeKey } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { text } from './values.js';
 import { hasCode } from './wire.js';
+
+const KEY_MAX_BYTES = 4096;
 
 /**
  * Stores each item under the tuple key `['keyv', namespace, key]`. The keyspace must not be leaderless. Each namespace
@@ -42,7 +45,10 @@ export class KeyvFulcrum extends EventEmitter {
   }
 
   async get<Value>(key: string): Promise<Value | undefined> {
-    return (await this.items.get([...this.prefix, key]))?.value as Value | undefined;
+    const encoded = encodeKey([...this.prefix, key]);
+    // `set` rejects such a key. An error here would also fail the other keys of `getMany`.
+    if (encoded.length > KEY_MAX_BYTES) return undefined;
+    return (await this.items.get(encoded))?.value as Value | undefined;
   }
 
   /** Concurrent gets share their messages, and have no limit on the number of keys. */

@@ -1,28 +1,28 @@
 """Values of any size, for the adapters of Django and LangGraph.
 
 A large value is stored in chunks under `("chunk", *key, id, number)`. Its key holds a reference to them. Each key has a
-partition key, so its chunks are in its group. A write has two steps:
+partition key, so its chunks are in its group. A write has three steps:
 
 1. It *stages* the chunks under a new id, with a short time to live. After an interruption, they expire.
-2. One log entry *publishes* the value. It renews the chunks, writes the reference, and deletes the replaced chunks.
+2. One log entry *publishes* the value. It renews the chunks, and writes the reference and two empty keys. Chunk 0
+   tells published chunks from staged ones. The *flag* `("chunk", *key)` says that the key has published chunks.
+3. If the flag exists, the writer *sweeps*: it deletes the published chunks of other values. After an interruption, the
+   next write of the key does that.
 
 An `async` keyspace cannot renew, so step 1 gives its chunks their whole time to live.
 """
 
-import contextlib
 import secrets
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from fulcrum import _wire as wire
-from fulcrum._core import backoff
 from fulcrum._keys import encode_key, shown
 from fulcrum._results import Row
 from fulcrum._sync import Keyspace
 from fulcrum._threads import run
-from fulcrum.errors import DecodeError, FulcrumError
+from fulcrum.errors import DecodeError
 from fulcrum.v1 import types_pb2 as pb
 
 TupleKey = tuple[Any, ...]
@@ -34,8 +34,6 @@ STAGING_TTL = 600.0
 TTL_MARGIN = 60.0
 # A renewal cannot remove an expiry. The chunks of a value without one live for 1,000 years.
 FOREVER = 1000 * 365 * 86400.0
-# Seconds that `discard` waits for its read.
-DISCARD_READ_TIMEOUT = 1.0
 # A reference is this byte, the id in hexadecimal, a space, and the number of chunks.
 REFERENCE = b"\xff"
 
@@ -47,6 +45,8 @@ class _Staged:
     write: pb.Write
     chunks: dict[bytes, memoryview] = field(default_factory=dict)
     renewals: list[pb.Write] = field(default_factory=list)
+    marks: list[pb.Write] = field(default_factory=list)
+    """The puts of chunk 0 and of the flag."""
 
 
 class LargeValues:
@@ -79,56 +79,44 @@ class LargeValues:
         for key, value in values.items():
             staged.append(self._stage(key, value, None, room))
             room -= 0 if staged[-1].chunks else len(value)
-        self._publish(staged, [])
+        self._publish(staged)
 
     def replace(self, key: TupleKey, old: Row | None, value: bytes | None, ttl: float | None = None) -> bool:
         """Writes a key if it is still `old`, and returns whether it was."""
         staged = self._stage(key, value, ttl, CHUNK_BYTES)
-        is_applied = self._swap(old, staged)
-        if not is_applied:
-            self.keyspace.delete_many(list(staged.chunks))
-        return is_applied
+        staged.write.condition.CopyFrom(pb.Condition(version=old.version) if old else pb.Condition(absent={}))
+        outcome = self._publish([staged])
+        if staged.chunks or _chunk_keys(old):
+            self._sweep([key])
+        return outcome.HasField("applied")
 
     def set(self, key: TupleKey, value: bytes | None, ttl: float | None = None) -> bool:
-        """Writes a key, and returns whether it had a value. It reads the key first, to find the chunks to delete."""
-        staged = self._stage(key, value, ttl, CHUNK_BYTES)
-        failures = 0
-        while True:
-            old = self.keyspace.get(key)
-            # Small values need no condition, so their writers never conflict.
-            if not (failures or staged.chunks or _chunk_keys(old)):
-                return self.apply([staged.write])[0].applied.existed
-            if self._swap(old, staged):
-                return old is not None
-            failures += 1
-            time.sleep(backoff(failures))
+        """Writes a key, and returns whether it had a value. It needs no condition, so writers never conflict."""
+        outcome = self._publish([self._stage(key, value, ttl, CHUNK_BYTES)])
+        self._sweep([key])
+        return outcome.applied.existed
 
     def set_many(self, values: Mapping[TupleKey, bytes | None], ttl: float | None = None) -> None:
         """Like `set` for each key. Small values share their requests."""
         puts = {}
         deletes = []
-        for (key, value), old in zip(values.items(), self.keyspace.get_many(list(values)), strict=True):
-            if _chunk_keys(old) or (value and _needs_chunks(value, CHUNK_BYTES)):
-                self.set(key, value, ttl)
-            elif value is None:
+        for key, value in values.items():
+            if value is None:
                 deletes.append(key)
+            elif _needs_chunks(value, CHUNK_BYTES):
+                self.set(key, value, ttl)
             else:
                 puts[key] = value
         self.keyspace.put_many(puts, ttl=ttl)
         self.keyspace.delete_many(deletes)
-
-    def discard(self, keys: list[TupleKey]) -> None:
-        """Deletes keys in all available groups. If the keys cannot be read, their chunks stay until they expire."""
-        rows: list[Row | None] = []
-        with contextlib.suppress(FulcrumError):
-            rows = self.keyspace.get_many(keys, timeout=DISCARD_READ_TIMEOUT)
-        self.keyspace.delete_many([*keys, *(chunk for row in rows for chunk in _chunk_keys(row))])
+        self._sweep([*puts, *deletes])
 
     def delete_rows(self, rows: Iterable[Row]) -> None:
         """Deletes rows of one partition key in their order. A row and its chunks share a request."""
         keys: list[bytes] = []
         for row in rows:
-            of_row = [row.key, *_chunk_keys(row)]
+            chunks = _chunk_keys(row)
+            of_row = [row.key, _flag_key(row.key), *chunks] if chunks else [row.key]
             if len(keys) + len(of_row) > wire.BATCH_MAX:
                 self.keyspace.delete_many(keys)
                 keys = []
@@ -161,12 +149,17 @@ class LargeValues:
             return _Staged(pb.Write(key=encoded, put={"value": value, "ttl_ms": wire.ttl_ms(ttl)}))
 
         starts = range(0, len(value), CHUNK_BYTES)
-        reference = b"%b%b %d" % (REFERENCE, secrets.token_hex(16).encode(), len(starts))
+        reference = b"%b%b %d" % (REFERENCE, secrets.token_hex(16).encode(), 1 + len(starts))
         staged = _Staged(pb.Write(key=encoded, put={"value": reference, "ttl_ms": wire.ttl_ms(ttl)}))
         lifetime = FOREVER if ttl is None else ttl + TTL_MARGIN
         renews = lifetime > STAGING_TTL and run(self._access.mode(self._access.core.deadline(None))) != pb.MODE_ASYNC
 
-        for chunk_key, start in zip(_referenced_keys(encoded, reference), starts, strict=True):
+        first_key, *chunk_keys = _referenced_keys(encoded, reference)
+        staged.chunks[first_key] = memoryview(b"")
+        for empty_key in (first_key, _flag_key(encoded)):
+            staged.marks.append(pb.Write(key=empty_key, put={"ttl_ms": wire.ttl_ms(lifetime)}))
+
+        for chunk_key, start in zip(chunk_keys, starts, strict=True):
             chunk = staged.chunks[chunk_key] = memoryview(value)[start : start + CHUNK_BYTES]
             written = self.keyspace.put(chunk_key, bytes(chunk), ttl=STAGING_TTL if renews else lifetime)
             if renews:
@@ -174,23 +167,55 @@ class LargeValues:
                 staged.renewals.append(pb.Write(key=chunk_key, condition={"version": written.version}, renew=renew))
         return staged
 
-    def _swap(self, old: Row | None, staged: _Staged) -> bool:
-        staged.write.condition.CopyFrom(pb.Condition(version=old.version) if old else pb.Condition(absent={}))
-        # No id is used twice, so the old chunks are obsolete even if the condition fails.
-        return self._publish([staged], _chunk_keys(old))
+    def _publish(self, staged: list[_Staged]) -> pb.WriteOutcome:
+        """Returns the outcome of the last value."""
+        writes = [*(write for one in staged for write in one.renewals), *(one.write for one in staged)]
+        last_value = len(writes) - 1
+        # A huge value needs several entries. A sweep between them must not find chunk 0 before the reference.
+        writes += [mark for one in staged for mark in one.marks]
+        outcomes = self.apply(writes)
 
-    def _publish(self, staged: list[_Staged], obsolete: list[bytes]) -> bool:
-        """Returns whether the condition of the last value held."""
-        renewals = [renewal for one in staged for renewal in one.renewals]
-        writes = [*renewals, *(one.write for one in staged)]
-        outcomes = self.apply([*writes, *(pb.Write(key=key, delete={}) for key in obsolete)])
+        applied = {write.key for write, outcome in zip(writes, outcomes, strict=True) if outcome.HasField("applied")}
+        for one in staged:
+            if renewals := [write for write in one.renewals if write.key not in applied]:
+                self._restore(one, renewals)
+        return outcomes[last_value]
 
-        # Staged chunks have expired if this process was suspended.
-        chunks = {key: chunk for one in staged for key, chunk in one.chunks.items()}
-        for renewal, outcome in zip(renewals, outcomes, strict=False):
-            if not outcome.HasField("applied"):
-                self.keyspace.put(renewal.key, bytes(chunks[renewal.key]), ttl=renewal.renew.ttl_ms / 1000)
-        return outcomes[len(writes) - 1].HasField("applied")
+    def _restore(self, staged: _Staged, renewals: list[pb.Write]) -> None:
+        """Writes chunks again that `delete_prefix` has deleted, or that have expired in a suspended process."""
+        for renewal in renewals:
+            self.keyspace.put(renewal.key, bytes(staged.chunks[renewal.key]), ttl=renewal.renew.ttl_ms / 1000)
+
+        current = self.keyspace.get(staged.write.key, level="session")
+        if _chunk_keys(current) != list(staged.chunks):
+            self.keyspace.delete_many(list(staged.chunks))
+
+    def _sweep(self, keys: list[TupleKey]) -> None:
+        flags = self.keyspace.get_many([("chunk", *key) for key in keys], level="session")
+        for key, flag in zip(keys, flags, strict=True):
+            if flag:
+                self._delete_replaced_chunks(key, flag)
+
+    def _delete_replaced_chunks(self, key: TupleKey, flag: Row) -> None:
+        rows = self.keyspace.scan(flag.key, keys_only=True, level="session")
+        chunks = [row for row in rows if len(row.parts) == len(flag.parts) + 2]
+        published = {row.parts[-2] for row in chunks if row.parts[-1] == 0}
+
+        # This read follows the scan, so each other published value was replaced.
+        used = _chunk_keys(self.keyspace.get(key, level="session"))
+        self.keyspace.delete_many([row.key for row in chunks if row.parts[-2] in published and row.key not in used])
+
+        # The flag must outlive the chunks in use, although a rejected `replace` has given it another expiry.
+        expiry_ms = next((row.expires_at_ms for row in chunks if row.key in used), None) or 0
+        unchanged = pb.Condition(version=flag.version)
+        if not used:
+            self.apply([pb.Write(key=flag.key, condition=unchanged, delete={})])
+        elif expiry_ms > (flag.expires_at_ms or 0):
+            self.apply([pb.Write(key=flag.key, condition=unchanged, put={"expires_at_ms": expiry_ms})])
+
+
+def _flag_key(key: bytes) -> bytes:
+    return encode_key(("chunk",)) + key
 
 
 def _needs_chunks(value: bytes, room: int) -> bool:
@@ -203,4 +228,4 @@ def _chunk_keys(row: Row | None) -> list[bytes]:
 
 def _referenced_keys(key: bytes, reference: bytes) -> list[bytes]:
     value_id, count = reference.removeprefix(REFERENCE).split()
-    return [encode_key(("chunk",)) + key + encode_key((value_id.decode(), number)) for number in range(int(count))]
+    return [_flag_key(key) + encode_key((value_id.decode(), number)) for number in range(int(count))]

@@ -74,7 +74,7 @@ class Cache(BaseCache):
             yield store
         except Exception as error:
             try:
-                store.discard(keys)
+                store.set_many(dict.fromkeys(keys))
             except fulcrum.FulcrumError as failure:
                 error.add_note(f"the cache may still have the earlier value ({failure.code}); delete it later")
             raise

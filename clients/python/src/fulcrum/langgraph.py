@@ -125,8 +125,8 @@ class Checkpointer(BaseCheckpointSaver[str]):
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Deletes all but the latest checkpoint of each graph and subgraph, or with the strategy `delete` everything.
 
-        The ancestors that a `DeltaChannel` needs also stay. A thread may run meanwhile, unless it starts from an older
-        checkpoint. After an interruption, repeat the call.
+        The ancestors that a `DeltaChannel` needs also stay. Finished calls of subgraphs keep nothing. A thread may run
+        meanwhile, unless it starts from an older checkpoint. After an interruption, repeat the call.
         """
         if isinstance(thread_ids, str):
             raise TypeError(f"expected a list of thread ids; nothing was deleted; write [{thread_ids!r}]")
@@ -138,8 +138,29 @@ class Checkpointer(BaseCheckpointSaver[str]):
                 self.delete_thread(thread)
                 continue
             rows = self._keyspace.scan(_key("checkpoint", thread), keys_only=True)
-            for namespace, latest_id in dict(row.parts[2:] for row in rows).items():
+            latest_ids = dict(row.parts[2:] for row in rows)
+            for namespace, latest_id in latest_ids.items():
                 self._prune_before(thread, namespace, latest_id)
+                if self._is_finished_call(thread, namespace, latest_ids):
+                    self._delete_namespace(thread, namespace)
+
+    def _is_finished_call(self, thread: str, namespace: str, latest_ids: dict[str, str]) -> bool:
+        """Whether a namespace belongs to a task of an outdated checkpoint.
+
+        A call of a subgraph appends `|node:task` to the namespace. A subgraph with a state of its own omits the task.
+        """
+        record = self._load(self._keyspace.get(_key("checkpoint", thread, namespace, latest_ids[namespace])))
+        parents = record[1].get("parents", {}) if record else {}
+        for parent, checkpoint_id in parents.items():
+            call = namespace.removeprefix(parent).lstrip("|").partition("|")[0]
+            if namespace.startswith(parent) and ":" in call and checkpoint_id < latest_ids.get(parent, ""):
+                return True
+        return False
+
+    def _delete_namespace(self, thread: str, namespace: str) -> None:
+        # The checkpoint goes first, so that no reader finds it without its values.
+        for kind in ("checkpoint", "write", "value"):
+            self._store.delete_prefix(_key(kind, thread, namespace))
 
     def _prune_before(self, thread: str, namespace: str, latest_id: str) -> None:
         latest = self._keyspace.get(_key("checkpoint", thread, namespace, latest_id))

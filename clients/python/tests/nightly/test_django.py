@@ -80,11 +80,13 @@ def test_every_call_takes_large_values(cache, fulcrum_db, mode):
 
     cache.set("a", "small")
     cache.delete_many("bc")
-    assert cache.delete("d") and keyspace.count() == 1
+    assert cache.delete("d")
+    # This handle has another session than the cache, so in `async` it can read a replica that lags.
+    until(lambda: keyspace.count() == 1)
     with pytest.warns(match="memcached"):
         assert cache.get_or_set("k" * 5000, large) == large
     cache.clear()
-    assert keyspace.count() == 0
+    until(lambda: keyspace.count() == 0)
 
 
 def test_a_session_can_be_large(cache):

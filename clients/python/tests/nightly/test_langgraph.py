@@ -79,6 +79,24 @@ def test_pruning_leaves_one_copy_of_a_large_conversation(fulcrum_db, fulcrum_key
     assert fulcrum_keyspace.count() == 0
 
 
+@pytest.mark.parametrize("has_own_state", [None, True])
+def test_pruning_deletes_only_the_finished_calls_of_a_subgraph(fulcrum_db, fulcrum_keyspace, has_own_state):
+    drafts = []
+    steps = [("draft", drafts.append), ("ask", lambda _: {"steps": [interrupt("?")]})]
+    inner = StateGraph(State).add_sequence(steps).add_edge(START, "draft").compile(has_own_state)
+    builder = StateGraph(State).add_node("agent", lambda _: {"steps": inner.invoke({"steps": []})["steps"][-1:]})
+    graph = builder.add_edge(START, "agent").compile(Checkpointer(fulcrum_db, fulcrum_keyspace.name))
+
+    counts = set()
+    for _ in range(3):
+        for message in ({"steps": []}, Command(resume="yes")):
+            graph.invoke(message, THREAD)
+            graph.checkpointer.prune(["t"])
+        counts.add(fulcrum_keyspace.count())
+    assert len(counts) == 1
+    assert [len(draft["steps"]) for draft in drafts] == ([0, 1, 2] if has_own_state else [0, 0, 0])
+
+
 class DeltaState(TypedDict):
     steps: Annotated[list[str], DeltaChannel(lambda steps, writes: sum(writes, steps), snapshot_frequency=7)]
 

@@ -9,11 +9,13 @@ use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as ItemResult};
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::Level;
 use futures::future::BoxFuture;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A get request. Await it to send it.
 ///
@@ -130,8 +132,7 @@ into_future!(GetSiblings -> SiblingsResult);
 
 /// A batch of gets. Await it to send it.
 ///
-/// Each response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
-/// them in another batch.
+/// It takes as many requests as its keys and values need, within one deadline.
 ///
 /// ```no_run
 /// # async fn example(orders: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
@@ -165,7 +166,7 @@ impl<'a> BatchGet<'a> {
     }
 
     async fn send(self) -> Result<BatchGetResult, Error> {
-        let answer = self.fetch().await?;
+        let answer = self.fetch_all().await?;
         let result = BatchGetResult::from_wire(answer, &self.keys);
 
         match &result {
@@ -176,11 +177,36 @@ impl<'a> BatchGet<'a> {
         result
     }
 
-    async fn fetch(&self) -> Result<v1::BatchGetResponse, Error> {
+    fn until(&self) -> Instant {
+        self.keyspace.client.inner.until(self.options.deadline)
+    }
+
+    /// Asks again for the values that did not fit into a response, as long as that makes progress.
+    async fn fetch_all(&self) -> Result<v1::BatchGetResponse, Error> {
+        let until = self.until();
+        let mut answer = self.fetch(&self.keys, until).await?;
+        let mut asked = self.keys.len();
+        loop {
+            let omitted: Vec<_> =
+                self.keys.iter().zip(&mut answer.items).filter(|(_, item)| is_omitted(item)).collect();
+            if omitted.is_empty() || omitted.len() == asked {
+                return Ok(answer);
+            }
+
+            asked = omitted.len();
+            let keys: Vec<Bytes> = omitted.iter().map(|(key, _)| Bytes::clone(key)).collect();
+            let rest = self.fetch(&keys, until).await?;
+            for ((_, item), found) in omitted.into_iter().zip(rest.items) {
+                *item = found;
+            }
+            answer.receipts.extend(rest.receipts);
+        }
+    }
+
+    async fn fetch(&self, keys: &[Bytes], until: Instant) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
-        let until = inner.until(self.options.deadline);
         let mut answer = v1::BatchGetResponse::default();
-        for keys in self.keys.chunks(MAX_BATCH_OPS) {
+        for keys in keys.chunks(MAX_BATCH_OPS) {
             let request = v1::BatchGetRequest {
                 keyspace: self.keyspace.name.clone(),
                 keys: keys.to_vec(),
@@ -192,7 +218,7 @@ impl<'a> BatchGet<'a> {
         }
 
         // A known context is outdated if the read has seen another one.
-        for (key, item) in self.keys.iter().zip(&answer.items) {
+        for (key, item) in keys.iter().zip(&answer.items) {
             self.options.contexts.forget_if_different(key, &item.context);
         }
         Ok(answer)
@@ -200,13 +226,22 @@ impl<'a> BatchGet<'a> {
 }
 into_future!(BatchGet -> BatchGetResult);
 
+/// Whether the item has the error of a value that did not fit into the response.
+fn is_omitted(item: &Item) -> bool {
+    matches!(&item.result, Some(ItemResult::Error(error)) if error.code == "INVALID")
+}
+
 /// A batch of gets that returns all values of each key. Await it to send it.
+///
+/// Each response has at most 16 MiB, and 8 MiB from one group. Keys whose values do not fit fail on their own, so read
+/// them in another batch.
 #[must_use = "a request is sent when awaited"]
 pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
 impl BatchGetSiblings<'_> {
     async fn send(self) -> Result<BatchSiblingsResult, Error> {
-        let result = BatchSiblingsResult::from_wire(self.0.fetch().await?, self.0.keys.len())?;
+        let answer = self.0.fetch(&self.0.keys, self.0.until()).await?;
+        let result = BatchSiblingsResult::from_wire(answer, self.0.keys.len())?;
         self.0.options.observe_all(&result.receipts);
         Ok(result)
     }

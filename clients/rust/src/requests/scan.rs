@@ -285,6 +285,8 @@ impl ScanCursor {
         }
         let scan = &self.scan;
         let request = self.request();
+        // Each page gets the whole deadline. The time that the caller has spent on the previous one does not count.
+        self.pages.begin_page(scan.keyspace.client.inner.until(scan.options.deadline));
 
         if self.tries_shared_stream {
             self.tries_shared_stream = false;
@@ -343,10 +345,6 @@ impl ScanCursor {
         if self.is_finished {
             self.pages.end_span();
         }
-
-        // The next page gets the whole deadline again.
-        let deadline = self.scan.options.deadline;
-        self.pages.begin_page(self.scan.keyspace.client.inner.until(deadline));
         Ok(page)
     }
 }

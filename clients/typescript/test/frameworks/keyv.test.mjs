@@ -48,3 +48,9 @@ test.it('a failed set leaves no outdated value', async () => {
   await test.expect(cache.set('page', 'x'.repeat(2_000_000))).rejects.toThrow();
   test.expect(await cache.get('page')).toBeUndefined();
 });
+
+test.it('a key that is too long is a miss', async () => {
+  const cache = new Keyv({ store: store() });
+  await cache.set('short', 1);
+  test.expect(await cache.getMany(['k'.repeat(5000), 'short'])).toEqual([undefined, 1]);
+});

@@ -225,11 +225,12 @@ impl<'a> Submission<'a> {
         self.spawn(id, span, work);
     }
 
+    /// The batch has its own account, because it keeps the values of some groups while it waits for others.
     fn spawn_batch_get(&self, id: u64, request: v1::BatchGetRequest, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         let trace = span.context();
         let work = async move { batch::get(&pipeline.service, request, until, trace).await.map(Answer::BatchGet) };
-        self.spawn(id, span, work);
+        Account::current().for_nested_call().enter(|| self.spawn(id, span, work));
     }
 
     fn spawn_batch_write(&self, id: u64, request: v1::BatchWriteRequest, until: Instant, span: Span) {

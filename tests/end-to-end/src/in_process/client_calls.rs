@@ -27,6 +27,7 @@ async fn the_rust_package_has_types_sessions_and_expiries_and_rejects_misuse() {
     assert!(shop.lock("lock").wait_at_most(Duration::ZERO).await.unwrap().is_none());
     assert!(lock.release().await.unwrap());
     batches_split_themselves(&shop).await;
+    a_scan_waits_for_a_slow_reader(&shop).await;
     cluster.stop().await;
 }
 
@@ -43,6 +44,15 @@ async fn batches_split_themselves(shop: &Keyspace) {
     assert!(lengths.eq((8..keys.len()).map(length)));
 }
 
+/// Reads the keys of [`batches_split_themselves`], which need several pages.
+async fn a_scan_waits_for_a_slow_reader(shop: &Keyspace) {
+    let deadline = Duration::from_secs(5);
+    let mut rows = Box::pin(shop.scan(Range::prefix("split/")).within(deadline).rows());
+    rows.try_next().await.unwrap();
+    tokio::time::sleep(deadline).await;
+    assert_eq!(rows.try_collect::<Vec<_>>().await.unwrap().len(), 1099);
+}
+
 async fn types_follow_through_all_calls(client: &Client) {
     let carts = &client.keyspace("shop").json::<Vec<u32>>();
     let key = |number: i64| ("cart", Partition("a}"), number);
@@ -54,6 +64,12 @@ async fn types_follow_through_all_calls(client: &Client) {
     assert_eq!(rows.iter().map(|row| row.value[0]).collect::<Vec<_>>(), [2, 3, 1]);
     assert_eq!(rows[0].parts().unwrap()[2], Part::Integer(-1));
     assert_eq!(carts.batch_get([key(9), key(0)]).await.unwrap(), [Some(rows[1].clone()), None]);
+
+    let snapshot = client.snapshot(["shop"]).await.unwrap();
+    carts.put("later", &vec![4]).await.unwrap();
+    assert_eq!(snapshot.typed(carts).get(key(9)).await.unwrap().unwrap().value, [3]);
+    assert_eq!(snapshot.typed(carts).get("later").await.unwrap(), None);
+    carts.delete("later").await.unwrap();
 
     // A transaction with typed values can run in a task of its own.
     let client = client.clone();

@@ -64,9 +64,12 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
     // A group returns a row of this size only to a read that begins at its key.
     keyspace.put(&all[700], vec![7; 1 << 20]).await.unwrap();
     // A group returns 8 MiB for a batch. Only the keys after that fail.
-    let batch = keyspace.batch_get(vec![all[700].clone(); 10]).await.unwrap();
+    let batch = keyspace.batch_get(vec![all[700].clone(); 10]).siblings().await.unwrap();
     let errors: Vec<_> = batch.items.iter().map(|item| item.as_ref().err().map(|error| error.code())).collect();
     assert_eq!(errors, [&[None; 8][..], &[Some("INVALID"); 2]].concat(), "{mode}");
+    // Without `siblings`, the client asks for those keys again.
+    let batch = keyspace.batch_get(vec![all[700].clone(); 10]).within(TIMEOUT).await.unwrap();
+    assert_eq!(batch.items.iter().flatten().flatten().count(), 10, "{mode}");
     all.reverse();
 
     let scan = keyspace.scan(Range::prefix("k/"));
