@@ -2,14 +2,14 @@
 //!
 //! - [`Cutter`] sends the steps that `fulcrum_two_phase::cut` decides.
 //! - [`Snapshots`] lets the clients that wait for a snapshot share a cut.
-//! - [`KeyspaceSnapshot`] directs reads to the groups that owned the keys at the cut.
+//! - [`owner_at`] directs reads to the groups that owned the keys at the cut.
 //!
 //! Routers store nothing about a finished cut. The client sends it with every call, so any router can continue.
 
 mod keyspace;
 mod snapshots;
 
-pub(crate) use keyspace::{KeyspaceSnapshot, decode_charged, names_snapshot, snapshot_of};
+pub(crate) use keyspace::{names_snapshot, owner_at, owners_at, request_at, snapshot_of};
 pub(crate) use snapshots::Snapshots;
 
 use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};

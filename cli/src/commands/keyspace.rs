@@ -8,7 +8,7 @@ use super::{advise, scale};
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
-use crate::render::{Table, keyspace_json, number_of, visible, words};
+use crate::render::{Table, bytes, keyspace_json, number_of, visible, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_cluster::KeyspaceOptions;
@@ -43,10 +43,19 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let admin = context.admin().await?;
     let what = format!("cannot create keyspace '{}'", args.name);
     let created = admin.create_keyspace(&args.name, spec).await.or_fail_change(what, LIST)?;
+    note_history_share(&created.options);
 
     let scaling = scale::heading(&created).map(|heading| format!("; {heading}")).unwrap_or_default();
     let text = format!("created keyspace '{}': {}{scaling}\n", created.name, summary(&created.options));
     context.show(keyspace_json(&created), text)
+}
+
+/// Says how much history one group keeps. That can be less than without the option.
+fn note_history_share(options: &KeyspaceOptions) {
+    if options.history_bytes > 0 && options.groups > 1 {
+        let share = bytes(options.history_bytes / u64::from(options.groups));
+        note(format!("{} groups share history_bytes, so a hot key keeps only about {share}", options.groups));
+    }
 }
 
 /// Converts the flags to the options of a request.
@@ -99,6 +108,9 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     let mut keyspace = admin.alter_keyspace(name, spec).await.or_fail_change(&what, LIST)?;
     for weakening in weakenings(&before, target_of(&keyspace)) {
         note(format!("warning: {weakening}"));
+    }
+    if args.history_bytes.is_some() {
+        note_history_share(&keyspace.options);
     }
 
     // The cluster completes the change even if this wait times out.

@@ -44,6 +44,18 @@ impl CutId {
     pub fn is_restricted(self) -> bool {
         self == self.restricted()
     }
+
+    /// Returns the id of a snapshot's reader with this [holder](Self::holder). Its other 48 bits stay.
+    #[must_use]
+    pub const fn with_holder(self, holder: u16) -> Self {
+        Self((self.0 & (u64::MAX >> 16)) | ((holder as u64) << 48))
+    }
+
+    /// Equal for the readers of one authentication token. Replicas use it to share their pins fairly.
+    #[must_use]
+    pub const fn holder(self) -> u16 {
+        (self.0 >> 48) as u16
+    }
 }
 
 impl fmt::Display for CutId {

@@ -173,8 +173,8 @@ pub enum RequestError {
         /// The transaction that held the lock.
         by: TransactionId,
     },
-    /// The group is paused briefly for a backup and accepts no new prepares or commits. Nothing was applied.
-    PausedForBackup,
+    /// A backup or snapshot pauses the group briefly, so it accepts no prepares or commits. Nothing was applied.
+    TransactionsPaused,
     /// No replica that answered still has the pin of the snapshot or backup.
     SnapshotLost {
         /// The group.
@@ -262,7 +262,7 @@ impl RequestError {
             | RequestError::Throttled { .. }
             | RequestError::DeadlineExceeded
             | RequestError::Locked { .. }
-            | RequestError::PausedForBackup
+            | RequestError::TransactionsPaused
             | RequestError::SlotMoving
             | RequestError::Stopped { .. }
             | RequestError::ReceiptViolated { .. }
@@ -324,7 +324,7 @@ impl RequestError {
             RequestError::Unfinished { .. } => "UNFINISHED",
             RequestError::Aborted { .. } => "ABORTED",
             RequestError::Locked { .. } => "LOCKED",
-            RequestError::PausedForBackup => "PAUSED_FOR_BACKUP",
+            RequestError::TransactionsPaused => "TRANSACTIONS_PAUSED",
             RequestError::SnapshotLost { .. } => "SNAPSHOT_LOST",
             RequestError::TooManySnapshots { .. } => "TOO_MANY_SNAPSHOTS",
             RequestError::TransactionIdReused { .. } => "TRANSACTION_ID_REUSED",
@@ -439,7 +439,7 @@ impl fmt::Display for Cause<'_> {
             RequestError::NoDataLeft => f.write_str("no replica is known to have all of the group's data"),
             RequestError::Aborted { id, cause } => write!(f, "transaction {id} was aborted: {cause}"),
             RequestError::Locked { by } => write!(f, "the key is locked by transaction {by}"),
-            RequestError::PausedForBackup => {
+            RequestError::TransactionsPaused => {
                 f.write_str("the group's transactions are paused for a backup or snapshot")
             }
             RequestError::SnapshotLost { group } => {
@@ -540,7 +540,7 @@ impl fmt::Display for RequestError {
                 "nothing of it was applied; run it again from its first read"
             }
             RequestError::Aborted { .. } => "nothing of it was applied",
-            RequestError::PausedForBackup => "the request was not applied; retry after a pause",
+            RequestError::TransactionsPaused => "the request was not applied; retry after a pause",
             RequestError::SnapshotLost { .. } => {
                 "it has ended or expired, a disk was filling, or the replicas were replaced; start again with a new one"
             }

@@ -25,7 +25,7 @@ mod reader;
 pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
-use crate::cuts::{Cutter, KeyspaceSnapshot, groups_of};
+use crate::cuts::{Cutter, groups_of, owners_at};
 use crate::kv::{GROUP_BYTES, charge_call};
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_api::wire::backup::cut_from_wire;
@@ -272,12 +272,14 @@ impl BackupService {
         }
 
         let keyspace = map.keyspace_of(group).ok_or_else(|| to_status(RequestError::SnapshotLost { group }))?;
-        let snapshot = KeyspaceSnapshot::new(keyspace.clone(), cut.token(cut.id, map.version())).map_err(to_status)?;
-        if !snapshot.owners().contains_key(&group) {
+        let token = cut.token(cut.id, map.version());
+        let Some(slots) = owners_at(&token, keyspace).map_err(to_status)?.remove(&group) else {
             return Err(invalid(format!("group {group} is not part of the backup")));
-        }
+        };
 
-        let reader = CutReader { groups: self.groups.clone(), snapshot, at: Participant::new(keyspace.id, group) };
+        let at = Participant::new(keyspace.id, group);
+        let reader =
+            CutReader { groups: self.groups.clone(), at, id: cut.id, cut: token.groups[&group].clone(), slots };
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         Account::current().spawn(reader.run(request.start, pages));
         Ok(Response::new(ReceiverStream::new(stream)))

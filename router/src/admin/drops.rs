@@ -129,7 +129,7 @@ impl KeyspaceDrops {
         let step = CutStep::Pause(CutPause { id: CutId::OF_DROP, duration: PAUSE_FOREVER, ..CutPause::default() });
         match self.ask(group, Operation::Cut(CutOperation::Step(step))).await? {
             Answer::Cut(CutAnswer::Paused(_)) => Ok(()),
-            _ => Err(DropError::Silent(group.group, RequestError::PausedForBackup)),
+            _ => Err(DropError::Silent(group.group, RequestError::TransactionsPaused)),
         }
     }
 

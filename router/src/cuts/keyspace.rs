@@ -1,14 +1,15 @@
 //! Directs the reads of a cut to the groups that owned the keys then. After a split, that is an ancestor of the present
 //! owner.
 //!
-//! The groups come from the cluster map, so a forged token cannot reach another keyspace.
+//! The groups come from the cluster map, so a forged token cannot reach another keyspace. That map must be at least
+//! as new as the token.
 
-use crate::dispatch::{RoutedRequest, find_keyspace};
+use crate::dispatch::RoutedRequest;
 use crate::kv::charge_call;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::{RequestKind, RoutingTable};
-use fulcrum_types::{CutOperation, CutRead, GroupId, Operation, Query, RequestError, Slot, SlotSet, SnapshotToken};
+use fulcrum_server::routing::RequestKind;
+use fulcrum_types::{GroupId, Query, RequestError, SlotSet, SnapshotToken};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -28,7 +29,7 @@ pub(crate) fn snapshot_of(options: &mut Option<v1::ReadOptions>) -> Result<Optio
 }
 
 /// Decodes a token, and charges its memory to the current call.
-pub(crate) fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestError> {
+fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestError> {
     let token = SnapshotToken::decode(encoded)?;
     let bytes: usize = token.groups.values().map(|cut| TOKEN_GROUP_BYTES + size_of_val(cut.committed.as_slice())).sum();
     // The reads in flight hold a second copy.
@@ -36,65 +37,40 @@ pub(crate) fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestErr
     Ok(token)
 }
 
-/// One keyspace at a cut.
-pub(crate) struct KeyspaceSnapshot {
-    keyspace: Arc<Keyspace>,
-    token: SnapshotToken,
-    /// The slots of each group at the cut. Together, they are all slots.
-    owners: BTreeMap<GroupId, SlotSet>,
+/// Returns the group that owned the slots of `group` at the cut.
+pub(crate) fn owner_at(token: &SnapshotToken, keyspace: &Keyspace, group: GroupId) -> Result<GroupId, RequestError> {
+    keyspace.scaling.lineage(group).find(|group| token.groups.contains_key(group)).ok_or_else(|| {
+        let reason = format!(
+            "the snapshot does not contain keyspace '{}'; nothing was read; take a snapshot that names it",
+            keyspace.name
+        );
+        RequestError::Invalid { reason }
+    })
 }
 
-impl KeyspaceSnapshot {
-    /// Waits until the router knows all groups of the cut, and checks that it contains the keyspace.
-    pub(crate) async fn open(
-        table: &RoutingTable,
-        name: &str,
-        token: SnapshotToken,
-        until: Instant,
-    ) -> Result<Self, RequestError> {
-        table.catch_up_briefly(token.map_version, until).await?;
-        Self::new(find_keyspace(&table.view(), name)?.clone(), token)
+/// Returns the slots of each group at the cut. Together, they are all slots.
+pub(crate) fn owners_at(
+    token: &SnapshotToken,
+    keyspace: &Keyspace,
+) -> Result<BTreeMap<GroupId, SlotSet>, RequestError> {
+    let mut owners: BTreeMap<GroupId, SlotSet> = BTreeMap::new();
+    for (group, slots) in keyspace.slots.sets() {
+        let owned = owners.entry(owner_at(token, keyspace, *group)?).or_default();
+        *owned = *owned | *slots;
     }
+    Ok(owners)
+}
 
-    /// `keyspace` must come from a map that is at least as new as the token.
-    pub(crate) fn new(keyspace: Arc<Keyspace>, token: SnapshotToken) -> Result<Self, RequestError> {
-        let mut owners: BTreeMap<GroupId, SlotSet> = BTreeMap::new();
-        for (group, slots) in keyspace.slots.sets() {
-            let Some(owner) = keyspace.scaling.lineage(*group).find(|group| token.groups.contains_key(group)) else {
-                let reason = format!(
-                    "the snapshot does not contain keyspace '{}'; nothing was read; take a snapshot that names it",
-                    keyspace.name
-                );
-                return Err(RequestError::Invalid { reason });
-            };
-            let owned = owners.entry(owner).or_default();
-            *owned = *owned | *slots;
-        }
-        Ok(Self { keyspace, token, owners })
-    }
-
-    pub(crate) fn owners(&self) -> &BTreeMap<GroupId, SlotSet> {
-        &self.owners
-    }
-
-    pub(crate) fn owner_of_slot(&self, slot: Slot) -> GroupId {
-        let mut lineage = self.keyspace.scaling.lineage(self.keyspace.slots.group_of(slot));
-        lineage.find(|group| self.owners.contains_key(group)).expect("`new` has found an owner for each group")
-    }
-
-    pub(crate) fn owner_of(&self, key: &[u8]) -> GroupId {
-        self.owner_of_slot(self.keyspace.slot_of(key))
-    }
-
-    /// Returns the read of one of the [owners](Self::owners).
-    pub(crate) fn read(&self, owner: GroupId, query: Query) -> CutRead {
-        let slots = matches!(query, Query::Scan(_)).then(|| self.owners[&owner]);
-        CutRead { reader: self.token.id, cut: self.token.groups[&owner].clone(), slots, query, is_background: false }
-    }
-
-    /// Like [`Self::read`], as the request of a client. `name` is its operation in metrics.
-    pub(crate) fn request(&self, name: &'static str, owner: GroupId, query: Query, until: Instant) -> RoutedRequest {
-        let operation = Operation::Cut(CutOperation::Read(Box::new(self.read(owner, query))));
-        RoutedRequest::new(name, RequestKind::of(&operation), self.keyspace.clone(), owner, operation, until)
-    }
+/// Returns a client's read of a result of [`owner_at`]. `name` is its operation in metrics.
+pub(crate) fn request_at(
+    token: &SnapshotToken,
+    name: &'static str,
+    keyspace: Arc<Keyspace>,
+    owner: GroupId,
+    slots: Option<SlotSet>,
+    query: Query,
+    until: Instant,
+) -> RoutedRequest {
+    let operation = token.read(owner, slots, query).expect("the token contains each owner");
+    RoutedRequest::new(name, RequestKind::of(&operation), keyspace, owner, operation, until)
 }

@@ -35,7 +35,8 @@ const PAUSE_PER_PROBE: u32 = 6;
 const ADVICE: &str = "no snapshot was taken; try again, and see `fulcrum status`";
 
 type Keyspaces = BTreeSet<KeyspaceId>;
-type Waiter = oneshot::Sender<Result<SnapshotToken, RequestError>>;
+/// A future reader, and the channel for its token.
+type Waiter = (CutId, oneshot::Sender<Result<SnapshotToken, RequestError>>);
 
 /// The snapshots that a router is about to begin or to end.
 pub(crate) struct Snapshots {
@@ -54,12 +55,13 @@ impl Snapshots {
     /// Serves `Kv.BeginSnapshot`. Waits for one cut after another, until one succeeds.
     pub(crate) async fn begin(
         self: &Arc<Self>,
+        caller: &Caller,
         names: &[String],
         until: Instant,
     ) -> Result<v1::BeginSnapshotResponse, RequestError> {
         let reason = format!("the groups did not allow a pause of their transactions in time; {ADVICE}");
         let mut last_error = RequestError::Unreachable { reason };
-        while let Ok(Ok(result)) = timeout_at(until, self.enqueue(self.find_keyspaces(names)?)?).await {
+        while let Ok(Ok(result)) = timeout_at(until, self.enqueue(caller, self.find_keyspaces(names)?)?).await {
             match result {
                 Ok(token) => {
                     let keep_every_ms = SNAPSHOT_KEEP_EVERY.as_millis() as u32;
@@ -112,6 +114,7 @@ impl Snapshots {
 
     fn enqueue(
         self: &Arc<Self>,
+        caller: &Caller,
         keyspaces: Keyspaces,
     ) -> Result<oneshot::Receiver<Result<SnapshotToken, RequestError>>, RequestError> {
         let mut queues = self.queues.lock();
@@ -123,7 +126,8 @@ impl Snapshots {
         }
 
         let (waiter, result) = oneshot::channel();
-        queues.entry(keyspaces).or_default().push(waiter);
+        let reader = CutId(random_u64()).with_holder(caller.short_id());
+        queues.entry(keyspaces).or_default().push((reader, waiter));
         Ok(result)
     }
 
@@ -136,14 +140,14 @@ impl Snapshots {
                 home = None;
             }
             let waiters = self.queues.lock().get_mut(&keyspaces).map(std::mem::take).unwrap_or_default();
-            let readers: Vec<CutId> = waiters.iter().map(|_| CutId(random_u64())).collect();
-            let result = async { self.cut(&keyspaces, turn?, readers.clone()).await }.await;
+            let readers: Vec<CutId> = waiters.iter().map(|(reader, _)| *reader).collect();
+            let result = async { self.cut(&keyspaces, turn?, readers).await }.await;
 
             // A home group can be in another keyspace, so the next turns probe it until it responds.
             if let Err(CutFailure::Attempt(CutError::Resting { at } | CutError::Rejected { at, .. })) = &result {
                 home = Some(*at);
             }
-            for (waiter, reader) in waiters.into_iter().zip(readers) {
+            for (reader, waiter) in waiters {
                 match &result {
                     Ok((cut, map)) => {
                         if waiter.send(Ok(cut.token(reader, map.version()))).is_err() {
@@ -160,7 +164,7 @@ impl Snapshots {
     /// Returns whether a client still waits. Otherwise removes the queue.
     fn keeps_queue(&self, keyspaces: &Keyspaces) -> bool {
         let mut queues = self.queues.lock();
-        let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|waiter| !waiter.is_closed()));
+        let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|(_, waiter)| !waiter.is_closed()));
         if !is_needed {
             queues.remove(keyspaces);
         }

@@ -209,7 +209,8 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::BeginSnapshotResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BeginSnapshot", &request);
         let until = self.unary_deadline(&request);
-        end(span, self.snapshots.begin(&permitted(request)?.keyspaces, until).await)
+        let caller = Caller::of(&request)?;
+        end(span, self.snapshots.begin(&caller, &permitted(request)?.keyspaces, until).await)
     }
 
     async fn keep_snapshot(

@@ -14,7 +14,7 @@
 mod merge;
 pub(crate) mod resume_token;
 
-use crate::cuts::{KeyspaceSnapshot, snapshot_of};
+use crate::cuts::{owner_at, owners_at, request_at, snapshot_of};
 use crate::dispatch::{RoutedRequest, validate_bound};
 use crate::kv::{GROUP_BYTES, KvService, charge_call, unexpected_answer};
 use bytes::Bytes;
@@ -77,9 +77,7 @@ pub(crate) struct Scan {
     service: KvService,
     keyspace: Arc<Keyspace>,
     consistency: ReadConsistency,
-    /// The snapshot to read. The first round opens it, because that can wait for the cluster map.
-    token: Option<SnapshotToken>,
-    snapshot: Option<KeyspaceSnapshot>,
+    snapshot: Option<SnapshotToken>,
     range: KeyRange,
     direction: Direction,
     /// The slot of all keys of the range, if they share one partition key.
@@ -101,7 +99,7 @@ impl Scan {
     pub(crate) fn new(service: KvService, mut request: v1::ScanRequest) -> Result<Self, RequestError> {
         let content = PageContent::of(&request);
         let keyspace = service.keyspace(&request.keyspace)?;
-        let token = snapshot_of(&mut request.options)?;
+        let snapshot = snapshot_of(&mut request.options)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         if !request.end.is_empty() && request.start > request.end {
             return Err(RequestError::Invalid { reason: "start is greater than end".into() });
@@ -127,8 +125,7 @@ impl Scan {
             service,
             keyspace,
             consistency,
-            token,
-            snapshot: None,
+            snapshot,
             merge: Merge::new(&range, direction, limit),
             range,
             direction,
@@ -222,31 +219,21 @@ impl Scan {
         let trace = if self.rounds < ROUNDS_TRACED { trace } else { None };
         self.rounds += 1;
 
-        let dispatch = &self.service.dispatch;
-        if let Some(token) = &self.token {
-            let opened = KeyspaceSnapshot::open(&dispatch.table, &self.keyspace.name, token.clone(), until);
-            self.snapshot = Some(opened.await?);
-            self.token = None;
+        if let Some(snapshot) = &self.snapshot {
+            self.service.catch_up(snapshot.map_version, until).await?;
         }
 
         // All reads of a round use one map, so that each slot is read from exactly one group.
-        let map = dispatch.table.view().map.clone();
+        let map = self.service.dispatch.table.view().map.clone();
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
-        // Tell the merge about the owners of the slots, at the start and after each change of the map.
         if self.assigned_map != Some(map.version()) {
+            self.assign_slots(keyspace)?;
             self.assigned_map = Some(map.version());
-            let snapshot = self.snapshot.as_ref();
-            if let Some(slot) = self.slot {
-                let owner = snapshot.map_or(keyspace.slots.group_of(slot), |snapshot| snapshot.owner_of_slot(slot));
-                self.merge.assign(once((owner, once(slot).collect())));
-            } else {
-                let owners = snapshot.map_or(keyspace.slots.sets(), KeyspaceSnapshot::owners);
-                self.merge.assign(owners.iter().map(|(group, slots)| (*group, *slots)));
-            }
         }
 
         // Send the reads that the merge needs next.
+        let dispatch = &self.service.dispatch;
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
             let request = self.read_request(keyspace.clone(), &read, until);
@@ -266,6 +253,20 @@ impl Scan {
         Ok(())
     }
 
+    /// Tells the merge about the owners of the slots.
+    fn assign_slots(&mut self, keyspace: &Keyspace) -> Result<(), RequestError> {
+        match (self.slot, &self.snapshot) {
+            (None, None) => self.merge.assign(keyspace.slots.sets().iter().map(|(group, slots)| (*group, *slots))),
+            (None, Some(snapshot)) => self.merge.assign(owners_at(snapshot, keyspace)?.into_iter()),
+            (Some(slot), snapshot) => {
+                let group = keyspace.slots.group_of(slot);
+                let owner = snapshot.as_ref().map_or(Ok(group), |snapshot| owner_at(snapshot, keyspace, group))?;
+                self.merge.assign(once((owner, once(slot).collect())));
+            }
+        }
+        Ok(())
+    }
+
     /// Builds the request for one read that the merge has planned.
     fn read_request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
         let query = Query::Scan(ScanQuery {
@@ -276,7 +277,7 @@ impl Scan {
             max_bytes: read.max_bytes,
         });
         if let Some(snapshot) = &self.snapshot {
-            return snapshot.request("scan", read.group, query, until);
+            return request_at(snapshot, "scan", keyspace, read.group, Some(read.slots), query, until);
         }
 
         let operation = self.consistency.request_of_slots(&keyspace, read.group, read.slots, query);

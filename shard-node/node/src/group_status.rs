@@ -30,6 +30,8 @@ pub struct GroupStatus {
     pub largest_slot: DataSize,
     /// Whether the replica's tables still hold keys that a split has given to another group.
     pub has_foreign_keys: bool,
+    /// The oldest cut that the replica keeps on its disk, for a snapshot or a backup.
+    pub oldest_cut: Option<Index>,
     /// The changes from which watches can resume.
     pub history: HistoryStatus,
     /// The requests that the replica has served recently.
@@ -45,7 +47,7 @@ pub struct GroupStatus {
 /// The change history of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryStatus {
-    /// Whether the replica keeps more log than replication needs, by an option or because the group is watched.
+    /// Whether the replica keeps more log than replication needs, for an option, a watch or a snapshot.
     pub is_kept: bool,
     /// The replica has all entries after this index.
     pub kept_after: Index,

@@ -50,7 +50,7 @@ mod writes;
 
 pub(crate) use apply::{open_empty_machine, open_machine};
 #[cfg(test)]
-pub(crate) use cuts::BACKUPS_MAX;
+pub(crate) use cuts::{BACKUPS_MAX, SNAPSHOT_PINS_MAX};
 pub(crate) use hot_slots::HotSlots;
 pub(crate) use late_forks::create_late_fork;
 pub(crate) use replica::scan_bounds;
@@ -336,6 +336,9 @@ impl KeyValueService {
     fn refresh_status(&mut self, node: &mut NodeContext, now: Now) {
         let before = self.replica.log.refresh(&mut node.io, now);
         let status = self.replica.log.last_status();
+        if status.version != before.version {
+            self.watched.repeat_notice();
+        }
         if (status.role, status.epoch) != (before.role, before.epoch) {
             self.role_changed(node, now);
         }

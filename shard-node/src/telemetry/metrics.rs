@@ -324,6 +324,7 @@ mod tests {
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
             has_foreign_keys: false,
+            oldest_cut: None,
             history: Default::default(),
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),

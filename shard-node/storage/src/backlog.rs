@@ -30,6 +30,8 @@ pub struct Retention {
     pub since: ReplicatedTime,
     /// Entries from this time on stay despite the limits.
     pub protected_since: Option<ReplicatedTime>,
+    /// Missing entries from this time on are copied despite the limits. They must also be protected.
+    pub required_since: Option<ReplicatedTime>,
 }
 
 /// Consecutive runs of the log.
@@ -62,6 +64,11 @@ impl Retention {
     /// Scales a size from the group's slots to all slots.
     pub(super) fn scale(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(SLOTS.into()) / self.slots.max(1) as u64
+    }
+
+    /// Whether an entry of this time is required. One of unknown time may be.
+    pub(super) fn requires(&self, time: Option<ReplicatedTime>) -> bool {
+        self.required_since.is_some_and(|since| time.is_none_or(|time| time >= since))
     }
 
     fn is_filled_by<'a>(&self, segments: impl Iterator<Item = &'a Segment> + Clone) -> bool {
@@ -114,13 +121,14 @@ impl Backlog {
         self.leading_to(index).next().filter(|segment| index <= segment.last)
     }
 
-    /// The newest entries that are missing, unless the later ones already reach a limit.
+    /// The newest entries that are missing, if they are required or within the limits.
     pub(super) fn missing(&self, retention: &Retention) -> Option<RangeInclusive<Index>> {
         let last = self.kept_after(self.end);
         let (given_up, time) = self.given_up;
         let time = if given_up == last { Some(time) } else { self.oldest() };
         let has_expired = time.is_some_and(|time| time < retention.since);
-        if has_expired || retention.is_filled_by(self.leading_to(self.end)) {
+        let is_surplus = has_expired || retention.is_filled_by(self.leading_to(self.end));
+        if is_surplus && !retention.requires(time) {
             return None;
         }
         Some(self.gap_at(last)).filter(|gap| !gap.is_empty())
@@ -183,13 +191,18 @@ impl Backlog {
         segments.remove(second);
     }
 
-    /// Removes the segments that lie wholly beyond a limit. Returns whether there were any.
+    /// Whether the oldest segment lies wholly beyond a limit.
+    pub(super) fn has_surplus(&self, retention: &Retention) -> bool {
+        let Some(oldest) = self.segments.front() else { return false };
+        oldest.newest < retention.since || retention.is_filled_by(self.segments.range(1..))
+    }
+
+    /// Removes the surplus segments that are not protected. Returns whether there were any.
     pub(super) fn trim(&mut self, retention: &Retention) -> bool {
         let count = self.segments.len();
         while let Some(oldest) = self.segments.front() {
-            let is_surplus = oldest.newest < retention.since || retention.is_filled_by(self.segments.range(1..));
             let is_protected = retention.protected_since.is_some_and(|since| oldest.newest >= since);
-            if !is_surplus || is_protected || self.remove_oldest().is_none() {
+            if is_protected || !self.has_surplus(retention) || self.remove_oldest().is_none() {
                 break;
             }
         }
@@ -224,6 +237,7 @@ mod tests {
         slots: 1024,
         since: ReplicatedTime(0),
         protected_since: None,
+        required_since: None,
     };
 
     /// Adds a segment of 10 bytes for each index, which is also its time.
@@ -260,6 +274,16 @@ mod tests {
         assert_eq!(backlog.deleted_through(), Index(20));
         add(&mut backlog, &half, 111..=200);
         assert_eq!(backlog.bytes(), 500);
+    }
+
+    #[test]
+    fn entries_beyond_the_limits_are_missing_only_if_they_are_required() {
+        let retention = Retention { group_bytes: 30, ..UNLIMITED };
+        let mut backlog = Backlog::default();
+        add(&mut backlog, &retention, 1..=10);
+        let missing = |since| backlog.missing(&Retention { required_since: Some(ReplicatedTime(since)), ..retention });
+        assert_eq!(missing(7), Some(Index(1)..=Index(7)));
+        assert_eq!(missing(8), None);
     }
 
     #[test]

@@ -280,7 +280,7 @@ impl Backend for DiskBackend {
         if self.engine.reserve.is_almost_full() {
             return PinRoom::LacksSpace;
         }
-        if self.engine.pins.lock().lacks_memory(os().now()) { PinRoom::LacksMemory } else { PinRoom::Ample }
+        self.engine.pins.lock().room(os().now())
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {

@@ -95,7 +95,7 @@ impl Engine {
             forks: ForkQueue::default(),
             next_file: AtomicU64::default(),
             received_files: Mutex::default(),
-            pins: Mutex::default(),
+            pins: Mutex::new(Pins::new(options.checkpoint_bytes)),
             checkpoints_finished: AtomicU64::default(),
             written_bytes: AtomicU64::default(),
             checkpoint_urgency: Urgency::default(),

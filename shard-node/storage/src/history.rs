@@ -77,7 +77,7 @@ impl GroupStore {
     /// Stores a page if it has the newest [missing entries](Self::missing_entries). Returns whether it has done so.
     pub fn backfill(&mut self, store: &mut Store, page: HistoryPage) -> bool {
         let Some(segment) = self.segment_for(&page) else { return false };
-        if segment.newest < self.retention.since {
+        if segment.newest < self.retention.since && !self.retention.requires(Some(segment.newest)) {
             self.backlog.give_up(&segment);
             return false;
         }
@@ -107,8 +107,11 @@ impl GroupStore {
         let newest = &page.entries.last()?.entry;
         let expected = (missing.start().0..=missing.end().0).rev().take(page.entries.len());
         let fits = page.entries.iter().rev().map(|annotated| annotated.entry.position.index.0).eq(expected);
+        if !fits {
+            return None;
+        }
 
-        fits.then(|| Segment {
+        Some(Segment {
             after: oldest.position.index.prev(),
             last: newest.position.index,
             oldest: oldest.time,
@@ -186,6 +189,12 @@ impl GroupStore {
     #[must_use]
     pub fn backlog_bytes(&self) -> u64 {
         self.backlog.bytes()
+    }
+
+    /// Whether the backlog has entries beyond its limits.
+    #[must_use]
+    pub fn has_surplus(&self) -> bool {
+        self.backlog.has_surplus(&self.retention)
     }
 
     /// The newest consecutive entries that this replica lacks, if its retention has room for them.

@@ -169,7 +169,10 @@ impl Log {
 
         let mut next = first;
         let runs = std::iter::from_fn(move || {
-            let run = (next < end).then(|| self.read_run(&mut records, next..end))?;
+            if next >= end {
+                return None;
+            }
+            let run = self.read_run(&mut records, next..end);
             next = run.as_ref().map_or(end, |entries| Index(next.0 + entries.len() as u64));
             Some(run)
         });

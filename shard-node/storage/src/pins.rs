@@ -4,8 +4,7 @@
 //! one more table, and lists the pin in the manifest. It does so before the next checkpoint. After a crash, a replica
 //! therefore either finds a due pin, or applies the entry that created it again.
 //!
-//! A pin that is released before it is due costs no write. All pins become due if they hold much memory, and when the
-//! store closes.
+//! A pin that is released before it is due costs no write. All pins become due when the store closes.
 
 use super::batch::Batch;
 use super::tables::Trees;
@@ -16,13 +15,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// All pins become due when their changes in memory exceed this size. Shared changes count once for each pin.
-const WRITE_ABOVE_BYTES: u64 = 64 * 1024 * 1024;
-/// Above this size, there is no room for further pins.
-const MEMORY_BYTES_MAX: u64 = 3 * WRITE_ABOVE_BYTES;
+/// Room is scarce once the pins have as many changes in memory as this number of checkpoints.
+const SCARCE_CHECKPOINTS: u64 = 3;
+/// Lower limit of [`Pins::scarce_bytes`].
+const SCARCE_BYTES_MIN: u64 = 24 * 1024 * 1024;
 /// The budget for writing pins. Each writes its own copy of the changes, and checkpoints wait for that.
 const WRITE_BYTES_PER_MS: u64 = 32 * 1024;
-/// There is no room for further pins while the writes are further ahead of their budget than this.
+/// Room is scarce while the writes are further ahead of their budget than this.
 const WRITE_BURST: Duration = Duration::from_secs(8);
 
 /// Whether a backend has room for pins that are less important than writes.
@@ -30,7 +29,9 @@ const WRITE_BURST: Duration = Duration::from_secs(8);
 pub enum PinRoom {
     /// There is room for more.
     Ample,
-    /// New pins must wait until older ones are written or released, or because many were written recently.
+    /// There is room only for pins that are already promised. Others wait until older ones are written or released.
+    Scarce,
+    /// There is no room for any further pin.
     LacksMemory,
     /// The disk is filling, so such pins must be released.
     LacksSpace,
@@ -65,15 +66,23 @@ impl Pin {
 }
 
 /// The pins of a node. Freeing a pin is slow, so callers drop the returned ones outside their lock.
-#[derive(Default)]
 pub(super) struct Pins {
     by_id: BTreeMap<PinId, Pin>,
+    /// Size of their changes in memory. Shared changes count once for each pin.
     memory_bytes: u64,
+    /// Room is scarce from this size on, and ends at twice as much.
+    scarce_bytes: u64,
     /// When the budget will have covered all written pins.
     covered_at: Mono,
 }
 
 impl Pins {
+    /// The limits follow the size of a checkpoint, and thus the memory of the node.
+    pub(super) fn new(checkpoint_bytes: u64) -> Self {
+        let scarce_bytes = checkpoint_bytes.saturating_mul(SCARCE_CHECKPOINTS).max(SCARCE_BYTES_MIN);
+        Self { by_id: BTreeMap::new(), memory_bytes: 0, scarce_bytes, covered_at: Mono::default() }
+    }
+
     /// Returns the pin that `pin` replaces.
     pub(super) fn insert(&mut self, id: PinId, pin: Pin) -> Option<Pin> {
         let replaced = self.remove(&id);
@@ -107,10 +116,70 @@ impl Pins {
 
     /// The pins that the manifest should list.
     pub(super) fn due(&self, now: Mono) -> impl Iterator<Item = (&PinId, &Pin)> {
-        self.by_id.iter().filter(move |(_, pin)| pin.due_at <= now || self.memory_bytes > WRITE_ABOVE_BYTES)
+        self.by_id.iter().filter(move |(_, pin)| pin.due_at <= now)
     }
 
-    pub(super) fn lacks_memory(&self, now: Mono) -> bool {
-        self.memory_bytes > MEMORY_BYTES_MAX || self.covered_at > now + WRITE_BURST
+    /// The room in memory and in the budget for writes.
+    pub(super) fn room(&self, now: Mono) -> PinRoom {
+        if self.memory_bytes / 2 >= self.scarce_bytes {
+            return PinRoom::LacksMemory;
+        }
+        let is_scarce = self.memory_bytes >= self.scarce_bytes || self.covered_at > now + WRITE_BURST;
+        if is_scarce { PinRoom::Scarce } else { PinRoom::Ample }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::space::Space;
+
+    const MIB: u64 = 1024 * 1024;
+
+    fn at(seconds: u64) -> Mono {
+        Mono::default() + Duration::from_secs(seconds)
+    }
+
+    /// Adds a pin that is due after an hour, and has slightly more than `mib` in memory.
+    fn add(pins: &mut Pins, group: u64, mib: usize) -> PinId {
+        let mut layer = Batch::default();
+        layer.set(Space::State, Bytes::from(vec![1; 32]), Some(vec![0; MIB as usize].into()));
+        let layers = std::iter::repeat_n(Arc::new(layer), mib).collect();
+        let id = PinId { group: GroupId(group), label: Bytes::new() };
+        pins.insert(id.clone(), Pin { layers, trees: Trees::default(), due_at: at(3_600) });
+        id
+    }
+
+    #[test]
+    fn writes_beyond_the_budget_make_room_scarce_for_at_most_eight_seconds() {
+        let mut pins = Pins::new(64 * MIB);
+        for expected in [PinRoom::Ample, PinRoom::Scarce] {
+            let id = add(&mut pins, 1, 160);
+            pins.note_written(&id, &Trees::default(), at(100));
+            // Each edit of the pins reports all of them again.
+            pins.note_written(&id, &Trees::default(), at(100));
+            assert_eq!(pins.room(at(100)), expected);
+        }
+        assert_eq!(pins.room(at(102)), PinRoom::Scarce);
+        assert_eq!(pins.room(at(103)), PinRoom::Ample);
+
+        let id = add(&mut pins, 1, 2_000);
+        pins.note_written(&id, &Trees::default(), at(200));
+        assert_eq!(pins.room(at(207)), PinRoom::Scarce);
+        assert_eq!(pins.room(at(208)), PinRoom::Ample);
+    }
+
+    #[test]
+    fn growing_memory_ends_the_room_without_making_pins_due() {
+        let mut pins = Pins::new(64 * MIB);
+        add(&mut pins, 1, 60);
+
+        for (mib, expected) in [(10, PinRoom::Ample), (140, PinRoom::Scarce), (330, PinRoom::LacksMemory)] {
+            let id = add(&mut pins, 2, mib);
+            assert_eq!(pins.due(at(0)).count(), 0);
+            assert_eq!(pins.room(at(0)), expected);
+            pins.remove(&id);
+            assert_eq!(pins.room(at(0)), PinRoom::Ample);
+        }
     }
 }

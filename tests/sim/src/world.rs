@@ -192,7 +192,7 @@ impl World {
             self.queue.at(self.rng.range(0, 200 * MS), SimulationEvent::NextOperation(session));
         }
         for watcher in 0..self.watchers.len() {
-            self.queue.at(MS, SimulationEvent::NextAttempt(self.sessions.len() + watcher));
+            self.queue.at(Watcher::start_time(&self.plan), SimulationEvent::NextAttempt(self.sessions.len() + watcher));
         }
 
         self.begin_transactions();

@@ -3,8 +3,8 @@
 //!
 //! The check reserves nothing. The caller must stop one node or machine at a time.
 //!
-//! A replica is **missing** if it is down, damaged, not in sync, silent or lagging. For example, a group has replicas
-//! on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
+//! A replica is **missing** if it is down, damaged, not in sync, silent, lagging or copying its change history. For
+//! example, a group has replicas on n1, n2 and n3, and n2 is down. Then n1 and n3 cannot stop, but n2 can.
 //!
 //! Below, `stopping` lists the ids of the nodes to stop together. An empty list asks whether any one node can stop.
 
@@ -204,13 +204,21 @@ fn is_current(group: &GroupStatus, replica: &ReplicaStatus, silence_max_ms: u64)
         && matches!(replica.role(), Role::Primary | Role::Backup | Role::Peer)
         && replica.silent_ms <= silence_max_ms
         && (replica.lag_entries == 0 || replica.lag_ms <= LAG_MAX_MS)
+        && !awaits_history(group, replica)
+}
+
+/// Whether a replica has yet to copy change history that another member has.
+fn awaits_history(group: &GroupStatus, replica: &ReplicaStatus) -> bool {
+    let Some(own) = replica.history else { return false };
+    let members = group.replicas.iter().filter(|peer| is_live_member(group, peer));
+    own.is_backfilling && members.filter_map(|peer| peer.history).any(|other| other.kept_after < own.kept_after)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::v1::status_response::Placement;
     use fulcrum_client::v1::status_response::placement::Rebuild;
+    use fulcrum_client::v1::status_response::{History, Placement};
 
     /// Group 1 is on the nodes 1 to 3, and group 2 on the nodes 3 to 5.
     fn cluster() -> ClusterStatus {
@@ -248,6 +256,16 @@ mod tests {
             let mut status = cluster();
             fault(&mut status.groups[0]);
             assert_eq!((needed(&status), obstacles(&status, &[])), (vec![2, 3], (1, vec![1])));
+        }
+    }
+
+    #[test]
+    fn a_backfill_needs_the_peers_only_while_one_has_more_history() {
+        for (kept_after, is_backfilling, expected) in [(9, true, vec![2, 3]), (9, false, vec![]), (5, true, vec![])] {
+            let mut status = cluster();
+            status.groups[0].replicas[0].history = Some(History { kept_after, is_backfilling, ..History::default() });
+            status.groups[0].replicas[1].history = Some(History { kept_after: 5, ..History::default() });
+            assert_eq!(needed(&status), expected);
         }
     }
 

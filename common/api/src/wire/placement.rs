@@ -45,7 +45,9 @@ fn add_report(measured: &mut Measurements, node: NodeId, report: &NodeStatusResp
             is_backfilling: history.is_backfilling,
         });
         let with_history = |bytes: u64| bytes.saturating_add(history.map_or(0, |history| history.bytes));
-        replicas.insert(GroupId(group.id), StoredReplica { bytes: with_history(bytes), is_member, history });
+        let oldest_cut = report.oldest_cuts.get(&group.id).copied();
+        let replica = StoredReplica { bytes: with_history(bytes), is_member, history, oldest_cut };
+        replicas.insert(GroupId(group.id), replica);
 
         let usage = measured.groups.entry(GroupId(group.id)).or_default();
         usage.rate = usage.rate + group.traffic().total;

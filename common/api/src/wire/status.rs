@@ -36,7 +36,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::NotEnoughReplicas { .. }
         | RequestError::NoMajority { .. }
         | RequestError::NoQuorum { .. }
-        | RequestError::PausedForBackup
+        | RequestError::TransactionsPaused
         | RequestError::SlotMoving
         | RequestError::Stopped { .. }
         | RequestError::NoDataLeft
@@ -260,7 +260,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         },
         "LOCKED" => RequestError::Locked { by: id() },
         "SLOT_MOVING" => RequestError::SlotMoving,
-        "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
+        "TRANSACTIONS_PAUSED" => RequestError::TransactionsPaused,
         "SNAPSHOT_LOST" => RequestError::SnapshotLost { group: GroupId(error.group) },
         "DISK_FULL" => RequestError::DiskFull { node: NodeId(error.primary_hint.unwrap_or(0)) },
         "TOO_MANY_SNAPSHOTS" => RequestError::TooManySnapshots { group: GroupId(error.group), most: error.have },
@@ -381,7 +381,7 @@ mod tests {
             RequestError::Unfinished { reason: reason() },
             RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } },
             RequestError::Locked { by: id },
-            RequestError::PausedForBackup,
+            RequestError::TransactionsPaused,
             RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::SnapshotLost { group: GroupId(4) },

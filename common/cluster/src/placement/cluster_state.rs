@@ -81,6 +81,8 @@ pub struct StoredReplica {
     pub is_member: bool,
     /// `None` unless it keeps a change history.
     pub history: Option<StoredHistory>,
+    /// The log index of the oldest cut that it keeps for a snapshot or a backup.
+    pub oldest_cut: Option<u64>,
 }
 
 /// The change history of a replica.
@@ -146,6 +148,12 @@ impl Measurements {
     /// The space that a relocated replica needs in the long run. It collects as much garbage as on its old node.
     pub(crate) fn relocated_bytes(&self, group: GroupId, from: NodeId) -> u64 {
         self.bytes_of(group).max(self.replica(group, from).bytes)
+    }
+
+    /// Whether the replica on `node` keeps a cut that all `others` lack. A copy of the replica would lack it too.
+    pub(crate) fn has_last_pin(&self, group: GroupId, node: NodeId, others: &[NodeId]) -> bool {
+        let Some(own) = self.replica(group, node).oldest_cut else { return false };
+        others.iter().all(|other| self.replica(group, *other).oldest_cut.is_none_or(|oldest| oldest > own))
     }
 
     /// What a node has stored of a group. The default if it has reported nothing.

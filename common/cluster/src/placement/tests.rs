@@ -40,7 +40,7 @@ fn a_draining_member_stays_until_the_new_one_has_its_change_history() {
             let history = after.map(|kept_after| StoredHistory { bytes: 0, kept_after, is_backfilling: true });
             let disk = world.cluster_state.measured.disks.entry(node).or_default();
             disk.spare_bytes = 1 << 40;
-            disk.replicas.insert(GroupId(1), StoredReplica { bytes: 0, is_member: true, history });
+            disk.replicas.insert(GroupId(1), StoredReplica { bytes: 0, is_member: true, history, oldest_cut: None });
         }
         world.run_for(100);
         assert_eq!((world.replicas_of(1), world.replicas_of(4)), (replicas, 1), "{new_after:?}");

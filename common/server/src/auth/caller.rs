@@ -161,6 +161,15 @@ impl Caller {
         }
     }
 
+    /// A number that tells most tokens apart.
+    #[must_use]
+    pub fn short_id(&self) -> u16 {
+        match &self.0 {
+            CallerKind::Anyone | CallerKind::Root => 0,
+            CallerKind::Token(token) => token.id.0 as u16,
+        }
+    }
+
     fn grants(&self) -> &[Grant] {
         match &self.0 {
             CallerKind::Anyone | CallerKind::Root => ALL_RIGHTS,

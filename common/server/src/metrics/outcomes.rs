@@ -49,7 +49,7 @@ pub(super) enum Cause {
     ReceiptViolated,
     Locked,
     DiskFull,
-    PausedForBackup,
+    TransactionsPaused,
     NotPrepared,
     Aborted,
     Compacted,
@@ -77,7 +77,7 @@ impl Cause {
             RequestError::ReceiptViolated { .. } => Self::ReceiptViolated,
             RequestError::Locked { .. } => Self::Locked,
             RequestError::DiskFull { .. } => Self::DiskFull,
-            RequestError::PausedForBackup => Self::PausedForBackup,
+            RequestError::TransactionsPaused => Self::TransactionsPaused,
 
             // An abort counts as a conflict only if no timeout and no unavailable participant has caused it.
             RequestError::Aborted { cause: AbortCause::OutOfTime, .. } => Self::Deadline,

@@ -262,7 +262,7 @@ impl Script {
             "LOCKED" => RequestError::Locked { by: self.id(words.get(3))? },
             "SLOT_MOVING" => RequestError::SlotMoving,
             "NOT_READY" => RequestError::NotReady,
-            "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
+            "TRANSACTIONS_PAUSED" => RequestError::TransactionsPaused,
             "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: 1, need: 2 },
             "OVERLOADED" => RequestError::Overloaded,
             "OUTCOME_EXPIRED" => RequestError::OutcomeExpired,

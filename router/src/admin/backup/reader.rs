@@ -1,12 +1,14 @@
 //! Streams the rows of one group at a cut.
 
 use super::{CutPageSender, READ_TIMEOUT, to_status};
-use crate::cuts::KeyspaceSnapshot;
 use crate::kv::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_server::routing::GroupClient;
-use fulcrum_types::{Answer, CutOperation, CutRead, KeyRange, Operation, Participant, Query, RequestError, ScanQuery};
+use fulcrum_types::{
+    Answer, CutId, CutOperation, CutRead, GroupCut, KeyRange, Operation, Participant, Query, RequestError, ScanQuery,
+    SlotSet,
+};
 use std::sync::Arc;
 
 /// Limits of one page.
@@ -16,9 +18,12 @@ const PAGE_ROWS: u32 = 4_096;
 /// Reads one group's state at the cut.
 pub(super) struct CutReader {
     pub(super) groups: Arc<dyn GroupClient>,
-    pub(super) snapshot: KeyspaceSnapshot,
     /// The group to read.
     pub(super) at: Participant,
+    pub(super) id: CutId,
+    pub(super) cut: GroupCut,
+    /// The slots of the group at the cut.
+    pub(super) slots: SlotSet,
 }
 
 impl CutReader {
@@ -40,8 +45,9 @@ impl CutReader {
     /// Reads the page that begins at the key `start`.
     async fn read_page(&self, start: Bytes) -> Result<v1::CutPage, RequestError> {
         let group = self.at.group;
-        let scan = ScanQuery::new(KeyRange::new(start, Bytes::new()), PAGE_ROWS, PAGE_BYTES);
-        let read = CutRead { is_background: true, ..self.snapshot.read(group, Query::Scan(scan)) };
+        let query = Query::Scan(ScanQuery::new(KeyRange::new(start, Bytes::new()), PAGE_ROWS, PAGE_BYTES));
+        let read =
+            CutRead { reader: self.id, cut: self.cut.clone(), slots: Some(self.slots), query, is_background: true };
         let operation = Operation::Cut(CutOperation::Read(Box::new(read)));
         let answer = match self.groups.ask(self.at, operation, READ_TIMEOUT).await {
             // A drop has removed the group, together with its pin.

@@ -341,7 +341,8 @@ async fn waiting_readers_share_a_cut_and_a_later_one_gets_the_next() {
     let snapshots = crate::cuts::Snapshots::new(service.cutter());
     let begin = async |after_ms| {
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
-        let begun = snapshots.begin(&["orders".into()], Instant::now() + READ_TIMEOUT).await.unwrap();
+        let begun =
+            snapshots.begin(&Caller::anyone(), &["orders".into()], Instant::now() + READ_TIMEOUT).await.unwrap();
         SnapshotToken::decode(&begun.snapshot).unwrap().id
     };
 

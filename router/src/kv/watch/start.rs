@@ -6,7 +6,7 @@
 
 use super::poll::FRESH;
 use super::{Watches, request};
-use crate::cuts::KeyspaceSnapshot;
+use crate::cuts::owners_at;
 use crate::kv::{KvService, unexpected_answer};
 use bytes::Bytes;
 use fulcrum_api::watch_token::WatchToken;
@@ -51,8 +51,9 @@ pub(super) async fn requested_token(
         (Some(token), false, false) => token.into(),
         (None, true, false) => {
             let snapshot = SnapshotToken::decode(&request.after_snapshot)?;
-            let opened = KeyspaceSnapshot::open(&service.dispatch.table, &request.keyspace, snapshot.clone(), until);
-            WatchToken::after(&snapshot, opened.await?.owners().keys().copied())
+            service.catch_up(snapshot.map_version, until).await?;
+            let keyspace = service.keyspace(&request.keyspace)?;
+            WatchToken::after(&snapshot, owners_at(&snapshot, &keyspace)?.into_keys())
         }
         _ => {
             let reason = "set at most one of `from`, `after_snapshot` and `include_current`".into();

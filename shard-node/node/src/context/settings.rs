@@ -97,7 +97,7 @@ impl NodeSettings {
             watches_a_group: 8_192,
             watch_steps_per_iteration: 8,
             watch_log_bytes: 36 * 1024 * 1024,
-            watched_for: Duration::from_secs(600),
+            watched_for: Duration::from_secs(86_400),
 
             // Transactions.
             lock_wait: LOCK_WAIT,

@@ -121,11 +121,11 @@ impl KeyValueService {
 
     /// Proposes a step of a consistent cut.
     fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) -> Result<(), ReplicaFault> {
-        if let Err(error) = self.cuts.admit_step(&self.replica, &node.io.store, &step) {
+        let now = arrival.now.mono;
+        if let Err(error) = self.cuts.admit_step(&self.replica, &node.io.store, now, &step) {
             return arrival.reject(node, error);
         }
 
-        let now = arrival.now.mono;
         if self.replica.log.is_primary() && self.cuts.is_redundant(&step, now) {
             let receipt = self.replica.receipt(node, ServedRequest::CutRead, self.replica.applied(), now, now);
             node.reply(arrival.id, Ok(Answered { answer: Answer::Cut(CutAnswer::Done), receipt }));

@@ -2,8 +2,9 @@
 //!
 //! **Guarantees.** A pin contains all entries up to and including its `Pause` entry, and no later ones. It ends with
 //! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
-//! primary without room for a pin rejects the pause. Another replica without room does not pin, and readers use other
-//! replicas. A new cut never evicts an older one.
+//! primary without room for a pin rejects the pause. Replicas pin an accepted pause up to twice the limits,
+//! because other pauses can precede it in the log. Beyond that, readers use other replicas. At the limit of
+//! pins, a snapshot displaces only one that seems abandoned, or one of a holder that has more than half of them.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
 //! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
@@ -16,9 +17,10 @@ use crate::timers::{PAUSE_MAX, PIN_LEASE, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFT
 use fulcrum_cluster::key::validate_keys;
 use fulcrum_storage::{Fullness, Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
-    Answer, CutAnswer, CutPause, CutPoint, CutRead, CutStep, Entry, GroupId, Level, Mono, PAUSE_FOREVER, Payload,
-    Query, ReplicatedTime, RequestError, ScanQuery, codec,
+    Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutStep, Entry, GroupId, Index, Level, Mono, PAUSE_FOREVER,
+    Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Maximum number of pins for backups.
@@ -26,16 +28,24 @@ pub(crate) const BACKUPS_MAX: usize = 4;
 /// Maximum number of those with a restricted id. The others remain for backups of the whole cluster.
 const RESTRICTED_BACKUPS_MAX: usize = 2;
 /// Maximum number of pins for snapshots. Many snapshots can share each of them.
-const SNAPSHOT_PINS_MAX: usize = 256;
+pub(crate) const SNAPSHOT_PINS_MAX: usize = 256;
 /// Maximum number of verdicts that one entry reads.
 const VERDICTS_MAX: usize = 16_384;
 /// For this long, a `Keep` entry also serves the other readers of its pin. It is a small part of [`PIN_LEASE`].
 const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
+/// After this time without a renewal or a read, a snapshot seems abandoned. Clients renew every 15 s.
+const ABANDONED_AFTER: Duration = Duration::from_secs(25);
+/// A primary proposes the `Keep` of one unknown reader in this time, on average.
+const UNKNOWN_KEEP_EVERY: Duration = Duration::from_millis(20);
+/// It can be ahead of that rate by this time.
+const UNKNOWN_KEEP_BURST: Duration = Duration::from_secs(2);
 
 /// The pins of a replica.
 #[derive(Default)]
 pub(super) struct Cuts {
     pins: Vec<PinnedCut>,
+    /// When the rate for unknown readers will have covered their `Keep` entries.
+    keeps_covered_at: Mono,
 }
 
 struct PinnedCut {
@@ -55,6 +65,23 @@ struct PinnedCut {
 }
 
 impl PinnedCut {
+    /// Returns `None` if the label is invalid.
+    fn new(id: PinId, state: StoreSnapshot, now: Mono) -> Option<Self> {
+        let (pause, point, generation) = codec::decode(&id.label).ok()?;
+        let generation = Generation(generation);
+        Some(Self {
+            pause,
+            point,
+            generation,
+            id,
+            state,
+            is_written: false,
+            pinned_at: now,
+            kept_at: now,
+            keep_applied_at: None,
+        })
+    }
+
     fn is_over(&self, store: &Store, now: Mono) -> bool {
         if now >= self.kept_at + PIN_LEASE {
             return true;
@@ -91,39 +118,43 @@ impl Cuts {
 
     /// The time of the oldest cut at which a watch can begin.
     pub(super) fn oldest_snapshot_time(&self) -> Option<ReplicatedTime> {
-        self.pins.iter().filter(|pin| pin.pause.is_limited).map(|pin| pin.point.time).min()
+        self.snapshots().map(|pin| pin.point.time).min()
+    }
+
+    /// The index of the oldest cut that has lasted long enough to be written.
+    pub(super) fn oldest_written(&self) -> Option<Index> {
+        self.pins.iter().filter(|pin| pin.is_written).map(|pin| pin.point.position.index).min()
+    }
+
+    fn snapshots(&self) -> impl Iterator<Item = &PinnedCut> {
+        self.pins.iter().filter(|pin| pin.pause.is_limited)
     }
 
     /// Takes over the pins that the replica had before its start.
     pub(super) fn recover(&mut self, store: &mut Store, group: GroupId, now: Mono) {
         for (id, state) in store.pins(group) {
-            let Ok((pause, point, generation)) = codec::decode(&id.label) else {
+            match PinnedCut::new(id.clone(), state, now) {
+                Some(pin) => self.pins.push(pin),
                 // No reader could find a pin without a valid label.
-                store.unpin(group, Some(&id.label));
-                continue;
-            };
-            let generation = Generation(generation);
-            self.pins.push(PinnedCut {
-                pause,
-                point,
-                generation,
-                id,
-                state,
-                is_written: false,
-                pinned_at: now,
-                kept_at: now,
-                keep_applied_at: None,
-            });
+                None => store.unpin(group, Some(&id.label)),
+            }
         }
     }
 
     /// Checks a step before the replica proposes it.
-    pub(super) fn admit_step(&self, replica: &LocalReplica, store: &Store, step: &CutStep) -> Result<(), RequestError> {
+    pub(super) fn admit_step(
+        &mut self,
+        replica: &LocalReplica,
+        store: &Store,
+        now: Mono,
+        step: &CutStep,
+    ) -> Result<(), RequestError> {
         let pause = match step {
             CutStep::Pause(pause) => pause,
             CutStep::Resume { transactions, .. } if transactions.len() > VERDICTS_MAX => {
                 return Err(RequestError::Overloaded);
             }
+            CutStep::Keep { id } if replica.log.is_primary() => return self.admit_keep(*id, now),
             _ => return Ok(()),
         };
 
@@ -135,11 +166,34 @@ impl Cuts {
         }
 
         // The primary rejects a new cut if it could not pin it. A repeated pause needs no room.
-        if replica.log.is_primary() && self.needs_pin(pause) {
-            self.check_room(store, replica.id, pause)
-        } else {
-            Ok(())
+        if !replica.log.is_primary() || !self.needs_pin(pause) {
+            return Ok(());
         }
+        // Backups and snapshots have separate limits, so that neither can prevent the other.
+        if !pause.is_limited {
+            return self.check_backup_room(replica.id, pause);
+        }
+        match store.pin_room() {
+            PinRoom::Ample if self.displaced_by(pause, now).is_some() => Ok(()),
+            PinRoom::Ample => check_count(replica.id, self.snapshots().count(), SNAPSHOT_PINS_MAX),
+            // A retry would keep the other groups paused.
+            PinRoom::Scarce | PinRoom::LacksMemory => {
+                Err(invalid("other snapshots use the memory of its primary".into()))
+            }
+            PinRoom::LacksSpace => Err(invalid("the disk of its primary is almost full".into())),
+        }
+    }
+
+    /// Limits the entries for unknown readers. Their ids can be forged, but other replicas can also have their pins.
+    fn admit_keep(&mut self, reader: CutId, now: Mono) -> Result<(), RequestError> {
+        if self.pins.iter().any(|pin| pin.pause.readers.contains(&reader)) {
+            return Ok(());
+        }
+        if self.keeps_covered_at > now + UNKNOWN_KEEP_BURST {
+            return Err(RequestError::Overloaded);
+        }
+        self.keeps_covered_at = self.keeps_covered_at.max(now) + UNKNOWN_KEEP_EVERY;
+        Ok(())
     }
 
     /// Whether a step only keeps the pin of a snapshot that an entry has just renewed.
@@ -155,25 +209,33 @@ impl Cuts {
         !pause.readers.is_empty() && self.pins.iter().all(|pin| pin.pause.id != pause.id)
     }
 
-    /// Backups and snapshots have separate limits, so that neither can prevent the other.
-    fn check_room(&self, store: &Store, group: GroupId, pause: &CutPause) -> Result<(), RequestError> {
-        let alike = self.pins.iter().filter(|pin| pin.pause.is_limited == pause.is_limited);
-        let check = |count: usize, most: usize| {
-            if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
-        };
-        if pause.is_limited {
-            return match store.pin_room() {
-                PinRoom::Ample => check(alike.count(), SNAPSHOT_PINS_MAX),
-                // A retry would keep the other groups paused.
-                PinRoom::LacksMemory => Err(invalid("other snapshots use the memory of its primary".into())),
-                PinRoom::LacksSpace => Err(invalid("the disk of its primary is almost full".into())),
-            };
+    fn check_backup_room(&self, group: GroupId, pause: &CutPause) -> Result<(), RequestError> {
+        let backups = self.pins.iter().filter(|pin| !pin.pause.is_limited);
+        if pause.id.is_restricted() {
+            let restricted = backups.clone().filter(|pin| pin.pause.id.is_restricted());
+            check_count(group, restricted.count(), RESTRICTED_BACKUPS_MAX)?;
+        }
+        check_count(group, backups.count(), BACKUPS_MAX)
+    }
+
+    /// Returns the cut that gives way to a further snapshot, if the replica is at its limit.
+    fn displaced_by(&self, pause: &CutPause, now: Mono) -> Option<CutId> {
+        if self.snapshots().count() < SNAPSHOT_PINS_MAX {
+            return None;
+        }
+        if let Some(abandoned) = self.snapshots().find(|pin| now >= pin.kept_at + ABANDONED_AFTER) {
+            return Some(abandoned.pause.id);
         }
 
-        if pause.id.is_restricted() {
-            check(alike.clone().filter(|pin| pin.pause.id.is_restricted()).count(), RESTRICTED_BACKUPS_MAX)?;
+        let mut by_holder: BTreeMap<u16, Vec<&PinnedCut>> = BTreeMap::new();
+        for pin in self.snapshots() {
+            let Some(holder) = sole_holder(&pin.pause) else { continue };
+            by_holder.entry(holder).or_default().push(pin);
         }
-        check(alike.count(), BACKUPS_MAX)
+        let (holder, pins) = by_holder.into_iter().find(|(_, pins)| pins.len() > SNAPSHOT_PINS_MAX / 2)?;
+        // The readers of the newest cut lose the least work.
+        let newest = pins.into_iter().max_by_key(|pin| pin.point.position.index)?;
+        (sole_holder(pause) != Some(holder)).then_some(newest.pause.id)
     }
 
     /// Creates, renews or releases a pin after the replica has applied a step of its cut.
@@ -215,24 +277,27 @@ impl Cuts {
     fn pin(&mut self, log: &ReplicatedLog, store: &mut Store, now: Mono, pause: CutPause, point: CutPoint) {
         // A restart can replay the pause of a recovered pin.
         let is_pinned = self.pins.iter().any(|pin| pin.point == point);
-        if is_pinned || pause.readers.is_empty() || self.check_room(store, log.id(), &pause).is_err() {
+        if is_pinned || pause.readers.is_empty() || !self.make_room(store, log.id(), now, &pause) {
             return;
         }
 
-        let generation = log.generation();
-        let id = PinId { group: log.id(), label: codec::encode(&(&pause, point, generation.0)) };
+        let id = PinId { group: log.id(), label: codec::encode(&(&pause, point, log.generation().0)) };
         let state = store.pin(id.clone(), if pause.is_limited { SNAPSHOT_WRITTEN_AFTER } else { Duration::ZERO });
-        self.pins.push(PinnedCut {
-            pause,
-            point,
-            generation,
-            id,
-            state,
-            is_written: false,
-            pinned_at: now,
-            kept_at: now,
-            keep_applied_at: None,
-        });
+        self.pins.extend(PinnedCut::new(id, state, now));
+    }
+
+    /// Returns whether the replica can pin a pause that its primary has accepted.
+    fn make_room(&mut self, store: &mut Store, group: GroupId, now: Mono, pause: &CutPause) -> bool {
+        if !pause.is_limited {
+            // A restricted backup must not take the room of the others.
+            let may_exceed = self.needs_pin(pause) && !pause.id.is_restricted();
+            let backups = self.len() - self.snapshots().count();
+            return self.check_backup_room(group, pause).is_ok() || (may_exceed && backups < 2 * BACKUPS_MAX);
+        }
+        if let Some(displaced) = self.displaced_by(pause, now) {
+            self.release(store, |pin, _| pin.pause.id == displaced);
+        }
+        matches!(store.pin_room(), PinRoom::Ample | PinRoom::Scarce) && self.snapshots().count() < 2 * SNAPSHOT_PINS_MAX
     }
 
     /// Reads from a pin. The inner error is the response to the request.
@@ -277,4 +342,14 @@ impl Cuts {
             store.unpin(id.group, Some(&id.label));
         }
     }
+}
+
+fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestError> {
+    if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
+}
+
+/// Returns the holder of all readers of a cut, unless they have several.
+fn sole_holder(pause: &CutPause) -> Option<u16> {
+    let holder = pause.readers.first()?.holder();
+    pause.readers.iter().all(|reader| reader.holder() == holder).then_some(holder)
 }

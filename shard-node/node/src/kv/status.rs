@@ -32,6 +32,7 @@ impl KeyValueService {
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
             has_foreign_keys: false,
+            oldest_cut: self.cuts.oldest_written(),
             history: self.history_status(now.mono),
             traffic: self.hot_slots.traffic(now.mono),
             transactions: self.transactions_status(now.mono),

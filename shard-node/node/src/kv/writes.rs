@@ -128,7 +128,7 @@ impl KeyValueService {
             }
 
             // A pause is usually much shorter than a router's backoff. That of a drop never ends.
-            (ApplyOutcome::Rejected(ApplyRejection::PausedForBackup), Payload::Command(command))
+            (ApplyOutcome::Rejected(ApplyRejection::TransactionsPaused), Payload::Command(command))
                 if self.writes.may_pause() && self.replica.machine.pause_left(entry.time) <= Some(PAUSE_MAX) =>
             {
                 return self.writes.pause(index, command.clone());

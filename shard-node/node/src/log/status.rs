@@ -6,7 +6,7 @@
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
 use fulcrum_replication::{Idle, Status};
-use fulcrum_types::{Epoch, Mode, ModeChange, Mono, NodeId, Now, ReplicatedTime, Role};
+use fulcrum_types::{ConfigVersion, Epoch, Mode, ModeChange, Mono, NodeId, Now, ReplicatedTime, Role};
 
 /// The part of the core's status that requests need, as of the last [`ReplicatedLog::refresh`]. Computing the full
 /// status for each request would be too expensive.
@@ -14,6 +14,7 @@ use fulcrum_types::{Epoch, Mode, ModeChange, Mono, NodeId, Now, ReplicatedTime, 
 pub(crate) struct CoreStatus {
     pub(crate) role: Role,
     pub(crate) epoch: Epoch,
+    pub(crate) version: ConfigVersion,
     pub(crate) mode: Mode,
     /// Number of the last mode change that this replica knows, or 0.
     pub(crate) mode_change: u64,
@@ -37,6 +38,7 @@ impl CoreStatus {
         Self {
             role: status.role,
             epoch: status.epoch,
+            version: status.version,
             mode: status.configuration.mode(mode),
             mode_change: ModeChange::number_of(status.configuration.mode_change),
             primary: status.primary,

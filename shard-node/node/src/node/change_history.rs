@@ -3,8 +3,8 @@
 //! **Backfills.** A node awaits at most 4 pages, and requests them only on ticks and while its checkpoints keep up.
 //! `kv/watches/backfill.rs` has the protocol.
 //!
-//! **Disk space.** The history leaves a *margin* of spare space to writes and snapshots. Below it, the largest histories
-//! lose their oldest entries.
+//! **Disk space.** The history leaves a *margin* of spare space to writes and snapshots. Below it, histories lose
+//! their oldest entries: first those beyond their limits, which any reader can protect, and then those of the largest.
 
 use super::Node;
 use super::hosted::HostedReplica;
@@ -61,6 +61,21 @@ struct Shortage {
     until: Mono,
 }
 
+/// The size of a replica's history. The greatest one gives way first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HistorySize {
+    has_surplus: bool,
+    bytes: u64,
+    group: GroupId,
+}
+
+impl HistorySize {
+    fn of(service: &KeyValueService) -> Self {
+        let storage = service.log().storage();
+        Self { has_surplus: storage.has_surplus(), bytes: storage.backlog_bytes(), group: service.log().id() }
+    }
+}
+
 impl HistorySchedule {
     /// Makes the history give way to a snapshot or a copy of this size.
     pub(super) fn make_room(&mut self, now: Mono, bytes: u64) {
@@ -104,6 +119,7 @@ impl Node {
                 self.history.requests.push_back(PageRequest { from, group, entries, fetch: Fetch::default() });
             }
             BackfillMessage::Page(page) => service.store_page(node, from, page),
+            BackfillMessage::Protected(snapshots) => service.note_snapshots(node, now, &snapshots),
         }
     }
 
@@ -125,8 +141,9 @@ impl Node {
         let Some(parent) = parent else { return };
         let Some(parent) = service_mut(&mut self.replicas, parent) else { return };
         let snapshots = parent.recent_snapshots(now).clone();
-        if let Some(service) = service_mut(&mut self.replicas, child) {
-            service.protect_snapshots(snapshots);
+        let Some(service) = service_mut(&mut self.replicas, child) else { return };
+        for (time, until) in snapshots {
+            service.protect_snapshot(time, until);
         }
     }
 
@@ -150,10 +167,12 @@ impl Node {
         self.history.backfilling.clear();
         for service in self.replicas.values_mut().filter_map(HostedReplica::ordered_mut) {
             service.tend_history(&mut self.context, now);
-            let group = service.log().id();
-            let bytes = service.log().storage().backlog_bytes();
-            sizes.extend((bytes > 0).then_some((bytes, group)));
-            self.history.backfilling.extend(service.backfill_source().map(|_| group));
+            if service.log().storage().backlog_bytes() > 0 {
+                sizes.push(HistorySize::of(service));
+            }
+            if service.backfill_source().is_some() {
+                self.history.backfilling.push(service.log().id());
+            }
         }
 
         self.history.waiting_snapshot.take_if(|(_, until)| now >= *until);
@@ -167,11 +186,11 @@ impl Node {
         waiting.saturating_add(MARGIN_RESERVES * self.context.io.store.reserve_bytes())
     }
 
-    /// Shortens the largest histories while the disk lacks its margin.
-    fn keep_margin(&mut self, now: Mono, mut sizes: BinaryHeap<(u64, GroupId)>) {
+    /// Shortens histories while the disk lacks its margin.
+    fn keep_margin(&mut self, now: Mono, mut sizes: BinaryHeap<HistorySize>) {
         // A snapshot that cannot fit anyway costs no history.
         let spare_bytes = self.context.io.store.spare_bytes();
-        let mut history_bytes: u64 = sizes.iter().map(|(bytes, _)| bytes).sum();
+        let mut history_bytes: u64 = sizes.iter().map(|size| size.bytes).sum();
         self.history.waiting_snapshot.take_if(|(bytes, _)| bytes.saturating_sub(spare_bytes) > history_bytes);
 
         let missing_bytes = self.margin_bytes().saturating_sub(spare_bytes);
@@ -186,12 +205,15 @@ impl Node {
         let limit = shortage.history_bytes.saturating_sub(shortage.missing_bytes);
 
         for _ in 0..DELETIONS_MAX {
-            let Some((bytes, group)) = sizes.pop().filter(|_| history_bytes > limit) else { break };
-            let service = service_mut(&mut self.replicas, group);
-            if let Some(freed) = service.and_then(|service| service.shorten_history(&mut self.context, now)) {
+            if history_bytes <= limit {
+                break;
+            }
+            let Some(greatest) = sizes.pop() else { break };
+            let Some(service) = service_mut(&mut self.replicas, greatest.group) else { continue };
+            if let Some(freed) = service.shorten_history(&mut self.context, now) {
                 self.context.io.store.want_space();
                 history_bytes -= freed;
-                sizes.push((bytes - freed, group));
+                sizes.push(HistorySize::of(service));
             }
         }
     }
@@ -225,9 +247,11 @@ impl Node {
         let HistorySchedule { backfilling, awaited, .. } = &mut self.history;
         for &group in backfilling.iter().take(PAGES_MAX) {
             let Some(service) = service_mut(&mut self.replicas, group) else { continue };
-            if awaited.len() < PAGES_MAX && !awaited.contains_key(&group) {
-                let source = service.request_page(&mut self.context);
-                awaited.extend(source.map(|source| (group, (source, now + PAGE_TIMEOUT))));
+            if awaited.len() >= PAGES_MAX || awaited.contains_key(&group) {
+                continue;
+            }
+            if let Some(source) = service.request_page(&mut self.context) {
+                awaited.insert(group, (source, now + PAGE_TIMEOUT));
             }
         }
     }

@@ -141,7 +141,7 @@ fn a_fork_becomes_ready_in_a_flood_and_merges_resume() {
     let deadline = os().now() + IDLE_AFTER / 2;
     while !driver.store().prepare_fork(GroupId(1)) {
         assert!(os().now() < deadline);
-        // Like a node, the test asks on each tick. A wait for a stalled batch would begin a new preparation.
+        // Like a node, the test does not wait for its batches. After 40 ms without a call, the preparation restarts.
         let key = key(1, driver.random.u32(..));
         driver.put(Space::State, key, 1_000);
         driver.end_step(Durability::Written).unwrap();
@@ -153,6 +153,19 @@ fn a_fork_becomes_ready_in_a_flood_and_merges_resume() {
     (0..200).for_each(|_| write(&mut driver, 1, 8));
     assert!(!has_foreign_keys(&mut driver, 2));
     driver.check_all().unwrap();
+}
+
+#[test]
+fn a_fork_becomes_ready_although_no_checkpoint_catches_up() {
+    let mut driver = start(8 * MIB, 1024 * MIB);
+    // The test never submits this change, so it stays in memory.
+    driver.put(Space::State, key(1, 0), 2 * scaled(16 * MIB) as usize);
+    let began = os().now();
+    while !driver.store().prepare_fork(GroupId(1)) {
+        assert!(os().now().since(began) < IDLE_AFTER / 2);
+        os().sleep(TICK);
+    }
+    assert!(os().now().since(began) > IDLE_AFTER / 4);
 }
 
 #[test]

@@ -283,7 +283,6 @@ impl Situation {
         let needs_a_test = [Self::EngineRecovered];
         let too_rare = [
             Self::DivergenceAfterUnverifiedElection,
-            Self::WatchSkippedEntries,
             Self::WatchRestarted,
             Self::TooManySiblings,
             Self::MembersLostData,

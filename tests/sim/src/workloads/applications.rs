@@ -110,10 +110,17 @@ impl World {
     }
 
     /// Returns how long a coordinator's next call waits before it starts, if it does.
-    pub(crate) fn delay_of_call(&mut self) -> Option<Time> {
+    pub(crate) fn delay_of_call(&mut self, is_resolve: bool) -> Option<Time> {
+        if !self.plan.applications || !self.injects_faults {
+            return None;
+        }
+
         let Applications { rng, late_call_percent, .. } = &mut self.applications;
-        let is_late = self.plan.applications && self.injects_faults && rng.percent(*late_call_percent);
-        is_late.then(|| rng.skewed(5 * MS, 250 * MS))
+        // Late resolves leave committed intents in snapshots, which the watches must skip.
+        if is_resolve && self.plan.has(Feature::Snapshots) && self.plan.has(Feature::KeyspaceWatches) {
+            return Some(rng.range(50 * MS, 250 * MS));
+        }
+        rng.percent(*late_call_percent).then(|| rng.skewed(5 * MS, 250 * MS))
     }
 
     fn resume_application_after(&mut self, number: usize, pause: Time) {

@@ -51,6 +51,12 @@ impl Watcher {
         groups.map(|group| Self::new(group, rng.fork())).collect()
     }
 
+    /// Returns when the watches begin. A watched group keeps more history than a run writes, so only a late watch finds
+    /// compacted entries. The runs with the shortest logs have such watches.
+    pub(crate) fn start_time(plan: &Plan) -> Time {
+        if plan.options.retain_bytes == 0 { plan.safety_phase / 2 } else { MS }
+    }
+
     fn new(group: GroupId, rng: Rng) -> Self {
         Self {
             group,

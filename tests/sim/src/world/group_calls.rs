@@ -13,7 +13,9 @@ use crate::workloads::cuts;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
 use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RoutingView, has_moved, home_slot};
-use fulcrum_types::{Answered, BootId, GroupRequest, NodeId, Operation, Participant, RequestError};
+use fulcrum_types::{
+    Answered, BootId, GroupRequest, NodeId, Operation, Participant, RequestError, TransactionOperation,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -118,9 +120,10 @@ impl GroupCalls {
 impl World {
     /// Calls a group. The caller receives exactly one response, unless the caller no longer exists.
     pub(crate) fn call_group(&mut self, owner: Owner, to: Participant, operation: Operation, timeout: Time) {
+        let is_resolve = matches!(operation, Operation::Transaction(TransactionOperation::Resolve(_)));
         let number = self.open_call(owner, to, operation, timeout);
         if let Owner::Coordinator(..) = owner
-            && let Some(delay) = self.delay_of_call()
+            && let Some(delay) = self.delay_of_call(is_resolve)
         {
             return self.queue.at(self.now + delay, SimulationEvent::Call(CallEvent::Resume(number)));
         }

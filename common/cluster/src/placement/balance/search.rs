@@ -7,7 +7,7 @@
 //! 2. It relieves an overfull disk. Small replicas leave last, but they leave: a full disk would stop their writes.
 //! 3. It evens out the weights, and keeps its destination below the limit for overfull disks.
 //!
-//! No use undoes a higher one, so relocations end.
+//! No use undoes a higher one, so relocations end. The last replica with the pin of a cut leaves only an overfull disk.
 
 use super::Shift;
 use crate::placement::choose::{Load, Neighbours};
@@ -91,6 +91,10 @@ impl<'a> Search<'a> {
         let configuration = &group.configuration;
         let bytes = self.turn.cluster_state.measured.relocated_bytes(id, from.node);
         let others: Vec<NodeId> = configuration.replicas.iter().copied().filter(|node| *node != from.node).collect();
+        if !from.disk.is_overfull() && self.turn.cluster_state.measured.has_last_pin(id, from.node, &others) {
+            return;
+        }
+
         let neighbours = Neighbours::new(group.primary_zone.as_deref(), &self.turn.loads, &others);
         let crowding = neighbours.crowding(from.load);
         let is_well_placed = crowding == 0 && !from.disk.is_overfull();

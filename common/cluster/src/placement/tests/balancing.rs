@@ -37,6 +37,31 @@ fn new_nodes_receive_their_share_with_the_fewest_relocations() {
 }
 
 #[test]
+fn the_last_replica_with_the_pin_of_a_cut_stays_until_its_release() {
+    for wanted in [1, 3] {
+        let mut world = World::new(3, 0, 12, wanted);
+        for (id, group) in &world.cluster_state.groups {
+            for node in &group.placed {
+                let disk = world.cluster_state.measured.disks.entry(*node).or_default();
+                disk.spare_bytes = 1 << 40;
+                disk.replicas.entry(*id).or_default().oldest_cut = Some(7);
+            }
+        }
+        let pinned = world.cluster_state.groups.clone();
+        (0..9).for_each(|_| _ = world.add_node(None));
+        world.run_for(1_000);
+        for (id, group) in &world.cluster_state.groups {
+            assert!(group.placed.iter().any(|node| pinned[id].placed.contains(node)), "{id}");
+        }
+        assert_eq!(world.relocations > 0, wanted > 1);
+
+        world.cluster_state.measured.disks.clear();
+        world.run_for(1_000);
+        assert_eq!(replicas(&world), [wanted; 12]);
+    }
+}
+
+#[test]
 fn relocations_keep_and_widen_the_spread_over_zones() {
     let mut world = World::new(3, 3, 8, 3);
     world.add_node(Some("z1".into()));

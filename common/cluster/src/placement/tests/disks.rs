@@ -77,7 +77,7 @@ impl Cluster {
             for node in &group.placed {
                 let Some(report) = reports.get_mut(node) else { continue };
                 if group.configuration.is_in_sync(*node) {
-                    report.replicas.insert(*id, StoredReplica { bytes, is_member: true, history: None });
+                    report.replicas.insert(*id, StoredReplica { bytes, is_member: true, ..Default::default() });
                 } else if bytes >= report.spare_bytes {
                     self.world.paused.insert((*id, *node));
                 }

@@ -106,7 +106,8 @@ impl Model {
             for member in &group.configuration.in_sync {
                 let disk = measured.disks.get_mut(&member.node).unwrap();
                 disk.spare_bytes = disk.spare_bytes.checked_sub(real_bytes).expect("a disk is full");
-                disk.replicas.insert(*id, StoredReplica { bytes: contents.bytes, is_member: true, history: None });
+                disk.replicas
+                    .insert(*id, StoredReplica { bytes: contents.bytes, is_member: true, ..Default::default() });
             }
             measured.groups.insert(*id, Usage { bytes: contents.bytes, rate: contents.traffic.total });
             measured.contents.insert(*id, contents);

@@ -102,6 +102,8 @@ impl LocalReplica {
         match own_epoch.cmp(&seen.epoch) {
             Ordering::Equal => Ok(()),
             Ordering::Greater => Err(self.history_lost(seen)),
+            // A later primary has kept older entries in the place of the session's entry.
+            Ordering::Less if self.applied().epoch > seen.epoch => Err(self.history_lost(seen)),
             Ordering::Less => {
                 Err(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
             }

@@ -24,8 +24,10 @@ use std::time::Duration;
 
 /// The debt for one millisecond of a limited pause. The promise is a tenth, and groups do not pause exactly together.
 const DEBT_PER_MS: u64 = 12;
-/// Routers wait until the debt has fallen to this value. One slow cut thus does not delay the next.
+/// Routers wait until the debt has fallen to this value.
 const LOW_DEBT_MS: u64 = 1_000;
+/// For this long after a pause, they also wait for a lower debt. One slow cut then hardly delays the next.
+const REPAY_FOR_MS: u64 = 500;
 /// Above this debt, the group rejects limited pauses. A router can be about 180 ms later than the first one.
 const DEBT_MAX_MS: u64 = 3_000;
 /// Above this number of records, the group drops those of ended pauses.
@@ -115,7 +117,9 @@ impl Pauses {
     }
 
     fn resting(&self, now: ReplicatedTime) -> CutAnswer {
-        CutAnswer::Resting(Duration::from_millis(self.debt_at(now).saturating_sub(LOW_DEBT_MS)))
+        let debt_ms = self.debt_at(now);
+        let repaid_ms = debt_ms.min(self.debt_at_ms.saturating_add(REPAY_FOR_MS).saturating_sub(now.0));
+        CutAnswer::Resting(Duration::from_millis(repaid_ms.max(debt_ms.saturating_sub(LOW_DEBT_MS))))
     }
 
     fn pause(&mut self, writer: &EntryWriter<'_>, transactions: &Transactions, request: &CutPause) -> CutAnswer {

@@ -68,8 +68,8 @@ pub enum ApplyRejection {
     #[error("the group has too many prepared transactions")]
     TooManyPrepared,
     /// The group is paused for a backup.
-    #[error("the group's transactions are paused for a backup")]
-    PausedForBackup,
+    #[error("the group's transactions are paused for a backup or snapshot")]
+    TransactionsPaused,
     /// The group does not serve a slot of the request, or a split has changed the participants of the transaction.
     #[error("a slot of the request is moving to another group")]
     SlotMoving,
@@ -91,7 +91,7 @@ impl From<ApplyRejection> for RequestError {
         match error {
             ApplyRejection::OutcomeExpired => RequestError::OutcomeExpired,
             ApplyRejection::TooManyPrepared => RequestError::Overloaded,
-            ApplyRejection::PausedForBackup => RequestError::PausedForBackup,
+            ApplyRejection::TransactionsPaused => RequestError::TransactionsPaused,
             ApplyRejection::SlotMoving => RequestError::SlotMoving,
             ApplyRejection::TransactionIdReused(id) => RequestError::TransactionIdReused { id },
             other => RequestError::Invalid { reason: other.to_string() },

@@ -11,7 +11,7 @@ use crate::kv::KeyValueService;
 use crate::kv::replica::LocalReplica;
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{Fetch, HistoryPage};
-use fulcrum_types::{GroupId, Index, LogPosition, Mono, NodeId, codec};
+use fulcrum_types::{GroupId, Index, LogPosition, Mono, NodeId, ReplicatedTime, codec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,6 +36,8 @@ pub(crate) enum BackfillMessage {
     Request(MissingEntries),
     /// Answers a request.
     Page(HistoryPage),
+    /// The times of snapshots, and for how many more milliseconds each protects the later entries.
+    Protected(Vec<(ReplicatedTime, u64)>),
 }
 
 /// Consecutive entries that a replica lacks.
@@ -59,6 +61,8 @@ pub(crate) struct Backfill {
     lacking: BTreeSet<NodeId>,
     /// Whether all peers have lacked it.
     is_finished: bool,
+    /// Whether a source has failed to send it.
+    has_lost_source: bool,
     next_probe: Mono,
     probe_pause: Duration,
     lacks_space_until: Mono,
@@ -105,10 +109,17 @@ impl Backfill {
         if has_entry {
             self.source.get_or_insert(peer);
             self.is_finished = false;
-        } else {
-            self.source.take_if(|source| *source == peer);
-            self.lacking.insert(peer);
+            return;
         }
+
+        // The other peers may have copied the entry since their denials. Asking them again only once ends the search
+        // even if a source keeps offering an entry that it cannot send.
+        let was_source = self.source.take_if(|source| *source == peer).is_some();
+        if was_source && !self.has_lost_source {
+            self.has_lost_source = true;
+            self.lacking.clear();
+        }
+        self.lacking.insert(peer);
     }
 }
 
@@ -193,7 +204,11 @@ pub(super) fn peers(node: &NodeContext, group: GroupId) -> impl Iterator<Item = 
 /// A late fork takes no part in backfills, because its positions do not identify its entries.
 fn missing_entries(replica: &LocalReplica) -> Option<MissingEntries> {
     let log = &replica.log;
-    let (first, last) = log.storage().missing_entries().filter(|_| !log.is_late_fork())?.into_inner();
+    if log.is_late_fork() {
+        return None;
+    }
+
+    let (first, last) = log.storage().missing_entries()?.into_inner();
     Some(MissingEntries { after: first.prev(), last: LogPosition::new(log.history().epoch_of(last), last) })
 }
 
@@ -202,4 +217,20 @@ fn has_entry(replica: &LocalReplica, position: LogPosition) -> bool {
     let log = &replica.log;
     let is_applied = position.index <= replica.applied().index && log.history().holds(position);
     is_applied && !log.is_late_fork() && log.storage().has_entry(position.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_loss_of_a_source_discards_the_earlier_denials() {
+        let mut backfill = Backfill::default();
+        for denials in [1, 2] {
+            backfill.note_reply(NodeId(2), false);
+            backfill.note_reply(NodeId(3), true);
+            backfill.note_reply(NodeId(3), false);
+            assert_eq!(backfill.lacking.len(), denials);
+        }
+    }
 }

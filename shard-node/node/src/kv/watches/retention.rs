@@ -1,10 +1,11 @@
 //! Decides how much change history a replica keeps.
 //!
 //! The options of the keyspace set the limits. Without them, only a *watched* group keeps history. A poll reaches one
-//! replica, which tells the others. The primary repeats that notice for new and restarted replicas.
+//! replica, which tells the others. The primary repeats that notice, and so does each replica when the members change.
 //!
 //! A flood writes the default size within a second. Whatever its limits, a replica therefore *protects* the entries
-//! that running watches and the readers of snapshots need.
+//! that running watches and the readers of snapshots need. New replicas and children lack the pin of a snapshot, so
+//! they learn its time from their peers and their parent.
 
 use super::backfill::{BackfillMessage, peers};
 use crate::context::NodeContext;
@@ -19,6 +20,8 @@ use std::time::Duration;
 /// Interval between notices while the group has writes, or replaces a replica.
 const NOTIFY_BUSY_EVERY: Duration = Duration::from_secs(1);
 const NOTIFY_IDLE_EVERY: Duration = Duration::from_secs(30);
+/// Interval between notices of snapshots. Ten generations of children must pass one on within [`PROTECT_FOR`].
+const NOTIFY_SNAPSHOTS_EVERY: Duration = Duration::from_secs(5);
 /// The token of a running watch is at most this old when its client has noticed the failure of a router.
 const TOKEN_AGE_MS: u64 = 30_000;
 /// Entries stay protected for this long after the last poll, and after the end of a snapshot.
@@ -28,12 +31,23 @@ const PROTECT_FOR: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Watched {
     until: Mono,
-    /// Whether a poll has arrived since the last notice.
-    is_polled: bool,
+    /// Whether a poll or a new configuration has arrived since the last notice.
+    owes_notice: bool,
     /// The time of the last notice, and the applied index then.
     notified: Option<(Mono, Index)>,
     /// The time of each snapshot that has recently been the oldest, and until when it counts.
     snapshots: BTreeMap<ReplicatedTime, Mono>,
+    snapshots_notified_at: Mono,
+    /// A restarted child protects all its entries until then, because it has forgotten the snapshots of its parent.
+    awaits_parent_until: Mono,
+}
+
+impl Watched {
+    /// Makes the next notice due. A member with a new disk copies no history before it.
+    pub(in crate::kv) fn repeat_notice(&mut self) {
+        self.owes_notice = true;
+        self.notified = None;
+    }
 }
 
 impl KeyValueService {
@@ -42,12 +56,15 @@ impl KeyValueService {
         if self.log().storage().is_watched() {
             self.watched.until = now + node.settings.watched_for;
         }
+        if self.keyspace().scaling.parents.contains_key(&self.replica.id) && self.log().storage().backlog_bytes() > 0 {
+            self.watched.awaits_parent_until = now + PROTECT_FOR;
+        }
         self.apply_retention(node, now);
     }
 
     pub(super) fn note_poll(&mut self, node: &mut NodeContext, now: Mono) {
         self.count_as_watched(node, now, node.settings.watched_for);
-        self.watched.is_polled = true;
+        self.watched.owes_notice = true;
         self.notify_watched(node, now);
     }
 
@@ -68,18 +85,20 @@ impl KeyValueService {
     pub(crate) fn tend_history(&mut self, node: &mut NodeContext, now: Mono) {
         self.apply_retention(node, now);
         self.notify_watched(node, now);
+        self.notify_snapshots(node, now);
         self.backfill.find_source(&self.replica, node, now);
     }
 
     /// Passes the present limits to the storage, which deletes the entries beyond them.
     pub(crate) fn apply_retention(&mut self, node: &mut NodeContext, now: Mono) {
-        let protected_since = self.protected_since(node, now);
+        let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
         let options = &self.keyspace().options;
         let is_watched = now < self.watched.until;
         let mut retention = Retention {
             keyspace_bytes: u64::MAX,
             slots: self.replica.slot_count(),
-            protected_since,
+            protected_since: self.protected_since(node, now, oldest_snapshot),
+            required_since: oldest_snapshot,
             ..Retention::default()
         };
         if options.has_history() {
@@ -108,19 +127,36 @@ impl KeyValueService {
         &self.watched.snapshots
     }
 
-    /// Also protects the entries since these snapshots of the parent.
-    pub(crate) fn protect_snapshots(&mut self, snapshots: BTreeMap<ReplicatedTime, Mono>) {
-        for (time, until) in snapshots {
-            let own = self.watched.snapshots.entry(time).or_insert(until);
-            *own = until.max(*own);
-        }
+    /// Also protects the entries since a snapshot of the parent or a peer.
+    pub(crate) fn protect_snapshot(&mut self, time: ReplicatedTime, until: Mono) {
+        let own = self.watched.snapshots.entry(time).or_insert(until);
+        *own = until.max(*own);
     }
 
-    fn protected_since(&mut self, node: &NodeContext, now: Mono) -> Option<ReplicatedTime> {
-        let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
+    /// Handles a [`BackfillMessage::Protected`].
+    pub(crate) fn note_snapshots(&mut self, node: &mut NodeContext, now: Mono, snapshots: &[(ReplicatedTime, u64)]) {
+        for &(time, remaining_ms) in snapshots {
+            self.protect_snapshot(time, now + Duration::from_millis(remaining_ms).min(PROTECT_FOR));
+        }
+        self.apply_retention(node, now);
+    }
+
+    fn protected_since(
+        &self,
+        node: &NodeContext,
+        now: Mono,
+        oldest_snapshot: Option<ReplicatedTime>,
+    ) -> Option<ReplicatedTime> {
+        if now < self.watched.awaits_parent_until {
+            return Some(ReplicatedTime(0));
+        }
         let is_polled = self.watched_for(now) > node.settings.watched_for.saturating_sub(PROTECT_FOR);
-        let oldest_token = is_polled.then(|| ReplicatedTime(self.history_time(now).0.saturating_sub(TOKEN_AGE_MS)));
-        oldest_snapshot.into_iter().chain(oldest_token).min()
+        if !is_polled {
+            return oldest_snapshot;
+        }
+
+        let oldest_token = ReplicatedTime(self.history_time(now).0.saturating_sub(TOKEN_AGE_MS));
+        Some(oldest_snapshot.map_or(oldest_token, |snapshot| snapshot.min(oldest_token)))
     }
 
     /// The time by which changes age. It advances without writes.
@@ -128,28 +164,57 @@ impl KeyValueService {
         self.log().replicated_time(now).unwrap_or(self.replica.machine.time())
     }
 
+    /// Whether the group has an extra replica. Placement keeps the one that leaves until the others keep history too.
+    fn is_replacing(&self, node: &NodeContext) -> bool {
+        peers(node, self.replica.id).count() >= self.keyspace().options.replication_factor as usize
+    }
+
     fn notify_watched(&mut self, node: &mut NodeContext, now: Mono) {
-        let options = &self.keyspace().options;
         let remaining = self.watched_for(now);
         if remaining.is_zero() {
             return;
         }
 
-        // Placement keeps the replica that leaves until the others agree that the group is watched.
         let group = self.replica.id;
-        let is_replacing = peers(node, group).count() >= options.replication_factor as usize;
+        let is_replacing = self.is_replacing(node);
         let applied = self.replica.applied().index;
         let is_due = self.watched.notified.is_none_or(|(at, index)| {
             now.since(at) >= if index != applied || is_replacing { NOTIFY_BUSY_EVERY } else { NOTIFY_IDLE_EVERY }
         });
-        if !is_due || !(self.watched.is_polled || self.log().is_primary() || is_replacing) {
+        if !is_due || !(self.watched.owes_notice || self.log().is_primary() || is_replacing) {
             return;
         }
 
         self.watched.notified = Some((now, applied));
-        self.watched.is_polled = false;
+        self.watched.owes_notice = false;
         for peer in Vec::from_iter(peers(node, group)) {
             BackfillMessage::Watched { remaining_ms: remaining.as_millis() as u64 }.send(node, peer, group);
+        }
+    }
+
+    /// Passes the recent snapshots to the peers, and to the children on nodes that lack this group.
+    fn notify_snapshots(&mut self, node: &mut NodeContext, now: Mono) {
+        if self.watched.snapshots.is_empty() {
+            return;
+        }
+        let interval = if self.is_replacing(node) { NOTIFY_BUSY_EVERY } else { NOTIFY_SNAPSHOTS_EVERY };
+        if now.since(self.watched.snapshots_notified_at) < interval {
+            return;
+        }
+        self.watched.snapshots_notified_at = now;
+
+        let snapshots = self.watched.snapshots.iter().map(|(time, until)| (*time, until.since(now).as_millis() as u64));
+        let notice = BackfillMessage::Protected(snapshots.collect());
+        let group = self.replica.id;
+        let own_peers = Vec::from_iter(peers(node, group));
+        for &peer in &own_peers {
+            notice.send(node, peer, group);
+        }
+
+        for (&child, _) in self.keyspace().scaling.parents.iter().filter(|(_, parent)| **parent == group) {
+            for peer in Vec::from_iter(peers(node, child).filter(|peer| !own_peers.contains(peer))) {
+                notice.send(node, peer, child);
+            }
         }
     }
 
@@ -169,8 +234,9 @@ impl KeyValueService {
     pub(in crate::kv) fn history_status(&self, now: Mono) -> HistoryStatus {
         let storage = self.log().storage();
         let age = |oldest: ReplicatedTime| Duration::from_millis(self.history_time(now).0.saturating_sub(oldest.0));
+        let has_snapshots = !self.watched.snapshots.is_empty();
         HistoryStatus {
-            is_kept: storage.is_watched() || self.keyspace().options.has_history(),
+            is_kept: storage.is_watched() || has_snapshots || self.keyspace().options.has_history(),
             kept_after: storage.kept_after(),
             bytes: storage.backlog_bytes(),
             age: storage.oldest_time().map(age),

@@ -44,6 +44,10 @@ impl World {
     }
 
     fn are_backfills_done(&self) -> bool {
+        // A relocation removes its old replica after the backfill of the new one.
+        if !self.splits.relocations.is_idle() {
+            return false;
+        }
         self.plan.groups.iter().all(|plan| {
             let kept: Vec<_> = plan.replicas.iter().map(|node| self.kept_after(plan.group, *node)).collect();
             kept.iter().all(|after| after.is_some() && (*after == kept[0] || !self.plan.keeps_all_history()))

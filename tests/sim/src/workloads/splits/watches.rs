@@ -25,7 +25,7 @@ use std::time::Duration;
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// A watch ends after this many `Compacted` errors. Another replica can still have the entries.
 const COMPACTED_ERRORS_MAX: u32 = 20;
-/// Maximum number of watches in a run.
+/// Maximum number of watches in a run. Snapshots with committed intents are rare, and can add as many again.
 const WATCHES_MAX: usize = 8;
 
 /// A watch that begins at a snapshot, or before the first entry of each log.
@@ -110,7 +110,8 @@ impl World {
     pub(crate) fn watch_after_snapshot(&mut self, snapshot: &SnapshotToken, seen: &Snapshot) {
         let token = WatchToken::after(snapshot, self.plan.map.groups_of(KEYSPACE));
         let number = self.splits.watches.len();
-        if !self.plan.has(Feature::KeyspaceWatches) || token.groups.is_empty() || number >= WATCHES_MAX {
+        let limit = if token.included.is_empty() { WATCHES_MAX } else { 2 * WATCHES_MAX };
+        if !self.plan.has(Feature::KeyspaceWatches) || token.groups.is_empty() || number >= limit {
             return;
         }
 

@@ -151,7 +151,7 @@ impl Transactions {
     /// Checks that the group is not paused for a cut, and that the transaction is neither too old nor too new.
     fn check_time(&self, writer: &EntryWriter<'_>, pauses: &Pauses, id: TransactionId) -> Result<(), ApplyRejection> {
         if pauses.is_paused(writer.moment.time) {
-            return Err(ApplyRejection::PausedForBackup);
+            return Err(ApplyRejection::TransactionsPaused);
         }
         self.check_age(id.begun_at_ms, writer.moment.time)
     }

@@ -2,7 +2,7 @@
 //! time.
 
 use super::*;
-use crate::kv::BACKUPS_MAX;
+use crate::kv::{BACKUPS_MAX, SNAPSHOT_PINS_MAX};
 use crate::timers::PIN_LEASE;
 use bytes::Bytes;
 
@@ -241,4 +241,79 @@ fn a_snapshot_in_use_stays_and_an_abandoned_one_expires() {
         assert_eq!(world.pinned(primary, 70, used), rows(&[("a", "1")]));
     }
     assert_eq!(world.pinned(primary, 80, abandoned), GONE);
+}
+
+#[test]
+fn at_the_limit_only_hoarded_and_abandoned_snapshots_give_way() {
+    let mut world = world();
+    let primary = world.primary();
+    let first = world.share(1, &[1]);
+    // These pauses are so short that they cause little debt.
+    let pause = |id| step(CutStep::Pause(CutPause { duration: Duration::from_millis(1), ..for_snapshots(id, &[id]) }));
+    for id in 2..SNAPSHOT_PINS_MAX as u64 {
+        world.begin(primary, pause(id));
+        world.pass(20);
+    }
+    world.pass(200);
+    let last = world.share(1_000, &[1_000]);
+    assert!(matches!(world.ask(primary, pause(1_001)), Err(RequestError::TooManySnapshots { .. })));
+
+    let other = CutId(1).with_holder(9).0;
+    let point = world.share(1_002, &[other]);
+    assert_eq!(world.pinned(primary, other, point), rows(&[]));
+    assert_eq!(world.pinned(primary, 1_000, last), GONE);
+
+    world.pass(30_000);
+    world.step(primary, CutStep::Keep { id: CutId(1) });
+    world.share(1_003, &[1_003]);
+    assert_eq!(world.pinned(primary, 1, first), rows(&[]));
+    assert_eq!(world.nodes[&primary].status().pinned, SNAPSHOT_PINS_MAX);
+}
+
+#[test]
+fn a_primary_limits_only_the_renewals_of_unknown_readers() {
+    let mut world = world();
+    let primary = world.primary();
+    world.share(7, &[70]);
+    let keep = |id| step(CutStep::Keep { id: CutId(id) });
+    let forged = Vec::from_iter((100..300).map(|id| world.begin(primary, keep(id))));
+    world.ask(primary, keep(70)).unwrap();
+    world.pass(200);
+    assert!(world.replies[&forged[0]].is_ok());
+    assert!(matches!(world.replies[&forged[199]], Err(RequestError::Overloaded)));
+}
+
+#[test]
+fn the_readers_of_a_pin_share_one_keep_entry_for_five_seconds() {
+    let mut world = world();
+    let primary = world.primary();
+    let point = world.share(7, &[70, 71]);
+    world.share(8, &[80]);
+    let last = |world: &World| world.nodes[&primary].group_status(GROUP, at(world.ms)).unwrap().last.index.0;
+
+    for (wait_ms, reader, entries) in [(0, 70, 1), (0, 71, 0), (0, 80, 1), (4_000, 70, 0), (1_200, 71, 1)] {
+        world.pass(wait_ms);
+        // A read renews only the pin of its own replica, so it must not replace an entry.
+        world.pinned(primary, 70, point).unwrap();
+        let before = last(&world);
+        assert_eq!(world.step(primary, CutStep::Keep { id: CutId(reader) }), CutAnswer::Done);
+        assert_eq!(last(&world) - before, entries, "reader {reader} after {wait_ms} ms");
+    }
+}
+
+#[test]
+fn backups_that_race_for_the_last_pin_both_get_one() {
+    let mut world = world();
+    let primary = world.primary();
+    for id in 1..BACKUPS_MAX as u64 {
+        world.pause(id);
+        world.resume(id);
+    }
+
+    world.stalled = Some(primary);
+    let requests = [10, 11].map(|id| world.begin(primary, step(CutStep::Pause(CutPause::of_backup(CutId(id), PAUSE)))));
+    world.stalled = None;
+    world.pass(200);
+    assert!(requests.iter().all(|id| world.replies[id].is_ok()));
+    assert!(world.nodes.values().all(|node| node.status().pinned == BACKUPS_MAX + 1));
 }

@@ -107,8 +107,38 @@ fn by_default_all_replicas_keep_history_while_one_is_watched_even_after_a_crash(
     assert_eq!(feed.kept_values(), [50; 3]);
     assert_eq!(feed.read(NodeId(1)), Err("COMPACTED"));
 
-    feed.world.ms += 600_000;
-    feed.world.pass(400);
+    for (hours, values) in [(23, 50), (1, 0)] {
+        feed.world.ms += hours * 3_600_000;
+        feed.world.pass(400);
+        assert_eq!(feed.kept_values(), [values; 3]);
+    }
+}
+
+#[test]
+fn a_new_disk_gets_the_default_history_of_an_idle_group_at_once() {
+    let mut feed = Feed::new(Mode::Async, Duration::ZERO, 0);
+    feed.read(NodeId(2)).unwrap();
+    feed.write(30);
+    feed.world.pass(2_000);
+    let primary = feed.world.primary();
+    let backup = NODES.into_iter().find(|node| *node != primary).unwrap();
+    feed.replace_disk(backup);
+    assert_eq!(feed.read(backup), Ok(feed.written));
+}
+
+#[test]
+fn a_replica_without_the_pin_of_a_snapshot_copies_the_later_changes_and_releases_them() {
+    let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
+    let primary = feed.world.primary();
+    let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(1), Duration::from_millis(100)) };
+    feed.world.ask(primary, Operation::Cut(CutOperation::Step(CutStep::Pause(pause)))).unwrap();
+    feed.write(40);
+    feed.replace_disk(NodeId(3));
+    assert!(feed.kept_values().iter().all(|values| *values >= 36), "{:?}", feed.kept_values());
+
+    let primary = feed.world.primary();
+    feed.world.ask(primary, Operation::Cut(CutOperation::Step(CutStep::End { id: CutId(1) }))).unwrap();
+    feed.world.pass(63_000);
     assert_eq!(feed.kept_values(), [0; 3]);
 }
 
@@ -117,10 +147,39 @@ fn a_running_watch_protects_recent_changes_beyond_the_limits_on_all_replicas() {
     let mut feed = Feed::new(Mode::Sync, DAY, 20 * VALUE_BYTES);
     feed.read(NodeId(2)).unwrap();
     feed.write(40);
+    feed.world.pass(27_000);
     feed.assert_complete();
 
-    feed.world.pass(31_000);
-    assert_eq!(feed.read(NodeId(1)), Err("COMPACTED"));
+    // Further polls do not protect changes that are older than 30 s.
+    feed.world.pass(4_000);
+    assert_eq!(NODES.map(|node| feed.read(node).err()), [Some("COMPACTED"); 3]);
+
+    // A watch that has stopped protects nothing.
+    feed.world.pass(62_000);
+    feed.write(40);
+    assert_eq!(feed.kept_values(), [20; 3]);
+}
+
+#[test]
+fn a_node_is_not_ready_while_it_copies_history() {
+    let mut feed = Feed::new(Mode::Sync, DAY, 0);
+    let node = NodeId(3);
+    feed.write(150);
+    let readiness = |feed: &Feed| feed.world.nodes[&node].readiness(at(feed.world.ms), true);
+    assert_eq!(readiness(&feed), Ok(()));
+
+    assert!(feed.world.nodes.get_mut(&node).unwrap().discard_history(GROUP, &(Index(1)..=Index(140))));
+    assert!(feed.status(node).kept_after >= Index(140));
+    let deadline = feed.world.ms + 5_000;
+    while feed.status(node).kept_after > Index::ZERO {
+        assert!(readiness(&feed).unwrap_err().contains("change history"));
+        assert!(feed.world.ms < deadline);
+        feed.world.pass(20);
+    }
+
+    feed.world.pass(400);
+    assert_eq!(readiness(&feed), Ok(()));
+    feed.assert_complete();
 }
 
 #[test]

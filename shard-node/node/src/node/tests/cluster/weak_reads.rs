@@ -77,3 +77,24 @@ fn a_lone_primary_serves_the_bounds_that_its_last_lease_proves() {
         assert!(world.ask(primary, get("k", bounded(2))).is_err(), "{mode}");
     }
 }
+
+#[test]
+fn a_position_is_lost_if_a_later_primary_has_kept_an_older_entry_there() {
+    let mut world = World::new(options(Mode::Async, Fsync::Always));
+    for _ in 0..2 {
+        let old = world.primary();
+        world.until_in_sync(3);
+        world.pass(500);
+        world.crash(old);
+        world.start(old);
+        world.pass(8_000);
+    }
+
+    let primary = world.primary();
+    let seen = LogPosition::new(2, 1);
+    for level in [Level::Eventual, Level::Session] {
+        let read = ReadRequest { seen: Some(seen), ..ReadRequest::new(level, Query::get(vec!["a".into()])) };
+        let error = world.ask(primary, Operation::Read(read)).unwrap_err();
+        assert_eq!(error, RequestError::HistoryLost { group: GROUP, seen }, "{level:?}");
+    }
+}

@@ -29,7 +29,7 @@ fn resumed(index: u64, verdicts: &[CutVerdict]) -> ApplyOutcome {
 
 const LAPSED: ApplyOutcome = ApplyOutcome::Cut(CutAnswer::Lapsed);
 const DONE: ApplyOutcome = ApplyOutcome::Cut(CutAnswer::Done);
-const PAUSED_FOR_BACKUP: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::PausedForBackup);
+const TRANSACTIONS_PAUSED: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::TransactionsPaused);
 
 impl Bench {
     fn pause(&mut self, time: u64, id: CutId) -> ApplyOutcome {
@@ -38,6 +38,14 @@ impl Bench {
 
     fn resume(&mut self, time: u64, id: CutId) -> ApplyOutcome {
         self.command(time, Command::Cut(CutStep::Resume { id, transactions: Vec::new() }))
+    }
+
+    /// Returns the time to wait, in milliseconds.
+    fn probe(&mut self, time: u64) -> u64 {
+        match self.command(time, Command::Cut(CutStep::Probe)) {
+            ApplyOutcome::Cut(CutAnswer::Resting(wait)) => wait.as_millis() as u64,
+            other => panic!("a probe has returned {other:?}"),
+        }
     }
 
     /// Returns whether the group has paused.
@@ -57,9 +65,9 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.prepare(id(2), part().put("b", "1")), prepared(2));
     assert_eq!(bench.pause(T, CUT), paused_with(3, T, &[1, 2]));
-    assert_eq!(bench.prepare(id(3), part().put("c", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(bench.prepare_home(id(4), part().put("c", "1")), PAUSED_FOR_BACKUP);
-    assert_eq!(bench.transact(T, id(5), part().put("c", "1")), PAUSED_FOR_BACKUP);
+    assert_eq!(bench.prepare(id(3), part().put("c", "1")), TRANSACTIONS_PAUSED);
+    assert_eq!(bench.prepare_home(id(4), part().put("c", "1")), TRANSACTIONS_PAUSED);
+    assert_eq!(bench.transact(T, id(5), part().put("c", "1")), TRANSACTIONS_PAUSED);
     // The commands rejected during the pause left no record. A repeated prepare from before the pause returns its
     // original vote.
     assert_eq!(bench.count(StateKind::Transaction), 2);
@@ -77,7 +85,7 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
 fn a_pause_ends_by_replicated_time_and_resume_reports_it() {
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
-    assert_eq!(bench.transact(T + 100, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
+    assert_eq!(bench.transact(T + 100, id(1), part().put("a", "1")), TRANSACTIONS_PAUSED);
     assert_eq!(bench.transact(T + 101, id(1), part().put("a", "1")), one_group_commit(id(1), 3));
     assert_eq!(bench.resume(T + 101, CUT), LAPSED);
     assert_eq!(bench.resume(T + 101, CutId(5)), LAPSED);
@@ -98,7 +106,7 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
     assert_eq!(bench.pause(T + 600, CutId(71)), paused(7, T + 600));
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::Keep { id: CUT })), DONE);
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::End { id: CUT })), DONE);
-    assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
+    assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), TRANSACTIONS_PAUSED);
     assert_eq!(bench.command(T + 600, Command::Cut(CutStep::End { id: CutId(71) })), DONE);
     assert_eq!(bench.resume(T + 600, CutId(71)), LAPSED);
     assert_eq!(bench.transact(T + 600, id(1), part().put("a", "1")), one_group_commit(id(1), 13));
@@ -116,7 +124,7 @@ fn overlapping_pauses_end_separately() {
         bench.pause(T, other);
         bench.resume(T, other);
     }
-    assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
+    assert_eq!(bench.transact(T, id(1), part().put("a", "1")), TRANSACTIONS_PAUSED);
     assert_eq!(bench.resume(T, CUT), resumed(1, &[]));
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), one_group_commit(id(1), 47));
 
@@ -148,10 +156,23 @@ fn routers_that_never_wait_or_resume_pause_less_than_a_tenth_of_the_time() {
     bench.reopen();
     let now = T + 30_100;
     assert_eq!(bench.pause(now, CUT), paused(3_001, now));
-    let ApplyOutcome::Cut(CutAnswer::Resting(wait)) = bench.command(now, Command::Cut(CutStep::Probe)) else {
-        panic!("a probe must return the time to wait")
-    };
-    assert!((1..10).all(|router| bench.pause_for_snapshots(now + wait.as_millis() as u64 + 10 * router, router)));
+    let wait_ms = bench.probe(now);
+    assert!((1..10).all(|router| bench.pause_for_snapshots(now + wait_ms + 10 * router, router)));
+}
+
+#[test]
+fn one_slow_cut_among_fast_ones_causes_no_long_wait() {
+    let mut bench = bench();
+    let mut now = T;
+    for cut in 1..=50 {
+        assert!(bench.pause_for_snapshots(now, cut));
+        now += if cut % 10 == 0 { 100 } else { 30 };
+        bench.resume(now, CutId(cut));
+
+        let wait_ms = bench.probe(now);
+        assert!(wait_ms <= 500, "a wait of {wait_ms} ms after cut {cut}");
+        now += wait_ms;
+    }
 }
 
 /// The pause of the first backup times out before another backup pauses the group.
