@@ -106,7 +106,6 @@ async fn measure(client: &Client, args: &BenchArgs, level: Level) -> Result<Benc
         mix: args.workload,
         distribution,
         records: args.records,
-        first_insert: args.records,
         value_bytes: args.value_size as usize,
     });
     let schedule = Schedule::all_calls(args.duration);

@@ -59,8 +59,6 @@ pub struct WorkloadOptions {
     pub distribution: KeyDistribution,
     /// Number of records from which the callers select at first.
     pub records: u64,
-    /// Number of the first record to insert. It is above `records` if an earlier load has inserted some.
-    pub first_insert: u64,
     /// Size of a written value.
     pub value_bytes: usize,
 }
@@ -82,7 +80,7 @@ impl Workload {
         Arc::new(Self {
             options,
             chooser: KeyChooser::new(options.distribution, options.records),
-            next_insert: options.first_insert.into(),
+            next_insert: options.records.into(),
             selectable: options.records.into(),
         })
     }
@@ -90,11 +88,6 @@ impl Workload {
     /// Creates a caller that sends its requests to `store`.
     pub fn caller<S: Store>(self: &Arc<Self>, store: S) -> MixCaller<S> {
         MixCaller { workload: self.clone(), chooser: self.chooser.clone(), store }
-    }
-
-    /// Number of the next record to insert.
-    pub fn next_insert(&self) -> u64 {
-        self.next_insert.load(Ordering::Relaxed)
     }
 }
 

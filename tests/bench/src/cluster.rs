@@ -16,13 +16,11 @@ pub(crate) mod rebuild;
 pub(crate) mod scale_out;
 pub(crate) mod snapshots;
 pub(crate) mod split;
-pub(crate) mod ycsb;
 
 mod credentials;
 mod driver;
 mod plot;
 mod processes;
-mod records;
 mod report;
 mod sandbox;
 mod work;
@@ -54,7 +52,7 @@ use zones::RoundTrips;
 /// Options of the scenario `cluster`.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
-    /// Peers in the scenarios `cluster` and `ycsb`, separated by commas. A peer that is not installed is skipped.
+    /// Peers in the scenario `cluster`, separated by commas. A peer that is not installed is skipped.
     /// `redis` runs valkey-server if it is on PATH, and otherwise redis-server.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
     #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]
@@ -73,9 +71,9 @@ pub(crate) struct ClusterOptions {
     /// run without delays by default.
     #[arg(long, value_name = "AB,AC,BC")]
     round_trips: Option<RoundTrips>,
-    /// The setting `memory` of each shard-node, in MiB. `ycsb` and `scale-out` have a default of 32, `day` of 256, and
+    /// The setting `memory` of each shard-node, in MiB. `scale-out` has a default of 32, `day` of 256, and
     /// `growth` of 1,024.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20), default_value_if("only", "ycsb", "32"))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(32..=1 << 20))]
     #[arg(default_value_if("only", "day", "256"), default_value_if("only", "growth", "1024"))]
     #[arg(default_value_if("only", "scale-out", "32"))]
     memory_mib: Option<u64>,

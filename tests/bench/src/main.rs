@@ -13,7 +13,7 @@
 //! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
 //! [`cluster::advice`] compares the predictions and the metrics of such a cluster with its clients' measurements.
 //!
-//! The scenario [`cluster::ycsb`] measures the storage with values of 1 kB, and [`cluster::growth`] with many keys.
+//! The scenario [`cluster::growth`] measures the storage with many keys.
 //!
 //! The scenario [`cluster::snapshots`] measures snapshots and the history of changes.
 //!
@@ -28,7 +28,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, snapshots, split, ycsb};
+use cluster::{advice, day, failover, floors, growth, rebuild, scale_out, snapshots, split};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -44,11 +44,10 @@ struct Options {
     /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `failover` and `ycsb` have a default of
-    /// 3, and `day` of 1.
+    /// Number of rounds. The medians of all rounds are reported. `failover` has a default of 3, and `day` of 1.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"))]
-    #[arg(default_value_if("only", "failover", "3"), default_value_if("only", "ycsb", "3"))]
+    #[arg(default_value_if("only", "failover", "3"))]
     #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds. `advice` has a default of 2,500.
@@ -59,13 +58,10 @@ struct Options {
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
     #[arg(default_value_if("short", "true", "100000"))]
     keys: u64,
-    /// Size of the large data set in the scenario `ycsb`, as a multiple of --memory-mib.
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1000))]
-    data_factor: u64,
     /// Change the defaults to 100,000 keys and 1 round. `day`, `scale-out` and `snapshots` get less data.
     #[arg(long)]
     short: bool,
-    /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `ycsb` also accepts async and leaderless.
+    /// Replication mode of the keyspaces: sync, raft or paxos.
     #[arg(long, default_value = "sync")]
     mode: Mode,
     /// Print the result as JSON.
@@ -114,8 +110,6 @@ enum Scenario {
     Advice,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
     Failover,
-    /// Compares the YCSB mixes A to F with etcd and Valkey, and measures the disk writes per byte
-    Ycsb,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
     /// Counts instructions, allocations, messages and fsyncs per operation. Needs valgrind
@@ -162,7 +156,6 @@ fn main() -> Result<ExitCode> {
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
         Scenario::Rebuild => rebuild::run(plan, cluster)?,
         Scenario::Snapshots => snapshots::run(plan, cluster, &options.snapshots)?,
-        Scenario::Ycsb => ycsb::run(plan, cluster, options.data_factor)?,
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(&rows)?);
@@ -194,6 +187,6 @@ mod tests {
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
         assert_eq!(size("bench --only failover"), (1_000_000, 3));
-        assert_eq!(size("bench --only ycsb --short"), (100_000, 1));
+        assert_eq!(size("bench --only failover --short"), (100_000, 1));
     }
 }

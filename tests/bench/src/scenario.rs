@@ -10,6 +10,10 @@ use tokio::time::Instant;
 
 /// Number of concurrent callers for single requests.
 pub(crate) const CALLERS: usize = 64;
+/// Size of a value in the scenarios that fill disks.
+pub(crate) const RECORD_BYTES: usize = 1_000;
+/// Number of replicas in these scenarios.
+pub(crate) const REPLICAS: u32 = 3;
 /// Size of a value in bytes.
 pub(crate) const VALUE_BYTES: usize = 100;
 /// The value of every key.

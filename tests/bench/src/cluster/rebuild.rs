@@ -3,13 +3,12 @@
 //! The cost of the rebuild is that of all three nodes. The scenario needs Linux, and TMPDIR on a disk.
 
 use super::processes::{Processes, check_lease_ended};
-use super::records::REPLICAS;
 use super::sandbox::until_ready;
 use super::{ClusterOptions, with_processes};
 use crate::Plan;
 use crate::process::cpu_seconds;
 use crate::report::{Bar, Row};
-use crate::scenario::{self, is_healthy};
+use crate::scenario::{self, REPLICAS, is_healthy};
 use anyhow::{Context, Result, ensure};
 use fulcrum_client::{Client, GroupStatus};
 use fulcrum_test_support::cluster::Member;

@@ -5,15 +5,13 @@
 //! ends with `WAIT 2`, in the same write. `WAIT` confirms that both replicas received the commands, but not that they
 //! synced them. The servers take no snapshots and do not rewrite their append-only files.
 //!
-//! The servers are Valkey if `valkey-server` is on `PATH`. [`ClusterClient`] then waits with `WAITAOF`, which confirms
-//! an fsync on all three copies.
+//! The servers are Valkey if `valkey-server` is on `PATH`.
 
 use super::driver::{self, Sample, Turn};
 use super::sandbox::{Program, Sandbox, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::Process;
@@ -50,7 +48,6 @@ static VALUE_REPLY: LazyLock<Vec<u8>> =
 /// A running Redis Cluster that holds the keys.
 pub(super) struct Redis {
     pub(super) version: String,
-    is_valkey: bool,
     primaries: Vec<Primary>,
     _servers: Vec<Process>,
 }
@@ -90,21 +87,9 @@ impl Redis {
         let info = command(ports[0], "INFO server").await?;
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
         let valkey = field("valkey_version:").map(|version| format!("Valkey {version}"));
-        let is_valkey = valkey.is_some();
         let version = valkey.or(field("redis_version:").map(str::to_owned));
         let version = version.context("Redis does not report its version")?;
-        Ok(Some(Self { version, is_valkey, primaries, _servers: servers }))
-    }
-
-    /// Names the server, and the command with which a [`ClusterClient`] waits for the replicas.
-    pub(super) fn description(&self) -> String {
-        if self.is_valkey { format!("{} (WAITAOF)", self.version) } else { format!("Redis {} (WAIT)", self.version) }
-    }
-
-    /// Opens a connection to each primary.
-    pub(super) async fn client(&self) -> Result<ClusterClient> {
-        let connections = try_join_all(self.primaries.iter().map(|primary| Connection::open(primary.port))).await?;
-        Ok(ClusterClient { connections, waits_for_fsync: self.is_valkey })
+        Ok(Some(Self { version, primaries, _servers: servers }))
     }
 
     /// Measures puts or gets, pipelined or not.
@@ -118,35 +103,6 @@ impl Redis {
             });
         }
         driver::measure(callers, turn, || None).await
-    }
-}
-
-/// A client that sends each key to its primary.
-pub(super) struct ClusterClient {
-    connections: Vec<Connection>,
-    waits_for_fsync: bool,
-}
-
-impl ClusterClient {
-    /// Reads a key, and returns the length of its value.
-    pub(super) async fn value_length(&mut self, key: &[u8]) -> Result<Option<usize>> {
-        let connection = &mut self.connections[owner(slot(key))];
-        connection.queue(&[b"GET", key]);
-        Ok(value_length(&connection.exchange().await?[0]))
-    }
-
-    /// Writes the keys, and waits for their replicas.
-    pub(super) async fn set_all(&mut self, pairs: &[(Bytes, Bytes)]) -> Result<()> {
-        let mut is_used = [false; PRIMARIES];
-        for (key, value) in pairs {
-            let primary = owner(slot(key));
-            self.connections[primary].queue(&[b"SET", key, value]);
-            is_used[primary] = true;
-        }
-        for (connection, _) in self.connections.iter_mut().zip(is_used).filter(|(_, is_used)| *is_used) {
-            replicate(connection, self.waits_for_fsync).await?;
-        }
-        Ok(())
     }
 }
 
@@ -212,10 +168,6 @@ async fn command(port: u16, line: &str) -> Result<String> {
     Ok(from_redis_value(connection.exchange().await?.remove(0))?)
 }
 
-fn value_length(reply: &Value) -> Option<usize> {
-    if let Value::BulkString(value) = reply { Some(value.len()) } else { None }
-}
-
 /// Makes the first three servers primaries and the others their replicas. Waits until all replicas are online.
 async fn form_cluster(ports: &[u16]) -> Result<()> {
     let (primaries, replicas) = ports.split_at(PRIMARIES);
@@ -275,25 +227,21 @@ async fn set_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>
     for number in numbers {
         connection.queue(&[b"SET", scenario::key(number).as_bytes(), &VALUE]);
     }
-    replicate(connection, false).await
+    replicate(connection).await
 }
 
-/// Sends the queued writes. Waits up to 20 s until both replicas have received them, or until all copies have synced.
-async fn replicate(connection: &mut Connection, waits_for_fsync: bool) -> Result<()> {
-    // `WAITAOF` returns two counts: the primary's own fsync, and those of the replicas.
-    let (wait, expected): (&[&[u8]], _) =
-        if waits_for_fsync { (&[b"WAITAOF", b"1", b"2", b"20000"], 3) } else { (&[b"WAIT", b"2", b"20000"], 2) };
-    connection.queue(wait);
+/// Sends the queued writes. Waits up to 20 s until both replicas have received them.
+async fn replicate(connection: &mut Connection) -> Result<()> {
+    connection.queue(&[b"WAIT", b"2", b"20000"]);
     let mut copies = 0;
     for reply in connection.exchange().await? {
         match reply {
             Value::Okay => {}
             Value::Int(count) => copies += count,
-            Value::Array(_) => copies += from_redis_value::<Vec<i64>>(reply)?.iter().sum::<i64>(),
             other => bail!("expected OK or a number of copies, got {other:?}"),
         }
     }
-    ensure!(copies == expected, "{copies} of {expected} copies acknowledged a write");
+    ensure!(copies == 2, "{copies} of 2 replicas acknowledged a write");
     Ok(())
 }
 

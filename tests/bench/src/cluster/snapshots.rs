@@ -5,14 +5,13 @@
 use super::driver::Turn;
 use super::fulcrum::{CREDIT, DEBIT, Fulcrum, LARGE};
 use super::processes::{DEADLINE, Processes};
-use super::records::REPLICAS;
 use super::sandbox::Sandbox;
 use super::work::Work;
 use super::{ClusterOptions, until_signal};
 use crate::Plan;
 use crate::load::Load;
 use crate::report::{Bar, Row, median};
-use crate::scenario::{self, CALLERS};
+use crate::scenario::{self, CALLERS, REPLICAS};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Range, WatchEvent, WatchToken};

@@ -3,12 +3,11 @@
 //! A failed request or a wrong row fails the scenario. It needs Linux, and TMPDIR on a disk.
 
 use super::processes::Processes;
-use super::records::{RECORD_BYTES, REPLICAS};
 use super::{ClusterOptions, with_processes};
 use crate::Plan;
 use crate::process::cpu_seconds_of;
 use crate::report::{Bar, Row, median};
-use crate::scenario::{self, PREFIX, annotate, is_healthy};
+use crate::scenario::{self, PREFIX, RECORD_BYTES, REPLICAS, annotate, is_healthy};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use fulcrum_api::config::duration;
