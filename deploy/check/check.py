@@ -1,7 +1,7 @@
 """Checks the Helm chart and k8s/ without a cluster. `cargo xtask deploy` runs this with helm and kubectl on the path.
 
-The exit code is 1 if a step found a problem. `--write` writes the generated files instead: the chart's table of values,
-its copies of the Prometheus rules, and k8s/base. The scenario `smoke` of tests/k8s sends the manifests to an API server.
+The exit code is 1 if a step found a problem. `--write` writes the generated files instead: the chart's table of values
+and k8s/base. The scenario `smoke` of tests/k8s sends the manifests to an API server.
 """
 
 import sys
@@ -9,7 +9,6 @@ import sys
 import chart
 import kustomize
 import readme
-import rules
 
 
 def lint():
@@ -36,7 +35,6 @@ def bad_values():
 def check():
     steps = {
         "README.md, values.yaml and values.schema.json agree": lambda: readme.findings(chart.FOLDER),
-        "the chart has copies of prometheus/rules": lambda: rules.findings(chart.DEPLOY),
         "Helm lints and renders the chart with each file of helm/ci": lint,
         "Helm rejects each file of helm/ci/bad": bad_values,
         "k8s/ and the chart contain the same objects": kustomize.findings,
@@ -51,7 +49,6 @@ def check():
 
 def write():
     (chart.FOLDER / "README.md").write_text(readme.written(chart.FOLDER))
-    rules.write(chart.DEPLOY)
     kustomize.write_base()
     print("written: deploy/helm/fulcrum/README.md and files, k8s/base")
 

@@ -90,7 +90,7 @@ under_load() {
 
 # Starts Prometheus at 127.0.0.1:9090, with the project's rules, or with the rule file in the argument.
 start_prometheus() {
-    cp -r deploy/prometheus/rules tests/k8s/prometheus.yml "$K8S_RUN"
+    cp -rL deploy/prometheus/rules tests/k8s/prometheus.yml "$K8S_RUN"
     [ $# = 0 ] || { rm "$K8S_RUN"/rules/* && cp "$1" "$K8S_RUN/rules"; }
     (cd "$K8S_RUN" && setsid --fork "$K8S/prometheus/bin/prometheus" >prometheus.log 2>&1)
     eventually 60 curl --silent --fail http://127.0.0.1:9090/-/ready

@@ -22,7 +22,7 @@ pub(crate) const HELP: &str = "\
 Examples:
   cargo xtask deploy check   lint the chart, try invalid values, compare k8s/ with the chart, and test
                              the alert rules
-  cargo xtask deploy write   generate the chart's table of values, its alert rules, and k8s/base
+  cargo xtask deploy write   generate the chart's table of values and k8s/base
 
 Needs Python 3.11 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
 If promtool is missing, apt-get downloads it. `cargo xtask k8s test` sends the manifests to an API server.
@@ -39,7 +39,7 @@ pub(crate) struct DeployArgs {
 enum DeployCommand {
     /// Check the chart, k8s/ and the alert rules. Writes only below target/
     Check,
-    /// Generate the chart's table of values, its copy of the alert rules, and k8s/base
+    /// Generate the chart's table of values and k8s/base
     Write,
 }
 

@@ -60,7 +60,7 @@ spec:
           expr: vector({{ mul $.Values.backup.maxAgeHours 3600 }})
           labels: {cluster: {{ $.Values.clusterId | quote }}}
         {{- end }}
-    {{- range list "files/recording.yml" "files/alerts.yml" }}
+    {{- range list "files/rules/recording.yml" "files/rules/alerts.yml" }}
     {{- ($.Files.Get . | fromYaml).groups | toYaml | nindent 4 }}
     {{- end }}
 {{- end }}
