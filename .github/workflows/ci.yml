@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          tools: actionlint cargo-deny=0.19 kubernetes-client=1.34 kubernetes-helm=4 lychee=0.23 mdbook=0.5 valkey-server
+          tools: actionlint micromamba kubernetes-client=1.34 kubernetes-helm=4 valkey-server
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
@@ -41,9 +41,6 @@ jobs:
   macos:
     runs-on: macos-15
     timeout-minutes: 90
-    env:
-      # Skips the tests that need etcd, which the runner lacks.
-      FULCRUM_ETCD: none
     steps:
       - uses: actions/checkout@v5
         with:

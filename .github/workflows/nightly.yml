@@ -10,28 +10,33 @@ permissions:
   contents: read
 
 jobs:
+  planted-bugs-and-searches:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          tools: micromamba
+      - run: cargo xtask nightly
+
   simulation:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        kind:
-          - --kind default
-          - --kind raft
-          - --kind paxos
-          - --kind leaderless
-          - --kind transactions
-          - --kind moves
-          - --kind applications
-          - --with zones
+        features: ["", "--with zones"]
+        part: [0, 1, 2, 3]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      # Each run has its own 10,000 seeds. The output names the command that replays a failed one.
-      - run: cargo xtask sim --release ${{ matrix.kind }} --seeds 10000 --start ${{ github.run_number }}0000
+      # Each part has its own 1,000 seeds or more of every kind. The output names the command that replays a failed one.
+      - run: cargo xtask sim --all-kinds ${{ matrix.features }} --seeds 1000 --start ${{ github.run_number }}${{ matrix.part }}001
 
   chaos:
     runs-on: ubuntu-24.04
@@ -78,17 +83,6 @@ jobs:
           target/release/fulcrum keyspace create shop
           target/release/fulcrum put shop tea 10
           curl --fail --output /dev/null http://127.0.0.1:7480
-
-  jest:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 40
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: ./.github/actions/setup
-      - run: cargo xtask clients typescript
-      - run: FULCRUM_PROGRAM="$PWD/target/debug/fulcrum" npm --prefix clients/typescript run test:jest
 
   dashboards:
     runs-on: ubuntu-24.04
@@ -168,5 +162,5 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          tools: cargo-deny=0.19
+          tools: micromamba
       - run: cargo xtask audit

@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          tools: cargo-deny=0.19 kubernetes-helm=4
+          tools: micromamba kubernetes-helm=4
       - run: cargo xtask release check "$GITHUB_REF_NAME"
       - run: cargo xtask audit
       # The name of an image must be in lower case.

@@ -1,4 +1,4 @@
-//! Runs the program. Cargo builds it for this test, so the end-to-end tests find it too.
+//! Runs the program.
 
 #![cfg(feature = "etcd")]
 

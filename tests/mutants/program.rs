@@ -9,8 +9,8 @@ use fulcrum_sim::run::{SeedReport, pool, quiet_panics};
 use fulcrum_types::planted::{self, Bug};
 use std::process::ExitCode;
 
-/// The folder of the bugs. `CARGO_MANIFEST_DIR` names the original of the simulation, not its copy.
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../mutants");
+/// The folder of the bugs in the workspace. This program is in `target/planted/tests/sim`.
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../../tests/mutants");
 
 /// Plants bugs and counts the seeds that the simulation needs to find each.
 #[derive(Parser)]

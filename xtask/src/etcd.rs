@@ -1,14 +1,14 @@
 //! Finds or downloads etcd for tests and clusters.
 //!
 //! If the system has no etcd, `debian_fetch` unpacks Debian's package into `target/etcd`, where the tests look for
-//! etcd. If the download fails in CI, the command fails. If it fails outside CI, the command prints a notice and skips
+//! etcd. If the download fails in CI, the command fails. If it fails outside CI, `cargo xtask clients` skips
 //! the tests that need etcd.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+pub(crate) use fulcrum_test_support::etcd::VARIABLE;
 use fulcrum_test_support::etcd::find;
-pub(crate) use fulcrum_test_support::etcd::{VARIABLE, WITHOUT};
 
 use crate::debian_fetch::{self, Package, Tools};
 
@@ -28,10 +28,8 @@ pub(crate) enum Etcd {
 /// # Errors
 /// etcd is not available, and this is a CI run.
 pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
-    match find() {
-        Some(named) if named == Path::new(WITHOUT) => return Ok(Etcd::LeftOut(format!("{VARIABLE}={WITHOUT}"))),
-        Some(_) => return Ok(Etcd::There),
-        None => {}
+    if find().is_some() {
+        return Ok(Etcd::There);
     }
     let folder = root.join("target/etcd");
     eprintln!(

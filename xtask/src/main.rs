@@ -36,7 +36,6 @@ mod python;
 mod release;
 mod report;
 mod tools;
-mod traces;
 mod workspace;
 
 use std::path::PathBuf;
@@ -49,7 +48,7 @@ use clap::{Args, Parser, Subcommand};
 #[command(
     name = "cargo xtask",
     bin_name = "cargo xtask",
-    after_help = "A change is ready when `cargo xtask test --all` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
+    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
                   It also runs `site`, `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
@@ -60,25 +59,22 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the unit, integration and end-to-end tests, the recorded seeds, and a short simulation of each kind
-    #[command(
-        after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
-                      Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
-    )]
+    /// Run `cargo test`, the slow tests, those with etcd, and 1,300 seeds of the simulation
+    #[command(after_help = "Installs cargo-nextest into target/tools. If etcd is missing, apt-get downloads it into\n\
+                            target/etcd. Set FULCRUM_ETCD to the path of another etcd.")]
     Test(test::TestArgs),
-    /// Check format, clippy, rustdoc, dependencies, links, planted bugs and tidiness. Changes no file
-    #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.\n\
-                      Needs cargo-deny and lychee, or micromamba to download them.")]
+    /// Run the planted bugs, the long searches and the test of upgrades, in a copy of the workspace
+    Nightly,
+    /// Check format, clippy, rustdoc, dependencies, links, the patches of planted bugs, and tidiness. Changes no file
+    #[command(after_help = "`cargo xtask fix` fixes format and some clippy warnings.")]
     Verify,
-    /// Check module docs, file length, unfinished work, version numbers, and manifests
-    Tidy,
-    /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny). Needs cargo-deny or micromamba
+    /// Check licences, banned crates, layers and pure crates (deny.toml, xtask/deny)
     Dependencies,
-    /// Check the links and anchors in the documents, offline. Needs lychee or micromamba
+    /// Check the links and anchors in the documents, offline
     Links,
-    /// Build the documents as a site with search, in target/site/book. Needs mdbook and lychee, or micromamba
+    /// Build the documents as a site with search, in target/site/book
     Site,
-    /// Check the Rust dependencies for known vulnerabilities. Needs cargo-deny and access to GitHub
+    /// Check the Rust dependencies for known vulnerabilities. Needs access to GitHub
     #[command(after_help = "deny.toml has the exceptions. Further flags go to `cargo deny check`.")]
     Audit(PassThrough),
     /// Check the workflows in .github. Needs actionlint
@@ -87,7 +83,7 @@ enum Command {
     Fix,
     /// Run the deterministic simulation, or replay one seed
     #[command(after_help = "Examples:\n  \
-        cargo xtask sim --release --seeds 10000   10,000 seeds, in an optimised build\n  \
+        cargo xtask sim --seeds 10000             10,000 seeds\n  \
         cargo xtask sim --seed 42                 replay one seed. Each seed always gives the same trace hash\n  \
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
         cargo xtask sim --all-kinds --seeds 100   every kind of run, and one table of what occurred\n  \
@@ -117,7 +113,6 @@ enum Command {
         cargo xtask bench --only floors                latencies across three zones, against their round trips\n  \
         cargo xtask bench --only levels                the levels of reads with a latency target, across three zones\n  \
         cargo xtask bench --only advice --enforce      the advice and the staleness metrics, against clients\n  \
-        cargo xtask bench --only ycsb --short          the YCSB mixes A to F, with data below and above `memory`\n  \
         cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
     /// Count instructions, allocations, messages and fsyncs per operation, and fail after a rise of 2 %. Needs valgrind
@@ -151,9 +146,6 @@ enum Command {
     /// Check the Helm chart, k8s/ and the alert rules, or write the files that are generated from the chart
     #[command(after_help = deploy::HELP)]
     Deploy(deploy::DeployArgs),
-    /// Check the traces of requests with third-party collectors
-    #[command(after_help = traces::HELP)]
-    Traces(traces::TracesArgs),
     /// Build the container image
     #[command(after_help = image::HELP)]
     Image(image::ImageArgs),
@@ -206,7 +198,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
     match command {
         Command::Test(args) => test::run(&args),
         Command::Verify => tasks::verify(),
-        Command::Tidy => tasks::tidy(),
+        Command::Nightly => test::nightly(),
         Command::Dependencies => dependencies::check(),
         Command::Links => site::check_links(),
         Command::Site => site::build(),
@@ -224,7 +216,6 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Console(args) => console::run(&args),
         Command::Dashboards(args) => dashboards::run(&args),
         Command::Deploy(args) => deploy::run(&args),
-        Command::Traces(args) => traces::run(&args),
         Command::Image(args) => image::run(&args),
         Command::Package(args) => packages::run(&args),
         Command::Release(args) => release::run(&args),
@@ -237,8 +228,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
 #[cfg(test)]
 mod tests {
     use clap::{CommandFactory, Parser};
-
-    use crate::workspace::{entries_of, root};
+    use fulcrum_test_support::workflows;
 
     #[test]
     fn the_command_line_definition_is_valid() {
@@ -247,14 +237,9 @@ mod tests {
 
     #[test]
     fn the_workflows_call_only_commands_that_exist() {
-        for path in entries_of(&root().join(".github/workflows")).unwrap() {
-            let text = std::fs::read_to_string(&path).unwrap();
-            let steps = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-            let calls: Vec<&str> = steps.filter_map(|line| line.get(line.find("xtask ")?..)).collect();
-            assert!(!calls.is_empty(), "{}", path.display());
-            for call in calls {
-                super::Cli::try_parse_from(call.split(' ')).unwrap_or_else(|error| panic!("{call}: {error}"));
-            }
+        for arguments in workflows::calls("cargo xtask") {
+            let call = std::iter::once("xtask").chain(arguments.iter().map(String::as_str));
+            super::Cli::try_parse_from(call).unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
         }
     }
 }

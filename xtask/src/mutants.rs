@@ -9,19 +9,14 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::tidy::listed;
-use crate::workspace::{self, OPTIMISED, entries_of, root, target};
+use crate::workspace::{entries_of, root};
 
 const FOLDER: &str = "tests/mutants";
 /// The files of [`FOLDER`] that the copy compiles, and their paths in the copy.
 const ADDED: [(&str, &str); 2] =
     [("switch.rs", "common/types/src/planted.rs"), ("program.rs", "tests/sim/src/bin/mutants.rs")];
-/// The copy inherits all other settings, because it lies inside the workspace.
-/// Planted expressions are always in parentheses. The wrapper allows that, but rustdoc does not run through it.
-const CARGO_CONFIG: &str = r#"[build]
-target-dir = ".."
-rustc-workspace-wrapper = "tests/mutants/rustc"
-rustdocflags = ["--allow", "unused_parens"]
-"#;
+/// The build folder of the copy, relative to it. No program with planted bugs may replace one of the workspace.
+const BUILD_FOLDER: &str = "../planted-build";
 
 /// A planted bug. The copy has a struct with the same fields, and compiles the `Debug` output of this one.
 #[derive(Debug, Default)]
@@ -155,8 +150,18 @@ pub(crate) fn check() -> Result<()> {
     Mutants::load()?.apply().map(drop)
 }
 
-/// Brings the copy up to date, and returns its path. Unchanged files keep their times, so cargo rebuilds little.
-pub(crate) fn plant() -> Result<PathBuf> {
+/// The folder of the copy.
+pub(crate) fn copy() -> PathBuf {
+    root().join("target/planted")
+}
+
+/// The folder in which Cargo builds the copy.
+pub(crate) fn build_folder() -> PathBuf {
+    copy().join(BUILD_FOLDER)
+}
+
+/// Brings the copy up to date. Unchanged files keep their times, so cargo rebuilds little.
+pub(crate) fn plant() -> Result<()> {
     let mutants = Mutants::load()?;
     let mut changed = mutants.apply()?;
     for (name, path) in ADDED {
@@ -165,23 +170,28 @@ pub(crate) fn plant() -> Result<PathBuf> {
     let types = "common/types/src/lib.rs";
     changed.insert(types.into(), fs::read_to_string(root().join(types))? + "pub mod planted;\n");
     changed.insert("common/types/src/planted_bugs.rs".into(), format!("{:#?}", mutants.bugs));
-    let optimised = fs::read_to_string(root().join(OPTIMISED))?;
-    changed.insert(".cargo/config.toml".into(), CARGO_CONFIG.to_owned() + &optimised);
+    // The copy inherits all other settings, because it lies inside the workspace.
+    changed.insert(".cargo/config.toml".into(), format!("build.target-dir = {BUILD_FOLDER:?}\n"));
+    // Planted expressions are always in parentheses.
+    let lint = "[workspace.lints.rust.unused_parens]\nlevel = \"allow\"\n";
+    changed.insert("Cargo.toml".into(), fs::read_to_string(root().join("Cargo.toml"))? + lint);
 
-    let copy = root().join("target/planted");
-    let mut paths: BTreeSet<String> = listed(root())?.into_iter().filter(|path| root().join(path).is_file()).collect();
+    let copy = copy();
+    let mut paths = BTreeSet::from_iter(listed(root())?);
     paths.extend(changed.keys().cloned());
     for path in &paths {
         let (from, to) = (root().join(path), copy.join(path));
         update(&from, changed.get(path), &to).with_context(|| format!("cannot write {}", to.display()))?;
     }
-    remove_others(&copy, &paths.iter().map(|path| copy.join(path)).collect())?;
-    Ok(copy)
+    remove_others(&copy, &paths.iter().map(|path| copy.join(path)).collect())
 }
 
-/// Makes `to` a copy of `from`, or gives it the content `changed`.
+/// Makes `to` a copy of `from`, or gives it the content `changed`. Enables the tests of planted bugs in it.
 fn update(from: &Path, changed: Option<&String>, to: &Path) -> std::io::Result<()> {
-    let content = changed.map_or_else(|| fs::read(from), |text| Ok(text.clone().into_bytes()))?;
+    let mut content = changed.map_or_else(|| fs::read(from), |text| Ok(text.clone().into_bytes()))?;
+    if to.extension().is_some_and(|extension| extension == "rs") {
+        content = String::from_utf8_lossy(&content).replace("cfg(planted)", "cfg(true)").into_bytes();
+    }
     if fs::read(to).is_ok_and(|old| old == content) {
         return Ok(());
     }
@@ -201,10 +211,9 @@ fn remove_others(folder: &Path, kept: &BTreeSet<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Returns a cargo command that runs in the copy, and builds in the target folder of the workspace.
-pub(crate) fn cargo(copy: &Path, arguments: &[&str]) -> Command {
-    let mut command = workspace::cargo(arguments);
-    command.current_dir(copy).env("CARGO_TARGET_DIR", target());
+/// Lets a command of Cargo run in the copy.
+pub(crate) fn in_copy(mut command: Command) -> Command {
+    command.current_dir(copy()).env("CARGO_TARGET_DIR", build_folder());
     command
 }
 

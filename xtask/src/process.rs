@@ -5,7 +5,6 @@
 //! group ends after a signal, the rest of its group is killed. One lock guards both the start of a child and the
 //! sending of signals, so that no child misses a signal. Children have no standard input.
 
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -82,22 +81,6 @@ pub(crate) fn run_silently(mut command: Command) -> Result<(u8, String)> {
     Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
 }
 
-/// Like [`run`]. Passes each line of the standard output to `observe` after printing it.
-pub(crate) fn run_observed(command: &mut Command, mut observe: impl FnMut(&str)) -> Result<u8> {
-    let mut child = spawn(command.stdout(Stdio::piped()))?;
-    if let Some(stdout) = child.stdout.take() {
-        let mut ours = std::io::stdout().lock();
-        for line in BufReader::new(stdout).split(b'\n') {
-            let line = line.context("cannot read the output of a child process")?;
-            ours.write_all(&line)
-                .and_then(|()| ours.write_all(b"\n"))
-                .context("cannot print the output of a child process")?;
-            observe(&String::from_utf8_lossy(&line));
-        }
-    }
-    finish(&mut child)
-}
-
 /// Runs a command that must succeed, and returns its standard output.
 pub(crate) fn output_of(command: &mut Command) -> Result<Vec<u8>> {
     let child = spawn(command.stdout(Stdio::piped()))?;
@@ -136,7 +119,9 @@ fn finish(child: &mut Child) -> Result<u8> {
 fn leave_group(group: Option<Pid>) {
     let mut state = state();
     state.groups.retain(|one| Some(*one) != group);
-    if let Some(group) = group.filter(|_| state.signal.is_some()) {
+    if state.signal.is_some()
+        && let Some(group) = group
+    {
         let _ = kill_process_group(group, Signal::KILL);
     }
 }

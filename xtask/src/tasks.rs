@@ -1,4 +1,4 @@
-//! The commands `verify`, `tidy`, `workflows` and `fix`, and the commands that run a program of the simulation.
+//! The commands `verify`, `workflows` and `fix`, and the commands that run a program of the simulation.
 
 use std::process::Command;
 
@@ -6,30 +6,26 @@ use anyhow::{Result, bail};
 use fulcrum_test_support::process::on_path;
 
 use crate::report::Report;
-use crate::workspace::{OPTIMISED, TEST_FEATURES, cargo, root};
+use crate::workspace::{cargo, root};
 use crate::{dependencies, mutants, process, site, tidy};
 
-/// `cargo xtask sim` and `cargo xtask conformance`. The flag `--release` selects the profile `sim`.
+/// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
-    let (release, flags): (Vec<_>, Vec<_>) = flags.iter().partition(|flag| *flag == "--release");
-    let mut command = cargo(&["run", "--locked", "--bin", program]);
-    if release.is_empty() {
-        command.args(["--config", OPTIMISED]).args(TEST_FEATURES);
-    } else {
-        command.args(["--profile", "sim", "--package", "fulcrum-sim"]);
-    }
-    process::run(command.arg("--").args(flags))
+    process::run(simulation(program).args(flags))
 }
 
 /// `cargo xtask mutants`
 pub(crate) fn mutants(flags: &[String]) -> Result<u8> {
-    let copy = mutants::plant()?;
+    mutants::plant()?;
     if flags == ["--plant"] {
-        println!("{}", copy.display());
+        println!("{}", mutants::copy().display());
         return Ok(0);
     }
-    let mut command = mutants::cargo(&copy, &["run", "--locked", "--bin", "mutants"]);
-    process::run(command.args(TEST_FEATURES).arg("--").args(flags))
+    process::run(mutants::in_copy(simulation("mutants")).args(flags))
+}
+
+fn simulation(program: &str) -> Command {
+    cargo(&["run", "--locked", "--profile", "sim", "--package", "fulcrum-sim", "--bin", program, "--"])
 }
 
 /// `cargo xtask verify`
@@ -53,8 +49,7 @@ pub(crate) fn verify() -> Result<u8> {
     Ok(report.finish())
 }
 
-/// `cargo xtask tidy`
-pub(crate) fn tidy() -> Result<u8> {
+fn tidy() -> Result<u8> {
     let tree = tidy::Tree::load(root())?;
     Ok(print_findings(&tidy::check(&tree)))
 }

@@ -1,156 +1,107 @@
-//! `cargo xtask test`.
+//! `cargo xtask test` and `cargo xtask nightly`: the tests that `cargo test` omits.
 //!
-//! The command builds the workspace as `cargo test` does, and runs all tests that are not ignored. With `--all`, it
-//! builds the optimised copy with the planted bugs instead, and runs every test. The bugs are inactive until a test
-//! activates one.
+//! `.config/nextest.toml` selects most of them.
 
-mod jobs;
-mod programs;
-mod totals;
-
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
-use clap::Args;
+use clap::{Args, ValueEnum};
 
-use crate::etcd::{self, Etcd};
 use crate::report::Report;
-use crate::workspace::{Metadata, TEST_FEATURES, cargo, root, target};
-use crate::{mutants, process};
-use jobs::{Job, Jobs};
-use programs::TestProgram;
-use totals::Totals;
+use crate::tools::NEXTEST;
+use crate::workspace::{cargo, root, target};
+use crate::{etcd, mutants, process};
 
-const WORKSPACE: [&str; 3] = ["test", "--locked", "--workspace"];
+/// The benchmarks enable other features of some libraries, so with them Cargo would compile the tests again.
+const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-bench"];
+/// The crates whose long searches take longer than an optimised build.
+const OPTIMISED: [&str; 5] =
+    ["fulcrum-sim", "fulcrum-replication", "fulcrum-two-phase", "fulcrum-checker", "fulcrum-cluster"];
 
 #[derive(Args)]
 pub(crate) struct TestArgs {
-    /// Also run the planted bugs, the test of upgrades, the long searches and many more seeds
-    #[arg(long)]
-    all: bool,
-    /// Seeds of each kind of simulation with `--all`. Kinds with short runs get more
-    #[arg(long, default_value_t = 100, value_name = "N", requires = "all")]
-    seeds: u64,
+    /// The parts to run
+    #[arg(value_enum, value_name = "PART", default_values = ["fast", "slow", "tools", "simulation"])]
+    parts: Vec<Part>,
 }
 
-/// The workspace that the command builds.
-enum Source {
-    Original,
-    /// The folder of the copy with the planted bugs.
-    Planted(PathBuf),
+#[derive(Clone, Copy, ValueEnum)]
+enum Part {
+    /// `cargo test`
+    Fast,
+    /// The ignored tests that are slow, need etcd or start the programs
+    Slow,
+    /// The tests of xtask, the chaos tool and the benchmarks
+    Tools,
+    /// The recorded seeds, 1,300 other seeds and the conformance suite, in an optimised build
+    Simulation,
 }
 
-/// Runs the tests, and returns the exit code of the first failed step.
+/// `cargo xtask test`
 pub(crate) fn run(args: &TestArgs) -> Result<u8> {
-    println!("This needs only the Rust toolchain. If etcd is missing, apt-get downloads it.");
-    if cfg!(not(target_os = "linux")) {
-        println!("The tests that start processes or reserve ports need Linux, and will fail on this system.");
-    }
-
     let mut report = Report::new("test");
-    let mut has_etcd = true;
-    report.step("etcd for the tests", || {
-        if let Etcd::LeftOut(reason) = etcd::ensure(root())? {
-            println!("the tests that need etcd will be skipped: {reason}");
-            has_etcd = false;
+    for part in &args.parts {
+        match part {
+            Part::Fast => report.step("cargo test", || process::run(&mut cargo(&["test", "--locked"])))?,
+            Part::Slow => report.step("slow tests", slow_tests)?,
+            Part::Tools => tools(&mut report)?,
+            Part::Simulation => simulation(&mut report)?,
         }
-        Ok(0)
+    }
+    Ok(report.finish())
+}
+
+fn slow_tests() -> Result<u8> {
+    process::run(nextest("slow")?.args(WITH_TOOLS).args(["--run-ignored", "only"]))
+}
+
+fn tools(report: &mut Report) -> Result<()> {
+    report.step("tools", || process::run(nextest("tools")?.args(WITH_TOOLS)))?;
+    report.step("benchmarks", || process::run(&mut cargo(&["test", "--locked", "--workspace", "--bin=fulcrum-bench"])))
+}
+
+fn simulation(report: &mut Report) -> Result<()> {
+    let tests = ["test", "--locked", "--profile=sim", "--package=fulcrum-sim", "--test=integration"];
+    // This also builds the programs of the package. After a failure, the later steps would run old ones.
+    process::succeeds(cargo(&tests).arg("--no-run"))?;
+
+    let slow = ["--", "--ignored", "--skip=long_search"];
+    report.step("slow tests of the simulation", || process::run(cargo(&tests).args(slow)))?;
+    report.step("seeds", || simulate(&target(), "sim", &["--all-kinds", "--require-all", "--seeds=100"]))?;
+    // The seeds above already run the checks of the conformance suite, so 10 seeds suffice.
+    report.step("conformance", || simulate(&target(), "conformance", &["--seeds=10"]))
+}
+
+/// `cargo xtask nightly`. Everything runs in the copy, whose planted bugs are inactive until a test activates one.
+pub(crate) fn nightly() -> Result<u8> {
+    mutants::plant()?;
+    let optimised = || {
+        let mut tests = mutants::in_copy(cargo(&["test", "--locked", "--profile=sim", "--tests", "--no-fail-fast"]));
+        tests.args(OPTIMISED.map(|name| format!("--package={name}")));
+        tests
+    };
+    process::succeeds(optimised().arg("--no-run"))?;
+
+    let mut report = Report::new("nightly");
+    report.step("planted bugs", || simulate(&mutants::build_folder(), "mutants", &["--quick"]))?;
+    report.step("optimised searches", || process::run(optimised().args(["--", "--include-ignored"])))?;
+    report.step("other searches, and the upgrade", || {
+        let mut tests = mutants::in_copy(nextest("nightly")?);
+        process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
     })?;
-
-    let source = if args.all { Source::Planted(mutants::plant()?) } else { Source::Original };
-    let mut programs = None;
-    report.step("build", || {
-        programs = Some(source.build()?);
-        Ok(0)
-    })?;
-    let Some(programs) = programs else { return Ok(report.finish()) };
-
-    let mut jobs = select_jobs(args, &source, &programs);
-    if !has_etcd {
-        for job in &mut jobs.timed {
-            job.command.env(etcd::VARIABLE, etcd::WITHOUT);
-        }
-    }
-    let mut totals = Totals::default();
-    jobs.run(&mut report, &mut totals)?;
-    if args.all {
-        report.step("the tests of each crate reuse the build", || source.check_reuse())?;
-    }
-
-    let code = report.finish();
-    println!("{totals}");
-    if !args.all {
-        println!("`--all` adds the ignored tests, the planted bugs and more seeds");
-    }
-    Ok(code)
+    Ok(report.finish())
 }
 
-fn select_jobs(args: &TestArgs, source: &Source, programs: &[TestProgram]) -> Jobs {
-    let mut jobs = Jobs::default();
-    for program in programs {
-        program.add_jobs(args.all, &mut jobs);
-    }
-
-    let mut doctests = source.cargo(&WORKSPACE);
-    doctests.arg("--doc");
-    jobs.timed.push(Job { name: "doctests".into(), command: doctests });
-
-    if !args.all {
-        jobs.computing.push(simulation("sim", &["--all-kinds", "--seeds", "1"]));
-        return jobs;
-    }
-    jobs.computing.push(simulation("sim", &["--all-kinds", "--require-all", "--seeds", &args.seeds.to_string()]));
-    // The simulations already run the checks of the conformance suite, so 10 seeds suffice.
-    jobs.computing.push(simulation("conformance", &["--seeds", "10"]));
-    jobs.computing.push(simulation("mutants", &["--quick"]));
-    jobs
+/// Returns the command that runs a profile of `.config/nextest.toml`. Installs cargo-nextest and etcd if necessary.
+fn nextest(profile: &str) -> Result<Command> {
+    let mut command = NEXTEST.command()?;
+    command.args(["nextest", "run", "--locked", "--profile", profile]);
+    command.env(etcd::VARIABLE, etcd::required(root())?);
+    Ok(command)
 }
 
-/// Runs a program of `tests/sim` from the last build.
-fn simulation(program: &str, flags: &[&str]) -> Job {
-    let mut command = Command::new(target().join("debug").join(program));
-    command.args(flags);
-    Job { name: format!("{program} {}", flags.join(" ")), command }
-}
-
-impl Source {
-    fn folder(&self) -> &Path {
-        match self {
-            Self::Original => root(),
-            Self::Planted(copy) => copy,
-        }
-    }
-
-    fn cargo(&self, arguments: &[&str]) -> Command {
-        match self {
-            Self::Original => cargo(arguments),
-            Self::Planted(copy) => mutants::cargo(copy, arguments),
-        }
-    }
-
-    fn build(&self) -> Result<Vec<TestProgram>> {
-        let mut build = self.cargo(&WORKSPACE);
-
-        // `.cargo/protoc` would compile the libraries of this program a second time, in a folder of its own.
-        if std::env::var_os("PROTOC").is_none_or(|path| Path::new(&path).ends_with(".cargo/protoc")) {
-            process::succeeds(self.cargo(&["build", "--locked", "--bin", "fulcrum-protoc"]).args(TEST_FEATURES))?;
-            build.env("PROTOC", target().join("debug/fulcrum-protoc"));
-        }
-        programs::build(&mut build, self.folder())
-    }
-
-    /// Fails if `cargo test -p CRATE` compiles anything for a crate.
-    fn check_reuse(&self) -> Result<u8> {
-        let mut code = 0;
-        for package in Metadata::load()?.members() {
-            let name = &package.name;
-            let compiled = programs::compiled_by(&mut self.cargo(&["test", "--locked", "--package", name]))?;
-            if !compiled.is_empty() {
-                println!("`cargo test -p {name}` compiled {}; see tests/support/features", compiled.join(", "));
-                code = 1;
-            }
-        }
-        Ok(code)
-    }
+/// Runs a program of `tests/sim` that Cargo has just built in the folder `target`.
+fn simulate(target: &Path, program: &str, flags: &[&str]) -> Result<u8> {
+    process::run(Command::new(target.join("sim").join(program)).args(flags))
 }

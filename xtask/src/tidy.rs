@@ -1,7 +1,6 @@
-//! `cargo xtask tidy`: checks the repository's text files against rules that the compiler does not enforce.
+//! Checks the repository's text files against rules that the compiler does not enforce.
 //!
-//! Each rule is a function from a [`Tree`] of files to findings. A unit test runs all rules on the repository, so
-//! `cargo test` also reports their findings.
+//! Each rule is a function from a [`Tree`] of files to findings. `cargo xtask verify` runs them.
 
 mod manifests;
 mod rules;
@@ -40,6 +39,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         rules::module_docs,
         rules::file_length,
         rules::leftovers,
+        rules::long_searches,
         rules::version_numbers,
         rules::crates_in_architecture,
         manifests::inheritance,
@@ -52,12 +52,7 @@ impl Tree {
     pub(crate) fn load(root: &Path) -> Result<Tree> {
         let mut files = Vec::new();
         for path in listed(root)? {
-            let bytes = match std::fs::read(root.join(&path)) {
-                Ok(bytes) => bytes,
-                // Git still lists a deleted file until the deletion is staged.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(error).with_context(|| format!("cannot read {path}")),
-            };
+            let bytes = std::fs::read(root.join(&path)).with_context(|| format!("cannot read {path}"))?;
             files.push((path, String::from_utf8(bytes).ok()));
         }
         Ok(Tree::new(files))
@@ -78,12 +73,16 @@ impl Tree {
 pub(crate) fn listed(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+    let mut files = Vec::new();
     if let Ok(output) = process::output_of(git.stderr(std::process::Stdio::null())) {
         let output = String::from_utf8(output).context("cannot parse the file names of the repository")?;
-        return Ok(output.split_terminator('\0').map(str::to_owned).collect());
+        files.extend(output.split_terminator('\0').map(str::to_owned));
+    } else {
+        walk(root, "", &mut files)?;
     }
-    let mut files = Vec::new();
-    walk(root, "", &mut files)?;
+
+    // Git also lists links to folders, and deleted files whose deletion is not staged.
+    files.retain(|path| root.join(path).is_file());
     Ok(files)
 }
 
@@ -95,7 +94,7 @@ fn walk(root: &Path, folder: &str, files: &mut Vec<String>) -> Result<()> {
         let path = if folder.is_empty() { name.clone() } else { format!("{folder}/{name}") };
         let is_folder = entry.file_type().with_context(|| format!("cannot read the type of {path}"))?.is_dir();
         match is_folder {
-            true if name.starts_with('.') && ![".ci", ".cargo", ".github"].contains(&name.as_str()) => {}
+            true if name.starts_with('.') && ![".ci", ".cargo", ".config", ".github"].contains(&name.as_str()) => {}
             true if folder.is_empty() && name.starts_with("target") => {}
             true if ["node_modules", "__pycache__", "dist"].contains(&name.as_str()) => {}
             true => walk(root, &path, files)?,
@@ -128,11 +127,5 @@ mod tests {
         walk(folder.path(), "", &mut files).unwrap();
         files.sort();
         assert_eq!(files, [".ci/run", "src/lib.rs"]);
-    }
-
-    #[test]
-    fn the_repository_is_tidy() {
-        let findings = check(&Tree::load(crate::workspace::root()).unwrap());
-        assert!(findings.is_empty(), "\n{}\n", findings.join("\n"));
     }
 }

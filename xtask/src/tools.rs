@@ -1,25 +1,27 @@
-//! Finds or downloads the prebuilt programs that check the repository and build its site.
+//! Finds or installs the programs that run tests, check the repository and build its site.
 //!
 //! A program on the `PATH` takes precedence. Otherwise micromamba downloads it from conda-forge into `target/tools`.
-//! Compiling these programs would take longer than all checks together.
+//! Without micromamba, Cargo compiles it, which takes several minutes.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use fulcrum_test_support::cargo::remove_package_variables;
 use fulcrum_test_support::process::on_path;
 
 use crate::process;
-use crate::workspace::{root, target};
+use crate::workspace::{cargo, root, target};
 
-/// A program whose package in conda-forge has the same name.
+/// A program whose crate and whose package in conda-forge have the same name.
 pub(crate) struct Tool {
     name: &'static str,
-    /// The version to download. The workflows in `.github` install the same one.
+    /// The version to install.
     version: &'static str,
 }
 
 pub(crate) const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19" };
+pub(crate) const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132" };
 pub(crate) const LYCHEE: Tool = Tool { name: "lychee", version: "0.23" };
 pub(crate) const MDBOOK: Tool = Tool { name: "mdbook", version: "0.5" };
 
@@ -27,19 +29,20 @@ impl Tool {
     /// Returns a command that runs the program in the root of the workspace.
     ///
     /// # Errors
-    /// The program is missing, and could not be downloaded.
+    /// The program is missing, and could not be installed.
     pub(crate) fn command(&self) -> Result<Command> {
         let Tool { name, version } = self;
-        let program = self.find_or_download().with_context(|| {
+        let program = self.find_or_install().with_context(|| {
             format!("{name} is missing, so this step has not run; put {name} {version} or micromamba on the PATH")
         })?;
 
         let mut command = Command::new(program);
         command.current_dir(root());
+        remove_package_variables(&mut command);
         Ok(command)
     }
 
-    fn find_or_download(&self) -> Result<PathBuf> {
+    fn find_or_install(&self) -> Result<PathBuf> {
         let Tool { name, version } = self;
         if let Some(program) = on_path(name) {
             return Ok(program);
@@ -51,10 +54,15 @@ impl Tool {
             return Ok(program);
         }
 
-        let mut download = Command::new(on_path("micromamba").context("cannot download it without micromamba")?);
-        eprintln!("downloading {name} {version} into {}", prefix.display());
-        download.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
-        process::succeeds(download.arg(&prefix).arg(format!("{name}={version}")))?;
+        eprintln!("installing {name} {version} into {}", prefix.display());
+        if let Some(micromamba) = on_path("micromamba") {
+            let mut download = Command::new(micromamba);
+            download.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
+            process::succeeds(download.arg(&prefix).arg(format!("{name}={version}")))?;
+        } else {
+            let mut install = cargo(&["install", "--locked", "--debug", &format!("{name}@={version}"), "--root"]);
+            process::succeeds(install.arg(&prefix).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+        }
         Ok(program)
     }
 }

@@ -12,12 +12,6 @@ use crate::process;
 /// The version of Fulcrum.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Cargo flags that select the features of the tests, so that a build of programs shares its libraries with them.
-pub(crate) const TEST_FEATURES: [&str; 2] = ["--features", "fulcrum-test-features/tests,fulcrum-storage/simulation"];
-
-/// The cargo configuration that optimises the simulations.
-pub(crate) const OPTIMISED: &str = ".cargo/optimised.toml";
-
 /// The folder of the root manifest.
 pub(crate) fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
@@ -45,22 +39,11 @@ pub(crate) fn remove_folder(folder: &Path) -> Result<()> {
     }
 }
 
-/// Returns a command for the same `cargo` that started this program. The command runs in the root of the workspace.
-///
-/// Cargo sets environment variables that describe the package `xtask`. This function removes them, because the build
-/// script of `ring` reruns when they change. Otherwise, every build by `xtask` would recompile `ring` and all crates
-/// that use it.
+/// Returns a command that runs Cargo in the root of the workspace.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut command = fulcrum_test_support::cargo::command();
     command.current_dir(root()).args(arguments);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy())) {
-        command.env_remove(name);
-    }
     command
-}
-
-fn describes_package(name: &str) -> bool {
-    name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
 }
 
 /// Packages that are always built together. Cargo derives dependency features from the set of packages in a build, so a
@@ -146,21 +129,5 @@ impl Metadata {
         let dependencies = node.into_iter().flat_map(|node| &node.deps);
         let normal = dependencies.filter(|dependency| dependency.dep_kinds.iter().any(|kind| kind.kind.is_none()));
         normal.map(|dependency| dependency.pkg.as_str()).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The command that `cargo()` returns must not inherit the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables. They are
-    /// set here, because Cargo runs this test.
-    #[test]
-    fn cargo_does_not_inherit_the_variables_of_this_package() {
-        let inherited = || std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy()));
-        let command = cargo(&["build"]);
-        let removed: Vec<_> = command.get_envs().filter_map(|(name, value)| value.is_none().then_some(name)).collect();
-        assert!(inherited().any(|(name, _)| name == "CARGO_MANIFEST_DIR"));
-        assert!(inherited().all(|(name, _)| removed.contains(&name.as_os_str())));
     }
 }

@@ -62,6 +62,7 @@ fn pass(time: Duration) {
 }
 
 /// Returns whether the process has a handler for this signal.
+#[cfg(target_os = "linux")]
 fn catches(child: &Child, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
@@ -196,7 +197,7 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+#[cfg(target_os = "linux")]
 fn a_killed_restore_continues_and_keeps_newer_writes() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);
@@ -286,6 +287,7 @@ fn a_restore_that_a_signal_has_stopped_sends_no_record_again() {
 
 /// Runs the shell commands in `before`, then `fulcrum backup create` in the same shell. If `unshared` is true, the
 /// shell has its own mount namespace.
+#[cfg(target_os = "linux")]
 fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) -> Output {
     let script = format!("{before}\n\"$@\"; code=$?; ls -A \"$ROOM\"; exit $code");
     let mut command = if unshared { Command::new("unshare") } else { Command::new("sh") };
@@ -302,7 +304,7 @@ fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) ->
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs unshare")]
+#[cfg(target_os = "linux")]
 fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
@@ -395,7 +397,7 @@ fn stalling(router: &str, request_bytes: u64, response_bytes: u64) -> (String, A
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+#[cfg(target_os = "linux")]
 fn an_interrupted_export_leaves_no_partial_file() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);

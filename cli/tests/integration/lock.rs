@@ -18,7 +18,6 @@ fn hold(dev: &DevProcess, log: &Path) -> (Process, Identity) {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn a_command_runs_only_while_its_lock_is_held() {
     let folder = tempfile::tempdir().unwrap();
     let (dev, log) = (DevProcess::start(&folder.path().join("data")), folder.path().join("holder.log"));

@@ -6,6 +6,7 @@ mod backup;
 mod backup_trouble;
 mod encryption;
 mod end_to_end;
+#[cfg(target_os = "linux")]
 mod lock;
 mod records;
 mod replay;

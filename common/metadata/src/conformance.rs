@@ -38,12 +38,12 @@ pub trait Subject: Send + Sync {
 
 /// Generates one test for each guarantee of `Metadata`.
 ///
-/// `$make` is an async function that returns the store under test. If it returns `None`, the test is skipped.
+/// `$make` is an async function that returns the store under test. Each test gets the attributes before it.
 #[macro_export]
 macro_rules! metadata_conformance {
-    ($make:ident) => {
+    ($(#[$attribute:meta])* $make:ident) => {
         $crate::metadata_conformance!(
-            $make:
+            $(#[$attribute])* $make:
             a_transaction_applies_all_or_nothing,
             a_lower_bound_rejects_older_and_absent_keys,
             the_largest_transaction_is_one_change,
@@ -59,12 +59,14 @@ macro_rules! metadata_conformance {
             a_key_belongs_to_the_lease_of_its_last_write,
         );
     };
-    ($make:ident: $($name:ident),* $(,)?) => {
-        $(#[tokio::test]
+    ($(#[$attribute:meta])* $make:ident:) => {};
+    ($(#[$attribute:meta])* $make:ident: $name:ident, $($others:ident,)*) => {
+        #[tokio::test]
+        $(#[$attribute])*
         async fn $name() {
-            let Some(subject) = $make().await else { return };
-            $crate::conformance::$name(&subject).await;
-        })*
+            $crate::conformance::$name(&$make().await).await;
+        }
+        $crate::metadata_conformance!($(#[$attribute])* $make: $($others,)*);
     };
 }
 

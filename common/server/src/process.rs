@@ -201,3 +201,39 @@ pub fn announce(
     let written = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     written.map_err(|error| ExitReason::Service(format!("cannot write to standard output: {error}")))
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{Overrides, load_from};
+    use fulcrum_api::config::{ConfigError, Validate};
+    use fulcrum_metadata::etcd::EtcdConfig;
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct TestSettings {
+        etcd: EtcdConfig,
+    }
+
+    impl Validate for TestSettings {
+        fn validate(&self) -> Result<(), ConfigError> {
+            self.etcd.validate()
+        }
+    }
+
+    #[test]
+    fn the_endpoints_of_etcd_can_be_a_list_or_a_comma_separated_string() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("fulcrum.toml");
+        std::fs::write(&file, "[etcd]\nendpoints = ['http://a:1', 'http://b:2']\n").unwrap();
+        let two = ["http://a:1", "http://b:2"];
+        let settings: TestSettings = load_from(Some(&file), [], &Overrides::default()).unwrap();
+        assert_eq!(settings.etcd.endpoints, two);
+        let environment = [("FULCRUM__ETCD__ENDPOINTS".to_owned(), "http://a:1, http://b:2".to_owned())];
+        let settings: TestSettings = load_from(None, environment, &Overrides::default()).unwrap();
+        assert_eq!(settings.etcd.endpoints, two);
+        let flags = Overrides::default().set("etcd.endpoints", Some("http://c:3"));
+        let settings: TestSettings = load_from(Some(&file), [], &flags).unwrap();
+        assert_eq!(settings.etcd.endpoints, ["http://c:3"]);
+    }
+}

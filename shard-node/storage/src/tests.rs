@@ -6,6 +6,7 @@ mod crash;
 mod damage;
 mod deleted;
 pub(crate) mod files;
+#[cfg(target_os = "linux")]
 mod full;
 mod mirror;
 mod reclaim;

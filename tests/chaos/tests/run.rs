@@ -1,5 +1,7 @@
 //! Tests with small clusters of real processes: one run of the tool, and a partition of a `leaderless` keyspace.
 
+#![cfg(target_os = "linux")]
+
 use fulcrum_chaos::backend::process::{self, Links};
 use fulcrum_chaos::backend::{Link, Member, Setup};
 use fulcrum_chaos::cluster::Cluster;
@@ -7,8 +9,8 @@ use fulcrum_chaos::report::Series;
 use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, NodeId, SiblingsResult};
 use fulcrum_lab::recorded::health::create_keyspaces;
 use fulcrum_lab::recorded::spec;
-use fulcrum_test_support::cluster::built_programs;
-use fulcrum_test_support::{etcd, eventually};
+use fulcrum_test_support::cargo::built_programs;
+use fulcrum_test_support::{etcd, eventually, workflows};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -18,10 +20,18 @@ const CHAOS: &str = env!("CARGO_BIN_EXE_fulcrum-chaos");
 const WITHIN: Duration = Duration::from_secs(60);
 
 #[test]
+fn the_workflows_use_only_flags_and_modes_that_exist() {
+    for mut arguments in workflows::calls("cargo xtask chaos") {
+        // xtask takes this flag for itself.
+        arguments.retain(|argument| argument != "--release");
+        workflows::assert_accepts(CHAOS, &arguments);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd"]
 fn after_the_crash_of_a_primary_all_guarantees_hold() {
-    let Some(etcd) = etcd::for_tests() else {
-        return;
-    };
+    let etcd = etcd::for_tests();
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(CHAOS)
         .args(["--scenario", "kill-primary", "--runs", "1", "--seed", "1", "--nodes", "3"])
@@ -61,10 +71,9 @@ fn a_failed_setup_ends_the_command_before_the_next_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblings() {
-    let Some(etcd) = etcd::for_tests() else {
-        return;
-    };
+    let etcd = etcd::for_tests();
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = cluster_with_carts(etcd, folder.path()).await;
     let mut sides = Vec::new();

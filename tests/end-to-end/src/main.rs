@@ -1,8 +1,7 @@
 //! Tests of whole clusters. They form one test program, because each additional program adds build time.
-//!
-//! `processes` starts the programs that cargo has built, so run it with `cargo test processes::`, without `-p`.
 
 mod in_process;
+#[cfg(target_os = "linux")]
 mod processes;
 mod reference;
 mod tokens;

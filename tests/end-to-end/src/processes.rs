@@ -4,7 +4,6 @@ mod console;
 mod encrypted;
 mod end_to_end;
 mod handshakes;
-#[cfg(target_os = "linux")]
 mod hostile;
 mod identity;
 mod locks;

@@ -255,19 +255,6 @@ pub fn replace_file(file: &Path, content: &[u8]) -> Result<()> {
     written.with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// The directory in which cargo has built the programs together with the running test.
-///
-/// # Panics
-/// A program is missing.
-pub fn built_programs() -> PathBuf {
-    let test = std::env::current_exe().expect("the test has a path");
-    let folder = test.ancestors().nth(2).expect("the test is in target/PROFILE/deps");
-    for name in ["fulcrum", Member::Node(1).program(), Member::Router(1).program(), Member::Coordinator.program()] {
-        assert!(folder.join(name).is_file(), "{name} is not in {}; run `cargo test` without `-p`", folder.display());
-    }
-    folder.to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,10 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// The environment variable that holds the path of etcd, or [`WITHOUT`].
+/// The environment variable that holds the path of etcd.
 pub const VARIABLE: &str = "FULCRUM_ETCD";
-/// The value of [`VARIABLE`] that skips the tests that need etcd.
-pub const WITHOUT: &str = "none";
 
 /// Number of attempts to start etcd. Another process can take a reserved port before etcd binds it.
 const START_ATTEMPTS: u32 = 3;
@@ -30,23 +28,17 @@ pub fn member(program: &Path, name: &str, data: &Path, clients: &str, peers: &st
 
 /// Finds etcd: in [`VARIABLE`], on the path, or in `target/etcd`, where `cargo xtask test` downloads it.
 pub fn find() -> Option<PathBuf> {
-    let fetched = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/etcd/usr/bin/etcd");
+    let fetched = Path::new(crate::ROOT).join("target/etcd/usr/bin/etcd");
     let named = std::env::var_os(VARIABLE).map(PathBuf::from);
     named.or_else(|| on_path("etcd")).or_else(|| fetched.is_file().then_some(fetched))
 }
 
-/// The path of etcd for a test, or `None` if the test is skipped. The function reports the skip.
+/// The path of etcd for a test. Mark such a test `#[ignore = "needs etcd"]`.
 ///
 /// # Panics
 /// etcd is missing.
-pub fn for_tests() -> Option<PathBuf> {
-    let advice = "this test needs etcd; run `cargo xtask test`, which downloads it, or set FULCRUM_ETCD to its path";
-    let program = find().expect(advice);
-    if program == Path::new(WITHOUT) {
-        crate::skip::report("the test needs etcd");
-        return None;
-    }
-    Some(program)
+pub fn for_tests() -> PathBuf {
+    find().expect("this test needs etcd; run `cargo xtask test`, which downloads it, or set FULCRUM_ETCD to its path")
 }
 
 /// A private etcd. The process is killed when this value is dropped.
@@ -62,15 +54,16 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts an etcd. Returns `None` if the test must be skipped.
-    pub fn start() -> Option<Self> {
+    /// Starts an etcd.
+    pub fn start() -> Self {
         Self::start_with(&[])
     }
 
     /// Starts an etcd with additional arguments. With `--cert-file`, clients connect through TLS.
-    pub fn start_with(arguments: &[&str]) -> Option<Self> {
-        let program = for_tests()?;
-        for attempt in 1.. {
+    pub fn start_with(arguments: &[&str]) -> Self {
+        let program = for_tests();
+        let mut log = String::new();
+        for _ in 0..START_ATTEMPTS {
             let mut etcd = Self {
                 process: None,
                 program: program.clone(),
@@ -81,11 +74,11 @@ impl Etcd {
                 health: ReservedPort::any().unwrap(),
             };
             if etcd.run() {
-                return Some(etcd);
+                return etcd;
             }
-            assert!(attempt < START_ATTEMPTS, "etcd does not start; {}", last_lines(&etcd.log()));
+            log = last_lines(&etcd.log());
         }
-        None
+        panic!("etcd does not start; {log}");
     }
 
     /// Starts the process. Returns false if it does not become healthy.

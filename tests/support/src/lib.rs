@@ -5,6 +5,7 @@
 
 #[cfg(feature = "async-http")]
 pub mod async_http;
+pub mod cargo;
 #[cfg(feature = "certificates")]
 pub mod certificates;
 pub mod cluster;
@@ -15,10 +16,14 @@ pub mod golden;
 pub mod http;
 mod ports;
 pub mod process;
-#[cfg(feature = "proxies")]
+#[cfg(feature = "async-http")]
 pub mod proxies;
 mod rng;
 pub mod skip;
 pub mod wait;
+pub mod workflows;
 
 pub use rng::Rng;
+
+/// The root folder of the workspace.
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");

@@ -177,7 +177,7 @@ impl Identity {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
     use crate::wait::TIMEOUT;

@@ -55,6 +55,23 @@ pub(super) fn leftovers(tree: &Tree) -> Vec<Finding> {
     })
 }
 
+/// The name of each long search, and of no other test, starts with `long_search`. Test runners select by name.
+pub(super) fn long_searches(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (path, text) in tree.texts_ending_in(".rs") {
+        let mut is_marked = false;
+        for (index, line) in text.lines().map(str::trim).enumerate() {
+            is_marked |= line == r#"#[ignore = "long search"]"#;
+            let Some(name) = line.trim_start_matches("async ").strip_prefix("fn ") else { continue };
+            if std::mem::take(&mut is_marked) != name.starts_with("long_search") {
+                let advice = "a long search needs both the prefix `long_search` and `#[ignore = \"long search\"]`";
+                findings.push(finding(path, index + 1, advice));
+            }
+        }
+    }
+    findings
+}
+
 /// The packages, the chart and the manifests must have the version of the workspace.
 pub(super) fn version_numbers(tree: &Tree) -> Vec<Finding> {
     let check = |(path, before): (&str, &str)| {
@@ -120,6 +137,14 @@ mod tests {
             ("e.md", "Prose."),
         ]);
         assert_eq!(lines(&module_docs(&tree)), [("b.rs", 1), ("d.rs", 1)]);
+    }
+
+    #[test]
+    fn finds_searches_without_their_prefix_or_their_reason() {
+        let mark = r#"#[ignore = "long search"]"#;
+        let text =
+            format!("{mark}\nfn long_search_a() {{}}\nfn b() {{}}\n{mark}\nfn c() {{}}\nfn long_search_d() {{}}");
+        assert_eq!(lines(&long_searches(&Tree::of(&[("a.rs", &text)]))), [("a.rs", 5), ("a.rs", 6)]);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Output};
 
-use fulcrum_test_support::cluster::{Cluster, built_programs};
-use fulcrum_test_support::etcd;
+use fulcrum_test_support::cargo::built_programs;
+use fulcrum_test_support::cluster::Cluster;
 use fulcrum_test_support::process::{Identity, Signal};
 use fulcrum_test_support::wait::{TIMEOUT, until};
 
@@ -67,10 +67,8 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_cluster_survives_the_restart_of_a_node_and_keeps_its_data() {
-    if etcd::for_tests().is_none() {
-        return;
-    }
     let world = World::new();
     assert_eq!(world.cluster(&["status"]).status.code(), Some(1), "no cluster is running");
     let up = world.up(&["--nodes", "3", "--routers", "2"]);

@@ -1,9 +1,10 @@
-//! Runs `xtask` with a fake cargo script, and checks the cargo calls, exit codes and signal handling.
+//! Runs `xtask`, and checks its calls of Cargo, exit codes and signal handling.
 
+#[cfg(target_os = "linux")]
 mod cluster;
 
 use std::io::{BufRead, BufReader, Read};
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::thread;
@@ -11,32 +12,26 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-const FAKE_CARGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-cargo");
-
 struct Xtask {
     command: Command,
-    calls: PathBuf,
-    _folder: tempfile::TempDir,
+    target: tempfile::TempDir,
 }
 
 impl Xtask {
     fn new(arguments: &[&str]) -> Xtask {
-        let folder = tempfile::tempdir().unwrap();
-        let calls = folder.path().join("calls");
-        let programs = folder.path().join("debug");
-        std::fs::create_dir(&programs).unwrap();
-        std::os::unix::fs::symlink(FAKE_CARGO, programs.join("sim")).unwrap();
-        let release = folder.path().join("release");
-        std::fs::create_dir(&release).unwrap();
-        std::os::unix::fs::symlink(FAKE_CARGO, release.join("fulcrum-bench")).unwrap();
+        let target = tempfile::tempdir().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
-        command
-            .args(arguments)
-            .env("CARGO", FAKE_CARGO)
-            .env("CARGO_TARGET_DIR", folder.path())
-            .env("FULCRUM_ETCD", "none")
-            .env("FAKE_CARGO_CALLS", &calls);
-        Xtask { command, calls, _folder: folder }
+        command.args(arguments).env("CARGO", target.path().join("cargo")).env("CARGO_TARGET_DIR", target.path());
+        Xtask { command, target }
+    }
+
+    /// Replaces Cargo, or a program in the target folder, with a line of shell.
+    fn replace(self, program: &str, line: &str) -> Xtask {
+        let path = self.target.path().join(program);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, format!("#!/bin/sh\n{line}\n")).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
+        self
     }
 
     fn env(mut self, name: &str, value: &str) -> Xtask {
@@ -47,10 +42,6 @@ impl Xtask {
     fn output(&mut self) -> Output {
         self.command.output().unwrap()
     }
-
-    fn calls(&self) -> Vec<String> {
-        std::fs::read_to_string(&self.calls).unwrap().lines().map(str::to_owned).collect()
-    }
 }
 
 fn signal(child: &Child, signal: Signal) {
@@ -59,43 +50,32 @@ fn signal(child: &Child, signal: Signal) {
 
 #[test]
 fn flags_and_exit_codes_pass_through() {
-    let mut xtask = Xtask::new(&["sim", "--seeds", "5", "--start", "7"]).env("FAKE_CARGO_EXIT", "7");
-    assert_eq!(xtask.output().status.code(), Some(7));
-    let [call] = &xtask.calls()[..] else { panic!("{:?}", xtask.calls()) };
-    assert!(call.starts_with("run --locked --bin sim ") && call.ends_with(" -- --seeds 5 --start 7"), "{call}");
+    let output = Xtask::new(&["sim", "--seeds", "5"]).replace("cargo", "echo $*; exit 7").output();
+    assert_eq!(output.status.code(), Some(7));
+    assert!(output.stdout.ends_with(b" --bin sim -- --seeds 5\n"), "{output:?}");
 }
 
 #[test]
 fn benchmarks_run_after_one_release_build_with_the_services() {
-    let mut xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", FAKE_CARGO);
-    assert_eq!(xtask.output().status.code(), Some(0));
-    let build = "build --locked --release --workspace \
-                 --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router --bin fulcrum";
-    assert_eq!(xtask.calls(), [build, "--json"]);
+    let xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", "etcd");
+    let output = xtask.replace("cargo", "echo $*").replace("release/fulcrum-bench", "echo $*").output();
+    assert_eq!(output.status.code(), Some(0));
+    let calls = "build --locked --release --workspace \
+                 --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router --bin fulcrum\n--json\n";
+    assert_eq!(String::from_utf8_lossy(&output.stdout), calls);
 }
 
 #[test]
-fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
-    let result = "SKIPPED a: no etcd\ntest result: FAILED. 3 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out";
-    let mut xtask = Xtask::new(&["test"]).env("FAKE_CARGO_EXIT", "101").env("FAKE_CARGO_OUTPUT", result);
-    let output = xtask.output();
-    assert_eq!(output.status.code(), Some(101));
-
-    // The simulation runs beside the other tests, so the order of the calls varies.
-    let calls = xtask.calls();
-    for flag in ["--test-threads", "--doc", "--all-kinds --seeds 1"] {
-        assert_eq!(calls.iter().filter(|call| call.contains(flag)).count(), 1, "{flag}: {calls:?}");
-    }
-
-    // Each of the three programs has printed the same result.
-    let shown = String::from_utf8_lossy(&output.stdout);
-    assert!(shown.contains("skipped a: no etcd\n8 passed, 3 failed, 1 skipped, 0 ignored\n"), "{shown}");
+fn an_old_simulation_does_not_run_after_a_failed_build() {
+    let output =
+        Xtask::new(&["test", "simulation"]).replace("cargo", "exit 101").replace("sim/sim", "echo old").output();
+    assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
 }
 
 #[test]
 fn a_signal_stops_the_grandchildren_too() {
     for (sent, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
-        let mut xtask = Xtask::new(&["sim"]).env("FAKE_CARGO_HANGS", "yes");
+        let mut xtask = Xtask::new(&["sim"]).replace("cargo", "sleep 60 & echo ready; wait");
         let mut child = xtask.command.stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let ready = output.by_ref().lines().map(Result::unwrap).find(|line| line == "ready");
@@ -115,7 +95,8 @@ fn a_signal_stops_the_grandchildren_too() {
 fn help_names_every_command() {
     let help = Xtask::new(&["--help"]).output().stdout;
     let help = String::from_utf8(help).unwrap();
-    for command in ["test", "verify", "tidy", "fix", "sim", "conformance", "mutants", "bench", "cluster", "dataset"] {
+    for command in ["test", "verify", "nightly", "fix", "sim", "conformance", "mutants", "bench", "cluster", "dataset"]
+    {
         assert!(help.contains(&format!("\n  {command} ")), "{command} in {help}");
     }
 }

@@ -246,7 +246,7 @@ impl MergedRecords {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
     use crate::backup::local::LocalDirectory;
@@ -265,7 +265,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn merging_many_groups_keeps_at_most_one_file_open() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().canonicalize().unwrap();

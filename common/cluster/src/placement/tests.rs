@@ -114,7 +114,7 @@ fn return_in_time(create: Create) {
 
 #[test]
 #[ignore = "long search"]
-fn a_node_can_return_while_its_replicas_are_rebuilt() {
+fn long_search_a_node_can_return_while_its_replicas_are_rebuilt() {
     for (late, create) in (30..45).flat_map(|late| KINDS.map(|create| (late, create))) {
         let mut world = create(5, 0, 6, 3);
         world.set_alive(1, false);
@@ -349,7 +349,7 @@ fn fail_and_drain(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn random_failures_and_drains_end_fully_replicated() {
+fn long_search_random_failures_and_drains_end_fully_replicated() {
     fail_and_drain(50);
 }
 

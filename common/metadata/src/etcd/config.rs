@@ -168,35 +168,6 @@ impl Validate for EtcdConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_server::config::{Overrides, load_from};
-
-    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-    #[serde(default, deny_unknown_fields)]
-    struct TestSettings {
-        etcd: EtcdConfig,
-    }
-
-    impl Validate for TestSettings {
-        fn validate(&self) -> Result<(), ConfigError> {
-            self.etcd.validate()
-        }
-    }
-
-    #[test]
-    fn endpoints_can_be_a_list_or_a_comma_separated_string() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("fulcrum.toml");
-        std::fs::write(&file, "[etcd]\nendpoints = ['http://a:1', 'http://b:2']\n").unwrap();
-        let two = ["http://a:1", "http://b:2"];
-        let settings: TestSettings = load_from(Some(&file), [], &Overrides::default()).unwrap();
-        assert_eq!(settings.etcd.endpoints, two);
-        let environment = [("FULCRUM__ETCD__ENDPOINTS".to_owned(), "http://a:1, http://b:2".to_owned())];
-        let settings: TestSettings = load_from(None, environment, &Overrides::default()).unwrap();
-        assert_eq!(settings.etcd.endpoints, two);
-        let flags = Overrides::default().set("etcd.endpoints", Some("http://c:3"));
-        let settings: TestSettings = load_from(Some(&file), [], &flags).unwrap();
-        assert_eq!(settings.etcd.endpoints, ["http://c:3"]);
-    }
 
     #[test]
     fn errors_name_the_key_of_the_invalid_setting() {

@@ -30,10 +30,10 @@ struct OverEtcd {
     store: Arc<EtcdMetadata>,
 }
 
-async fn over_etcd() -> Option<OverEtcd> {
-    let etcd = Etcd::start()?;
+async fn over_etcd() -> OverEtcd {
+    let etcd = Etcd::start();
     let store = Arc::new(store_in(&etcd));
-    Some(OverEtcd { etcd, store })
+    OverEtcd { etcd, store }
 }
 
 #[async_trait]
@@ -62,7 +62,10 @@ impl Subject for OverEtcd {
 
 mod conformance {
     use super::over_etcd;
-    crate::metadata_conformance!(over_etcd);
+    crate::metadata_conformance!(
+        #[ignore = "needs etcd"]
+        over_etcd
+    );
 }
 
 /// Returns a raw `etcd_client` client that bypasses this crate.
@@ -83,8 +86,9 @@ async fn compact_as(user: &str, password: &str, etcd: &Etcd, revision: Revision)
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn stores_with_different_prefixes_are_isolated() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let prefixed =
         |prefix: &str| EtcdMetadata::new(EtcdConfig { prefix: prefix.to_owned(), ..config_for(&etcd) }).unwrap();
     let (one, other) = (prefixed("one"), prefixed("other"));
@@ -99,8 +103,9 @@ async fn stores_with_different_prefixes_are_isolated() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_watch_reports_a_compacted_delete_at_its_first_revision() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let store = store_in(&etcd);
     put(&store, "/a", "1").await;
     let deleted = succeeded(store.txn(vec![], vec![Op::Delete { key: "/a".to_owned() }]).await);
@@ -114,8 +119,9 @@ async fn a_watch_reports_a_compacted_delete_at_its_first_revision() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_counter_only_rises_and_leaves_no_history() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let store = store_in(&etcd);
     let before = store.list("").await.unwrap();
     for (value, expected) in [(1, 1), (2, 2), (9, 9), (3, 9), (10, 10), (4_000_000_000, 4_000_000_000)] {

@@ -201,7 +201,7 @@ fn the_seeds_that_have_found_bugs_pass() {
 
 #[test]
 #[ignore = "long search"]
-fn a_long_search_reaches_every_feature_and_situation() {
+fn long_search_reaches_every_feature_and_situation() {
     let missing = search(selected_seeds().unwrap_or(0..500).collect());
     assert!(missing.is_empty(), "no seed has reached {missing:?}");
 }

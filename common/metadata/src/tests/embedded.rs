@@ -45,15 +45,15 @@ async fn fill(store: &EmbeddedMetadata, prefix: &str) {
     }
 }
 
-async fn in_memory() -> Option<Embedded> {
+async fn in_memory() -> Embedded {
     let clock = Arc::new(ManualClock::default());
-    Some(Embedded { store: EmbeddedMetadata::in_memory(cluster_id(), clock.clone()), clock, _directory: None })
+    Embedded { store: EmbeddedMetadata::in_memory(cluster_id(), clock.clone()), clock, _directory: None }
 }
 
-async fn on_disk() -> Option<Embedded> {
+async fn on_disk() -> Embedded {
     let directory = tempfile::tempdir().unwrap();
     let clock = Arc::new(ManualClock::default());
-    Some(Embedded { store: open(directory.path(), &clock), clock, _directory: Some(directory) })
+    Embedded { store: open(directory.path(), &clock), clock, _directory: Some(directory) }
 }
 
 mod kept_in_memory {

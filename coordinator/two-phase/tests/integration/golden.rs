@@ -16,7 +16,7 @@ fn scripts_print_their_expected_output() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn every_planted_bug_changes_the_output_of_a_script() {
+fn long_search_every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_types::planted;
     let scripts = scripts();
     let mut survivors = Vec::new();
@@ -34,7 +34,7 @@ fn every_planted_bug_changes_the_output_of_a_script() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
+fn long_search_the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
     use fulcrum_types::{CutAnswer, CutId, CutPause, Participant};
     let _active = fulcrum_types::planted::activate("TrustLapsedPauses");
     let group = Participant::default();

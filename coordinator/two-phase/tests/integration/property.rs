@@ -81,7 +81,7 @@ fn search(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn transactions_are_atomic_and_none_stays_in_doubt() {
+fn long_search_transactions_are_atomic_and_none_stays_in_doubt() {
     search(2_000);
 }
 
@@ -104,7 +104,7 @@ fn compare_traces(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn the_same_seed_gives_the_same_trace() {
+fn long_search_the_same_seed_gives_the_same_trace() {
     compare_traces(20);
 }
 
@@ -117,7 +117,7 @@ fn the_same_seed_gives_the_same_trace_in_a_few_seeds() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn random_seeds_find_the_planted_bugs() {
+fn long_search_random_seeds_find_the_planted_bugs() {
     use fulcrum_types::planted;
     let mut survivors = Vec::new();
     // This simulation does not make backup cuts. The simulation of whole nodes covers `TrustLapsedPauses`.

@@ -295,7 +295,7 @@ fn with_one_statement_the_result_matches_the_definition_except_for_the_order_of_
 
 #[test]
 #[ignore = "long search"]
-fn with_several_statements_no_violation_is_false_and_few_are_missed() {
+fn long_search_with_several_statements_no_violation_is_false_and_few_are_missed() {
     let (mut wrong, mut missed) = (0, 0);
     for seed in 0..20_000 {
         let operations = random(&mut Rng::with_seed(seed), 3, true);
@@ -350,7 +350,7 @@ fn timed(operations: Vec<BankOperation>) -> Report {
 
 #[test]
 #[ignore = "long search"]
-fn fifty_thousand_transfers_are_checked_within_10_s() {
+fn long_search_fifty_thousand_transfers_are_checked_within_10_s() {
     let report = timed(large(1_000_000));
     assert_eq!((report.violations.len(), report.undecided.len()), (0, 0), "{:?}", report.undecided);
     assert!(report.observed_unknown > 80, "{}", report.observed_unknown);
@@ -358,14 +358,14 @@ fn fifty_thousand_transfers_are_checked_within_10_s() {
 
 #[test]
 #[ignore = "long search"]
-fn similar_amounts_do_not_slow_down_the_check() {
+fn long_search_similar_amounts_do_not_slow_down_the_check() {
     let report = timed(large(5));
     assert_eq!((report.violations.len(), report.undecided.len()), (0, 0), "{:?}", report.undecided);
 }
 
 #[test]
 #[ignore = "long search"]
-fn one_lost_transfer_among_fifty_thousand_is_found() {
+fn long_search_one_lost_transfer_among_fifty_thousand_is_found() {
     let lost = transfer_of((1_000_000, 1_000_100), 3, 4, 77);
     let report = timed([large(1_000_000), vec![lost]].concat());
     assert_eq!(report.violations[0].property, "lost transfer");
@@ -374,7 +374,7 @@ fn one_lost_transfer_among_fifty_thousand_is_found() {
 
 #[test]
 #[ignore = "long search"]
-fn a_lost_transfer_among_similar_amounts_does_not_slow_down_the_check() {
+fn long_search_a_lost_transfer_among_similar_amounts_does_not_slow_down_the_check() {
     let lost = transfer_of((1_000_000, 1_000_100), 3, 4, 2);
     timed([large(5), vec![lost]].concat());
 }

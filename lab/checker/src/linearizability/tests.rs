@@ -303,7 +303,7 @@ fn compare_with_definition(histories: usize) {
 
 #[test]
 #[ignore = "long search"]
-fn the_checker_agrees_with_the_definition() {
+fn long_search_the_checker_agrees_with_the_definition() {
     compare_with_definition(20_000);
 }
 
@@ -328,7 +328,7 @@ fn decide_busy_keys(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn busy_keys_with_many_unknown_outcomes_are_decided() {
+fn long_search_busy_keys_with_many_unknown_outcomes_are_decided() {
     decide_busy_keys(40);
 }
 

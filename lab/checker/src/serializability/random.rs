@@ -196,7 +196,7 @@ fn compare_with_definition(seeds: u64) -> (usize, BTreeMap<&'static str, usize>)
 
 #[test]
 #[ignore = "long search"]
-fn the_checker_agrees_with_the_definition() {
+fn long_search_the_checker_agrees_with_the_definition() {
     let (wrong, found) = compare_with_definition(30_000);
     assert!((8_000..25_000).contains(&wrong), "{wrong} histories were incorrect");
     for anomaly in Anomaly::ALL {
@@ -270,7 +270,7 @@ fn check_cycles(seeds: u64) -> BTreeSet<usize> {
 
 #[test]
 #[ignore = "long search"]
-fn reported_cycles_exist_and_are_of_the_simplest_kind() {
+fn long_search_reported_cycles_exist_and_are_of_the_simplest_kind() {
     assert_eq!(check_cycles(20_000), (0..=4).collect());
 }
 
@@ -360,7 +360,7 @@ fn timed(transactions: Vec<Transaction>) -> Report {
 
 #[test]
 #[ignore = "long search"]
-fn fifty_thousand_transactions_are_checked_within_5_s() {
+fn long_search_fifty_thousand_transactions_are_checked_within_5_s() {
     let report = timed(large(50_000, 500, 30));
     assert_eq!(report.verdict(), Verdict::Serializable);
     assert!(report.transactions > 48_000 && report.observed_unknown > 100);
@@ -368,7 +368,7 @@ fn fifty_thousand_transactions_are_checked_within_5_s() {
 
 #[test]
 #[ignore = "long search"]
-fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
+fn long_search_one_wrong_response_among_fifty_thousand_transactions_is_found() {
     let mut transactions = large(50_000, 500, 30);
     let newest = transactions.iter_mut().skip(25_000).flat_map(|t| &mut t.steps).find_map(|step| match step {
         Step::Read { seen, .. } if seen.len() > 30 => Some(seen),
@@ -381,7 +381,7 @@ fn one_wrong_response_among_fifty_thousand_transactions_is_found() {
 
 #[test]
 #[ignore = "long search"]
-fn a_history_with_one_large_component_is_checked_within_5_s() {
+fn long_search_a_history_with_one_large_component_is_checked_within_5_s() {
     let mut transactions = large(50_000, 500, 30);
     // Shorten every hundredth read. This creates thousands of connected cycles.
     let reads = transactions.iter_mut().flat_map(|t| &mut t.steps).filter_map(|step| match step {

@@ -16,7 +16,7 @@ fn golden_scripts_match_their_expected_output() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn each_planted_bug_changes_a_golden_script() {
+fn long_search_each_planted_bug_changes_a_golden_script() {
     use fulcrum_types::planted;
     let scripts = scripts();
     let mut survivors = Vec::new();

@@ -252,25 +252,25 @@ fn groups_recover(mode: Mode, faults_max: usize, primaries: &[NodeId]) {
 
 #[test]
 #[ignore = "long search"]
-fn sync_groups_recover_from_faults_that_last() {
+fn long_search_sync_groups_recover_from_faults_that_last() {
     groups_recover(Mode::Sync, 3, &NODES);
 }
 
 #[test]
 #[ignore = "long search"]
-fn async_groups_recover_from_faults_that_last() {
+fn long_search_async_groups_recover_from_faults_that_last() {
     groups_recover(Mode::Async, 3, &NODES);
 }
 
 #[test]
 #[ignore = "long search"]
-fn raft_groups_recover_from_faults_that_last() {
+fn long_search_raft_groups_recover_from_faults_that_last() {
     groups_recover(Mode::Raft, 3, &NODES);
 }
 
 #[test]
 #[ignore = "long search"]
-fn paxos_groups_recover_from_faults_that_last() {
+fn long_search_paxos_groups_recover_from_faults_that_last() {
     groups_recover(Mode::Paxos, 3, &NODES);
 }
 

@@ -79,13 +79,13 @@ fn check(mode: Mode) {
 
 #[test]
 #[ignore = "long search"]
-fn raft_is_safe_in_all_states() {
+fn long_search_raft_is_safe_in_all_states() {
     check(Mode::Raft);
 }
 
 #[test]
 #[ignore = "long search"]
-fn paxos_is_safe_in_all_states() {
+fn long_search_paxos_is_safe_in_all_states() {
     check(Mode::Paxos);
 }
 
@@ -101,7 +101,7 @@ fn one_election_is_safe_in_all_states() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn the_search_finds_planted_bugs() {
+fn long_search_the_search_finds_planted_bugs() {
     for (bug, mode, budget) in [
         ("VoteTwice", Mode::Raft, CALM),
         ("VoteForBehind", Mode::Raft, RESTARTS),

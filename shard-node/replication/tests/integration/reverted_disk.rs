@@ -96,7 +96,7 @@ fn search(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn acknowledged_entries_survive_older_copies_of_disks() {
+fn long_search_acknowledged_entries_survive_older_copies_of_disks() {
     search(SEEDS);
 }
 
@@ -133,7 +133,7 @@ fn restarted_members_replace_one_with_a_longer_log_and_a_hanging_disk() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn the_check_finds_a_replica_that_trusts_an_older_copy() {
+fn long_search_the_check_finds_a_replica_that_trusts_an_older_copy() {
     let _active = fulcrum_types::planted::activate("TrustOldCopy");
     let found = (1..=SEEDS).any(|seed| std::panic::catch_unwind(|| run(seed)).map_or(true, |result| result.is_err()));
     assert!(found, "{SEEDS} seeds do not find the planted bug");

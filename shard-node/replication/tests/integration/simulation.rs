@@ -623,25 +623,25 @@ fn run(mode: Mode, seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn sync_groups_keep_their_guarantees() {
+fn long_search_sync_groups_keep_their_guarantees() {
     run(Mode::Sync, 1_000);
 }
 
 #[test]
 #[ignore = "long search"]
-fn async_groups_keep_their_guarantees() {
+fn long_search_async_groups_keep_their_guarantees() {
     run(Mode::Async, 1_000);
 }
 
 #[test]
 #[ignore = "long search"]
-fn raft_groups_keep_their_guarantees() {
+fn long_search_raft_groups_keep_their_guarantees() {
     run(Mode::Raft, 1_000);
 }
 
 #[test]
 #[ignore = "long search"]
-fn paxos_groups_keep_their_guarantees() {
+fn long_search_paxos_groups_keep_their_guarantees() {
     run(Mode::Paxos, 1_000);
 }
 

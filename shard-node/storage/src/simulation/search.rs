@@ -98,7 +98,7 @@ fn search(default: &[(Scenario, Range<u64>)]) {
 
 #[test]
 #[ignore = "long search"]
-fn the_engine_agrees_with_the_model() {
+fn long_search_the_engine_agrees_with_the_model() {
     search(&LONG_SEARCH);
 }
 
@@ -125,7 +125,7 @@ fn a_seed_repeats_exactly() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn each_planted_bug_is_found() {
+fn long_search_each_planted_bug_is_found() {
     use fulcrum_types::planted;
 
     let mut survivors = Vec::new();

@@ -326,7 +326,7 @@ fn damage_randomly(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn random_damage_never_causes_wrong_reads() {
+fn long_search_random_damage_never_causes_wrong_reads() {
     damage_randomly(200);
 }
 

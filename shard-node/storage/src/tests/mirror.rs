@@ -275,7 +275,7 @@ fn compare_backends(seeds: std::ops::Range<u64>) {
 
 #[test]
 #[ignore = "long search"]
-fn both_backends_agree_with_a_map_at_every_step() {
+fn long_search_both_backends_agree_with_a_map_at_every_step() {
     compare_backends(0..4);
 }
 

@@ -4,8 +4,9 @@ use crate::processes::support::{World, announced, probe};
 use fulcrum_test_support::async_http::{self, Request};
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_router_serves_the_console_as_configured_and_has_no_lab() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.gate_settings = vec![
         ("FULCRUM__ROUTER__CONSOLE_LISTEN", "127.0.0.1:0"),
         ("FULCRUM__ROUTER__CONSOLE_VALUES", "false"),

@@ -8,8 +8,9 @@ use fulcrum_test_support::process::Signal;
 use rustls::version::TLS13;
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_cluster_with_mutual_tls_on_every_connection_serves() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
     let names = ["fulcrum-service", "127.0.0.1"];

@@ -25,8 +25,9 @@ const DOUBT: Duration = Duration::from_secs(5);
 
 // The commands block this thread. Other threads must keep the connections of the test alive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn a_cluster_of_processes_survives_failures_and_restarts() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     starts_without_etcd_and_waits_for_it(&mut world).await;
     stores_and_returns_values(&world).await;
     finds_a_group_with_a_random_id_by_its_name(&world);
@@ -297,7 +298,7 @@ async fn stops_with_exit_code_0(world: &mut World) {
 }
 
 async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
-    world.etcd = Etcd::start().unwrap();
+    world.etcd = Etcd::start();
     let mut node = world.shard_node(1, "test", &world.data_dir(1));
     let status = ended(&mut node).await;
     assert_eq!(status.code(), Some(1));
@@ -308,6 +309,7 @@ async fn does_not_join_another_cluster_with_the_same_name(world: &mut World) {
 
 /// Invalid settings must stop a process at once, with exit code 2 and the name of the setting.
 #[test]
+#[ignore = "builds and starts the programs"]
 fn invalid_settings_stop_a_process_with_exit_code_2() {
     let run = |name: &str, arguments: &[&str]| {
         let output = program(name).args(arguments).output().unwrap();

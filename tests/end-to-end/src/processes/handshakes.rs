@@ -98,6 +98,7 @@ impl Node {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn a_node_accepts_only_processes_of_its_own_cluster() {
     let world = World::new();
     let node = world.start(&[]);
@@ -128,6 +129,7 @@ async fn a_node_accepts_only_processes_of_its_own_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn older_tls_versions_and_plain_text_are_rejected() {
     let world = World::new();
     let node = world.start(&[]);
@@ -147,6 +149,7 @@ async fn older_tls_versions_and_plain_text_are_rejected() {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn settings_allow_direct_clients_and_encrypt_metrics() {
     let mut world = World::new();
     // The intruder configures `INTRUDER` as its `service_name`, so it accepts only server certificates that contain
@@ -162,6 +165,7 @@ async fn settings_allow_direct_clients_and_encrypt_metrics() {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn a_renewed_certificate_is_used_without_a_restart() {
     let world = World::new();
     let settings = [("FULCRUM__TLS__RELOAD_EVERY", "100ms"), ("FULCRUM__TLS__WARN_BEFORE", "99999999h")];
@@ -236,6 +240,7 @@ fn restored(world: &World, certificate: &[u8]) -> Signed {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn an_authority_can_be_replaced_without_an_outage() {
     let world = World::new();
     let node = world.start(&[("FULCRUM__TLS__RELOAD_EVERY", "100ms")]);
@@ -259,6 +264,7 @@ async fn an_authority_can_be_replaced_without_an_outage() {
 }
 
 #[tokio::test]
+#[ignore = "builds and starts the programs"]
 async fn silent_connections_do_not_block_others() {
     const SILENT: usize = 700;
     let world = World::new();
@@ -283,6 +289,7 @@ async fn silent_connections_do_not_block_others() {
 }
 
 #[test]
+#[ignore = "builds and starts the programs"]
 fn a_process_with_an_invalid_certificate_does_not_start() {
     let world = World::new();
     let sign = |names: &[&str], holds| world.authority.sign("bad", names, holds);

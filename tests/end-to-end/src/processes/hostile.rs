@@ -204,8 +204,9 @@ fn latency_bound(calm: Duration) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.settings.push(("FULCRUM__SHARD_NODE__MEMORY", "64MiB"));
     world.gate_settings = vec![("FULCRUM__ROUTER__MEMORY", "64MiB")];
     world.start(3);

@@ -13,11 +13,11 @@ const SHORT_LEASE: (&str, &str) = ("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "3s
 /// An address at which nothing listens.
 const WRONG_ADDRESS: (&str, &str) = ("FULCRUM__SHARD_NODE__ADVERTISE", "127.0.0.1:1");
 
-fn cluster(nodes: usize) -> Option<World> {
-    let mut world = World::new()?;
+fn cluster(nodes: usize) -> World {
+    let mut world = World::new();
     world.settings = vec![SHORT_LEASE];
     world.start(nodes);
-    Some(world)
+    world
 }
 
 fn status_of(world: &World, node: usize) -> Value {
@@ -32,8 +32,9 @@ fn replicas_on(world: &World, node: usize) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_clone_does_not_displace_a_paused_node_but_a_moved_node_returns() {
-    let Some(mut world) = cluster(1) else { return };
+    let mut world = cluster(1);
     let copy = world.data_dir(98);
     assert!(Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status().unwrap().success());
 
@@ -52,8 +53,9 @@ async fn a_clone_does_not_displace_a_paused_node_but_a_moved_node_returns() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_node_of_another_cluster_with_the_same_name_and_number_does_not_count() {
-    let Some(mut world) = cluster(1) else { return };
+    let mut world = cluster(1);
     world.kill_node(1);
     let mut stranger = world.cluster.config(Member::Node(1)).clone();
     stranger.data = world.data_dir(98);
@@ -66,9 +68,10 @@ async fn a_node_of_another_cluster_with_the_same_name_and_number_does_not_count(
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_isolated_node_gets_no_replicas_until_its_peers_reach_it() {
     // The isolated node starts first, so it also runs placement at first.
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.settings = vec![SHORT_LEASE, WRONG_ADDRESS];
     world.start(1);
     eventually!("n1 runs placement", world.ok(&["status"])["placement"]["acting"] == 1);

@@ -102,8 +102,9 @@ fn owner(world: &World, key: &str) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn tokens_grow_and_no_fenced_transaction_commits_after_the_next_holder_has_the_lock() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.start(3);
     let mut other = world.other_router();
     let routers = [world.router_address.clone(), announced(&other, "address")];

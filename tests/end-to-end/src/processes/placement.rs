@@ -7,8 +7,9 @@ use serde_json::Value;
 const KEYS: u32 = 60;
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn replicas_of_a_lost_node_are_rebuilt_and_a_drained_node_is_emptied() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.zones = 3;
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s")];
     start(&mut world).await;

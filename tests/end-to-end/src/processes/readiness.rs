@@ -24,8 +24,9 @@ use tonic::{Request, Streaming};
 const LONG: Duration = Duration::from_secs(20);
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.etcd.stop();
     world.start_router();
     let coordinator = world.coordinator();

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 const NODES: usize = 3;
 
-fn start() -> Option<World> {
-    let mut world = World::new()?;
+fn start() -> World {
+    let mut world = World::new();
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "3s")];
     world.start(NODES);
-    Some(world)
+    world
 }
 
 fn create(world: &World, keyspace: &str) {
@@ -93,8 +93,9 @@ async fn repair(world: &mut World) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
-    let Some(mut world) = start() else { return };
+    let mut world = start();
     let snapshot = go_on_after_a_snapshot(&mut world).await;
     world.etcd.restore(&snapshot);
 
@@ -123,8 +124,9 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
-    let Some(mut world) = start() else { return };
+    let mut world = start();
     let snapshot = go_on_after_a_snapshot(&mut world).await;
     world.cluster.kill_all();
     let etcd = world.metadata();
@@ -146,8 +148,9 @@ async fn later_writes_do_not_hide_a_rollback_from_nodes_that_were_down() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn writes_raise_the_disk_version_and_leave_no_history_in_etcd() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.start(1);
     world.ok(&["keyspace", "create", "only", "--groups", "1", "--replication-factor", "1"]);
     let etcd = world.metadata();

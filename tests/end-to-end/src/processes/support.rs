@@ -4,8 +4,9 @@ pub mod handshake;
 
 use fulcrum_metadata::etcd::{EtcdConfig, EtcdMetadata};
 use fulcrum_os::{Clock, SystemClock};
+use fulcrum_test_support::cargo::built_programs;
 use fulcrum_test_support::certificates::Signed;
-use fulcrum_test_support::cluster::{Cluster, Member, NO_ETCD, ServerConfig, built_programs};
+use fulcrum_test_support::cluster::{Cluster, Member, NO_ETCD, ServerConfig};
 use fulcrum_test_support::etcd::Etcd;
 use fulcrum_test_support::process::Process;
 use fulcrum_test_support::wait::{self, until};
@@ -95,14 +96,14 @@ pub fn tls_flags(authority: &Path, signed: &Signed) -> Vec<String> {
 }
 
 impl World {
-    /// Starts only etcd. Returns `None` if tests with etcd are disabled.
-    pub fn new() -> Option<Self> {
-        let etcd = Etcd::start()?;
+    /// Starts only etcd.
+    pub fn new() -> Self {
+        let etcd = Etcd::start();
         let folder = tempfile::tempdir().unwrap();
         let mut cluster = Cluster::new(CLUSTER_ID, built_programs(), folder.path()).unwrap();
         let router_address = cluster.add(ROUTER).unwrap().listen.clone();
         cluster.add(Member::Coordinator).unwrap();
-        Some(Self {
+        Self {
             cluster,
             etcd,
             folder,
@@ -114,7 +115,7 @@ impl World {
             traces: None,
             gate_settings: Vec::new(),
             encrypted: None,
-        })
+        }
     }
 
     pub fn router(&self) -> &Process {

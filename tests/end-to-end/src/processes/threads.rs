@@ -21,8 +21,9 @@ fn ticks_by_thread(pid: u32) -> BTreeMap<PathBuf, u64> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn four_threads_share_the_work_of_sixteen_connections() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.gate_settings = vec![("FULCRUM__ROUTER__THREADS", "4")];
     world.start(1);
     world.ok(&["keyspace", "create", "k", "--mode", "raft", "--replication-factor", "1", "--groups", "2"]);

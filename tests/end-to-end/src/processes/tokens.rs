@@ -56,8 +56,9 @@ impl Tokens {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_cluster_with_required_tokens_rejects_calls_without_rights() {
-    let Some(world) = World::new() else { return };
+    let world = World::new();
     let mut tokens = started(world).await;
     let root = tokens.file("root", &tokens.root);
     let app = an_operator_creates_tokens(&tokens, &root).await;

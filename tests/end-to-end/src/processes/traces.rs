@@ -40,8 +40,8 @@ async fn in_a_trace<T>(what: impl Future<Output = T>) -> (u128, T) {
     (context.trace, done)
 }
 
-async fn cluster(traces: (String, &'static str)) -> Option<World> {
-    let mut world = World::new()?;
+async fn cluster(traces: (String, &'static str)) -> World {
+    let mut world = World::new();
     world.traces = Some(traces);
     world.start(3);
     for keyspace in ["orders", "stock"] {
@@ -49,16 +49,15 @@ async fn cluster(traces: (String, &'static str)) -> Option<World> {
         world.ok(&["--deadline", "20s", "put", keyspace, "first", "1"]);
     }
     eventually!("all nodes are ready", world.all_ready());
-    Some(world)
+    world
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_traced_request_creates_one_trace_and_others_create_none() {
     let _alone = ALONE.lock().await;
-    let (collector, endpoint, _between) = Collector::start().await;
-    let Some(world) = cluster((endpoint.clone(), "0")).await else {
-        return;
-    };
+    let (collector, endpoint) = Collector::start().await;
+    let world = cluster((endpoint.clone(), "0")).await;
     let config = TelemetryConfig {
         otlp_endpoint: Some(endpoint.clone()),
         // Telemetry is global. It must not log or trace the clusters that other tests run in this process.
@@ -480,11 +479,10 @@ async fn a_command(world: &World, collector: &Collector, endpoint: &str) -> u128
 
 /// Sets the sampling ratio to 1 and starts no collector, so the span queue overflows. Requests must still succeed.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn requests_succeed_without_a_collector() {
     let _alone = ALONE.lock().await;
-    let Some(world) = cluster(("http://127.0.0.1:9".into(), "1")).await else {
-        return;
-    };
+    let world = cluster(("http://127.0.0.1:9".into(), "1")).await;
     let client = Client::connect(Config::new(world.router_address.clone())).await.unwrap();
     let (pipeline, orders) = (client.pipeline(), client.keyspace("orders"));
 

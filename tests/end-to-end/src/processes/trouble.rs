@@ -34,6 +34,7 @@ fn is_refused(ended: &Output, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "builds and starts the programs"]
 fn an_unusable_data_directory_is_reported_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
@@ -50,6 +51,7 @@ fn an_unusable_data_directory_is_reported_by_name() {
 const READ_ONLY: &str = r#"mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" && exec "$@""#;
 
 #[test]
+#[ignore = "builds and starts the programs"]
 fn a_data_directory_on_a_read_only_disk_is_reported_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let unshare = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", READ_ONLY];
@@ -66,6 +68,7 @@ fn a_data_directory_on_a_read_only_disk_is_reported_by_name() {
 }
 
 #[test]
+#[ignore = "builds and starts the programs"]
 fn a_process_with_an_expired_certificate_does_not_start() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
@@ -93,8 +96,9 @@ fn a_process_with_an_expired_certificate_does_not_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.settings = vec![("FULCRUM__SHARD_NODE__TIMES__NODE_LEASE", "2s")];
     world.start(4);
     world.ok(&["keyspace", "create", "users", "--groups", "1"]);
@@ -125,8 +129,9 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
 /// Nodes keep some file descriptors in reserve. Otherwise, connections could use all descriptors, and the node would
 /// fail to open data files and stop.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_node_survives_more_connections_than_its_file_limit() {
-    let Some(mut world) = World::new() else { return };
+    let mut world = World::new();
     world.open_files = Some(256);
     world.start(2);
     world.ok(&["keyspace", "create", "users", "--groups", "4", "--replication-factor", "2"]);

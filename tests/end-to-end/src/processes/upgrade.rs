@@ -29,9 +29,9 @@ struct Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(planted), ignore = "needs the copy of the workspace; run `cargo xtask test --all`")]
+#[ignore = "needs the copy of the workspace; run `cargo xtask nightly`"]
 async fn a_cluster_rolls_forward_back_and_forward_without_a_failed_request() {
-    let Some(world) = World::new() else { return };
+    let world = World::new();
     let mut cluster = Cluster::start(world).await;
     let forgotten = cluster.paused_coordinator().await;
     let load = Load::start(&cluster.client).await;

@@ -8,8 +8,9 @@ use std::path::Path;
 const MODES: [&str; 3] = ["raft", "paxos", "leaderless"];
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn processes_serve_and_start_without_etcd() {
-    let Some(world) = World::new() else { return };
+    let world = World::new();
     let mut tokens = started(world).await;
     let root = tokens.file("root", &tokens.root);
     eventually!("all nodes are ready", tokens.world.all_ready());
@@ -86,8 +87,9 @@ async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) 
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn no_node_of_a_sync_group_can_stop_without_etcd() {
-    let Some(world) = World::new() else { return };
+    let world = World::new();
     let mut tokens = started(world).await;
     let root = tokens.file("root", &tokens.root);
     eventually!("all nodes are ready", tokens.world.all_ready());

@@ -15,7 +15,7 @@ fn assert_reached(summary: &Summary, situations: &[Situation], least: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn applications_commit_ranges_transfer_and_lose_locks_while_groups_split() {
+fn long_search_applications_commit_ranges_transfer_and_lose_locks_while_groups_split() {
     use Situation::*;
     let situations = [
         (Feature::Ranges, &[CommitWithRanges, ReadOnlyCommitWithRanges, ConsistentReadOfRanges][..]),

@@ -15,7 +15,7 @@ fn step_clocks(options: PlanOptions) {
 
 #[test]
 #[ignore = "long search"]
-fn single_operations_survive_clock_corrections() {
+fn long_search_single_operations_survive_clock_corrections() {
     for mode in ORDERED_MODES {
         step_clocks(in_mode(mode));
     }
@@ -23,6 +23,6 @@ fn single_operations_survive_clock_corrections() {
 
 #[test]
 #[ignore = "long search"]
-fn transactions_survive_clock_corrections() {
+fn long_search_transactions_survive_clock_corrections() {
     step_clocks(PlanOptions::of(Workload::Transactions).in_mode(Mode::Sync));
 }

@@ -74,7 +74,7 @@ fn run(seed: u64, mode: Mode) -> Result<u64, String> {
 
 #[test]
 #[ignore = "long search"]
-fn every_repair_ends_and_loses_nothing() {
+fn long_search_every_repair_ends_and_loses_nothing() {
     let seeds = std::env::var("DAMAGE_SEEDS").map_or(8, |count| count.parse().unwrap());
     let runs = [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (1..=seeds).map(move |seed| run(seed, mode)));
     let results: Vec<_> = runs.into_iter().flatten().collect();

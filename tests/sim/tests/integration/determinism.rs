@@ -46,7 +46,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 #[ignore = "long search"]
-fn further_seeds_repeat_in_full_length() {
+fn long_search_further_seeds_repeat_in_full_length() {
     for options in all_options() {
         for seed in [2, 34, 111] {
             assert_repeats(&Plan::of(seed, options));

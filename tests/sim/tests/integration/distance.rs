@@ -26,7 +26,7 @@ fn run_without_faults(count: usize, options: PlanOptions) -> Summary {
 
 #[test]
 #[ignore = "long search"]
-fn distance_alone_causes_no_failover_removal_timeout_or_confirming_round() {
+fn long_search_distance_alone_causes_no_failover_removal_timeout_or_confirming_round() {
     for mode in MODES {
         run_without_faults(3, in_mode(mode));
     }
@@ -34,7 +34,7 @@ fn distance_alone_causes_no_failover_removal_timeout_or_confirming_round() {
 
 #[test]
 #[ignore = "long search"]
-fn idle_groups_keep_their_leases_at_a_distance() {
+fn long_search_idle_groups_keep_their_leases_at_a_distance() {
     for mode in ORDERED_MODES {
         let summary = run_without_faults(2, in_mode(mode).with(Feature::IdleClients));
         assert!(summary.coverage.times(Situation::NodeHeartbeatAcknowledged) > 0, "no {mode} group became quiescent");
@@ -43,7 +43,7 @@ fn idle_groups_keep_their_leases_at_a_distance() {
 
 #[test]
 #[ignore = "long search"]
-fn transactions_and_splits_finish_in_time_at_a_distance() {
+fn long_search_transactions_and_splits_finish_in_time_at_a_distance() {
     run_without_faults(4, PlanOptions::of(Workload::Transactions));
     let summary = run_without_faults(4, PlanOptions::of(Workload::Splits));
     assert!(summary.coverage.times(Situation::SplitDecided) > 0, "no split was decided");
@@ -51,7 +51,7 @@ fn transactions_and_splits_finish_in_time_at_a_distance() {
 
 #[test]
 #[ignore = "long search"]
-fn lost_and_returning_zones_and_one_way_delays_lose_nothing() {
+fn long_search_lost_and_returning_zones_and_one_way_delays_lose_nothing() {
     let faults = [Fault::LostZone, Fault::OneWayDelay];
     for options in MODES.map(in_mode).into_iter().chain([PlanOptions::of(Workload::Transactions)]) {
         let summary = run_in_zones(3, options.in_profile(Profile::Swarm), |plan| plan.faults = faults.to_vec());

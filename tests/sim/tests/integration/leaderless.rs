@@ -9,7 +9,7 @@ use fulcrum_types::Mode;
 
 #[test]
 #[ignore = "long search"]
-fn the_first_seeds_pass_and_reach_the_rare_situations() {
+fn long_search_the_first_seeds_pass_and_reach_the_rare_situations() {
     use Situation::*;
     let summary = search(1..=40, in_mode(Mode::Leaderless));
     for situation in [ReadWithSiblings, WriteRepeated, LateDuplicate, ReplicaReplaced, OlderDisk, BoundProvedByRepair] {

@@ -29,50 +29,50 @@ fn violated_property(plan: Plan) -> Option<&'static str> {
 
 #[test]
 #[ignore = "long search"]
-fn sync_groups_serve_and_repair_while_faults_remain() {
+fn long_search_sync_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Sync);
 }
 
 #[test]
 #[ignore = "long search"]
-fn async_groups_serve_and_repair_while_faults_remain() {
+fn long_search_async_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Async);
 }
 
 #[test]
 #[ignore = "long search"]
-fn raft_groups_serve_and_repair_while_faults_remain() {
+fn long_search_raft_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Raft);
 }
 
 #[test]
 #[ignore = "long search"]
-fn paxos_groups_serve_and_repair_while_faults_remain() {
+fn long_search_paxos_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Paxos);
 }
 
 #[test]
 #[ignore = "long search"]
-fn leaderless_groups_serve_and_repair_while_faults_remain() {
+fn long_search_leaderless_groups_serve_and_repair_while_faults_remain() {
     stays_live(Mode::Leaderless);
 }
 
 #[test]
 #[ignore = "long search"]
-fn transactions_commit_and_resolve_while_faults_remain() {
+fn long_search_transactions_commit_and_resolve_while_faults_remain() {
     reach_with_lasting_faults(PlanOptions::of(Workload::Transactions), Situation::ResolvedWithLastingFaults);
 }
 
 #[test]
 #[ignore = "long search"]
-fn splits_end_while_faults_remain() {
+fn long_search_splits_end_while_faults_remain() {
     reach_with_lasting_faults(PlanOptions::of(Workload::Splits), Situation::SplitEndedWithLastingFaults);
 }
 
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn the_check_reveals_a_replica_that_removes_members_without_hearing_the_store() {
+fn long_search_the_check_reveals_a_replica_that_removes_members_without_hearing_the_store() {
     let options = in_mode(Mode::Sync).in_profile(Profile::Calm).with(Feature::LastingFaults);
     let plan = |seed| Plan { safety_phase: 2 * fulcrum_sim::environment::time::SEC, ..Plan::of(seed, options) };
 
@@ -84,7 +84,7 @@ fn the_check_reveals_a_replica_that_removes_members_without_hearing_the_store() 
 
 #[test]
 #[ignore = "long search"]
-fn only_lasting_faults_reveal_a_primary_that_never_removes_a_silent_backup() {
+fn long_search_only_lasting_faults_reveal_a_primary_that_never_removes_a_silent_backup() {
     let reveals = |seed| {
         let mut plan = Plan::of(seed, in_mode(Mode::Sync).with(Feature::LastingFaults));
         plan.options.silent_after = HOUR;
@@ -98,7 +98,7 @@ fn only_lasting_faults_reveal_a_primary_that_never_removes_a_silent_backup() {
 
 #[test]
 #[ignore = "long search"]
-fn the_check_reveals_leaderless_replicas_that_never_repair() {
+fn long_search_the_check_reveals_leaderless_replicas_that_never_repair() {
     let options = in_mode(Mode::Leaderless).in_profile(Profile::Network).with(Feature::LastingFaults);
     let reveals = |seed| {
         let mut plan = Plan::of(seed, options);

@@ -11,6 +11,7 @@ mod increments;
 mod leaderless;
 mod liveness;
 mod mode_changes;
+mod program;
 mod quiescence;
 mod read_levels;
 mod real_engine;

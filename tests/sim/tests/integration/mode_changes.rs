@@ -17,7 +17,7 @@ fn plan(seed: u64) -> Plan {
 
 #[test]
 #[ignore = "long search"]
-fn keyspaces_keep_their_guarantees_while_they_change_between_votes_and_sync() {
+fn long_search_keyspaces_keep_their_guarantees_while_they_change_between_votes_and_sync() {
     let summary = search_plans(seeds("MODE_CHANGE_SEEDS", 1..21), plan);
     assert!(summary.coverage.seeds(Situation::ChangedToSync) * 2 > summary.seeds, "too few changes");
     assert!(summary.coverage.seeds(Situation::ChangeToSyncCancelled) > 0, "no voter cancelled a change");

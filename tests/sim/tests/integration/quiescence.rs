@@ -14,7 +14,7 @@ fn become_quiescent(options: PlanOptions) {
 
 #[test]
 #[ignore = "long search"]
-fn quiescent_groups_keep_the_guarantees_of_every_mode() {
+fn long_search_quiescent_groups_keep_the_guarantees_of_every_mode() {
     for mode in ORDERED_MODES {
         become_quiescent(in_mode(mode));
     }
@@ -22,14 +22,14 @@ fn quiescent_groups_keep_the_guarantees_of_every_mode() {
 
 #[test]
 #[ignore = "long search"]
-fn transactions_over_quiescent_groups_are_serializable() {
+fn long_search_transactions_over_quiescent_groups_are_serializable() {
     become_quiescent(PlanOptions::of(Workload::Transactions));
 }
 
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn the_simulation_finds_a_backup_that_forgets_its_promise() {
+fn long_search_the_simulation_finds_a_backup_that_forgets_its_promise() {
     let _active = fulcrum_types::planted::activate("ResumeWithoutPromise");
     let options = PlanOptions::default().in_profile(fulcrum_sim::plan::Profile::Network).with(Feature::IdleClients);
     assert!((1..=200).any(|seed| fulcrum_sim::run::run(seed, options, false).failure.is_some()));

@@ -42,7 +42,7 @@ fn plan(seed: u64, options: PlanOptions) -> Plan {
 
 #[test]
 #[ignore = "long search"]
-fn clusters_keep_their_guarantees_on_the_real_engine() {
+fn long_search_clusters_keep_their_guarantees_on_the_real_engine() {
     let workloads = [Workload::Transactions, Workload::Splits].map(PlanOptions::of);
     let mut recoveries = 0;
     for (number, options) in (0..).zip(MODES.map(in_mode).into_iter().chain(workloads)) {

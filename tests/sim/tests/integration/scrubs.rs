@@ -13,19 +13,19 @@ fn compare_often(options: PlanOptions) {
 
 #[test]
 #[ignore = "long search"]
-fn equal_replicas_never_differ_during_failovers_snapshots_and_expiry() {
+fn long_search_equal_replicas_never_differ_during_failovers_snapshots_and_expiry() {
     compare_often(PlanOptions::default());
     compare_often(PlanOptions::default().with(Feature::IdleClients));
 }
 
 #[test]
 #[ignore = "long search"]
-fn equal_replicas_never_differ_during_splits() {
+fn long_search_equal_replicas_never_differ_during_splits() {
     compare_often(PlanOptions::of(Workload::Splits));
 }
 
 #[test]
 #[ignore = "long search"]
-fn equal_replicas_never_differ_with_transactions_and_locks() {
+fn long_search_equal_replicas_never_differ_with_transactions_and_locks() {
     compare_often(PlanOptions::of(Workload::Applications));
 }

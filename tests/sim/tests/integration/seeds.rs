@@ -25,7 +25,7 @@ fn seeds_that_found_bugs_pass_with_their_features() {
 
 #[test]
 #[ignore = "long search"]
-fn a_node_without_the_metadata_store_needs_the_other_processes() {
+fn long_search_a_node_without_the_metadata_store_needs_the_other_processes() {
     let options = in_mode(Mode::Raft).in_profile(Profile::Metadata).with_only(Features::of(&[Feature::StoreLoss]));
     let needs_relays = |seed| {
         let plan = Plan::of(seed, options);

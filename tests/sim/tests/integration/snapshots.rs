@@ -7,7 +7,7 @@ use fulcrum_sim::run::situations::Situation;
 
 #[test]
 #[ignore = "long search"]
-fn snapshots_and_history_survive_failovers_rebuilds_and_splits() {
+fn long_search_snapshots_and_history_survive_failovers_rebuilds_and_splits() {
     let with = Features::of(&[Feature::Snapshots, Feature::History, Feature::KeyspaceWatches]);
     let options = PlanOptions { with, ..PlanOptions::of(Workload::Splits) }.without(Feature::Zones);
     let summaries = ORDERED_MODES.map(|mode| search(seeds("SNAPSHOT_SEEDS", 0..5), options.in_mode(mode)));

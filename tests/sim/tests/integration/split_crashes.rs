@@ -50,7 +50,7 @@ fn a_group_of_each_mode_splits_although_all_nodes_crash_at_the_decision() {
 
 #[test]
 #[ignore = "long search"]
-fn a_group_splits_after_any_fault_at_any_stage() {
+fn long_search_a_group_splits_after_any_fault_at_any_stage() {
     let is_full = std::env::var_os("SPLIT_CRASHES_FULL").is_some();
     let plans = MODES.map(plan);
     for &stage in Stage::VARIANTS {

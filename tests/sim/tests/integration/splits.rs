@@ -8,7 +8,7 @@ use fulcrum_types::Mode;
 
 #[test]
 #[ignore = "long search"]
-fn children_inherit_keys_outcomes_and_home_groups() {
+fn long_search_children_inherit_keys_outcomes_and_home_groups() {
     let summary = search(1..=40, PlanOptions::of(Workload::Splits));
     let least = [
         (Situation::SplitDecided, 20),
@@ -27,14 +27,14 @@ fn children_inherit_keys_outcomes_and_home_groups() {
 
 #[test]
 #[ignore = "long search"]
-fn leaderless_groups_split_during_faults() {
+fn long_search_leaderless_groups_split_during_faults() {
     let summary = search(1..=10, PlanOptions::of(Workload::Splits).in_mode(Mode::Leaderless));
     assert!(summary.coverage.times(Situation::SplitDecided) >= 10);
 }
 
 #[test]
 #[ignore = "long search"]
-fn replicas_are_relocated_before_during_and_after_splits() {
+fn long_search_replicas_are_relocated_before_during_and_after_splits() {
     let summary = search(1..=20, PlanOptions::of(Workload::Splits).with(Feature::Relocation));
     for situation in [
         Situation::SplitAfterRelocation,

@@ -24,21 +24,21 @@ fn watch(mode: Mode, profile: Profile, count: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn watches_of_sync_groups_report_every_change() {
+fn long_search_watches_of_sync_groups_report_every_change() {
     watch(Mode::Sync, Profile::Swarm, 20);
     watch(Mode::Sync, Profile::Crash, 10);
 }
 
 #[test]
 #[ignore = "long search"]
-fn watches_of_voting_groups_report_every_change() {
+fn long_search_watches_of_voting_groups_report_every_change() {
     watch(Mode::Raft, Profile::Swarm, 10);
     watch(Mode::Paxos, Profile::Crash, 10);
 }
 
 #[test]
 #[ignore = "long search"]
-fn watches_of_async_groups_report_every_surviving_change() {
+fn long_search_watches_of_async_groups_report_every_surviving_change() {
     watch(Mode::Async, Profile::Swarm, 20);
     watch(Mode::Async, Profile::Network, 10);
 }

@@ -219,7 +219,7 @@ fn a_group_that_is_lost_for_good_stops_no_balancing() {
 
 #[test]
 #[ignore = "long search"]
-fn a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
+fn long_search_a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
     for (second, create) in (20..40).flat_map(|second| KINDS.map(|create| (second, create))) {
         let mut world = create(3, 0, 8, 3);
         let new = world.add_node(None);
@@ -237,7 +237,7 @@ fn a_relocation_survives_the_loss_of_its_target_or_of_the_placement_node() {
 
 #[test]
 #[ignore = "long search"]
-fn a_drain_alone_spreads_replicas_evenly() {
+fn long_search_a_drain_alone_spreads_replicas_evenly() {
     for (nodes, groups) in [(5, 20), (6, 30), (7, 64), (9, 40)] {
         for create in KINDS {
             let mut world = create(nodes, 0, groups, 3);
@@ -296,7 +296,7 @@ fn grow_random_clusters(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn random_clusters_converge_and_then_stay_still() {
+fn long_search_random_clusters_converge_and_then_stay_still() {
     grow_random_clusters(40);
 }
 

@@ -330,7 +330,7 @@ fn settle_random_disks(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn relocations_between_random_disks_end() {
+fn long_search_relocations_between_random_disks_end() {
     settle_random_disks(100);
 }
 
@@ -344,7 +344,7 @@ fn relocations_between_random_disks_end_in_a_few_seeds() {
 #[test]
 #[ignore = "long search"]
 #[allow(clippy::disallowed_types, reason = "the test only prints the time")]
-fn a_cluster_of_300_nodes_settles() {
+fn long_search_a_cluster_of_300_nodes_settles() {
     let mut cluster = Cluster::new(World::new(299, 3, 5_120, 3), &[400; 299], 4);
     cluster.world.catch_up = 1;
     cluster.world.cluster_state.settings.rebalance_after = Duration::from_secs(2);

@@ -129,7 +129,7 @@ fn fail_and_drain(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn random_failures_and_drains_keep_replicas_apart() {
+fn long_search_random_failures_and_drains_keep_replicas_apart() {
     fail_and_drain(10);
 }
 

@@ -329,7 +329,7 @@ fn cpu_time() -> Duration {
 /// Doubles the data and the nodes three times.
 #[test]
 #[ignore = "long search"]
-fn a_cluster_grows_to_300_nodes_and_20_terabytes_and_settles() {
+fn long_search_a_cluster_grows_to_300_nodes_and_20_terabytes_and_settles() {
     let mut model = Model::new(World::new(36, 3, 8, 3));
     model.disk_bytes = |_| 2000 * GIB;
     model.world.cluster_state.settings.rebalance_interval = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use std::time::Duration;
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
 
 /// Starts an etcd that serves TLS with `certificate` and requires client certificates.
-fn encrypted(authority: &Authority, own: Signed) -> Option<Etcd> {
+fn encrypted(authority: &Authority, own: Signed) -> Etcd {
     let [certificate, key, ca] = [own.certificate, own.key, authority.file()].map(|file| file.display().to_string());
     Etcd::start_with(&["--cert-file", &certificate, "--key-file", &key, "--client-cert-auth", "--trusted-ca-file", &ca])
 }
@@ -42,12 +42,11 @@ async fn is_refused(config: EtcdConfig, words: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn all_calls_succeed_with_mutual_tls() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(mut etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
-        return;
-    };
+    let mut etcd = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now));
     let own = authority.sign("node", &["node"], Holds::Now);
     let store = EtcdMetadata::new(reached(&etcd, &authority.file(), Some(&own))).unwrap();
     let revision = put(&store, "/a", "1").await;
@@ -70,14 +69,13 @@ async fn all_calls_succeed_with_mutual_tls() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn errors_of_invalid_certificates_name_the_setting_to_change() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(&folder.path().join("authority"));
     let stranger = Authority::new(&folder.path().join("stranger"));
     let namesake = Authority::new(&folder.path().join("later/authority"));
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
-        return;
-    };
+    let etcd = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now));
     let own = authority.sign("node", &["node"], Holds::Now);
     let foreign = stranger.sign("foreign", &["node"], Holds::Now);
     for wrong in [&stranger, &namesake] {
@@ -92,12 +90,11 @@ async fn errors_of_invalid_certificates_name_the_setting_to_change() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_expired_certificate_of_etcd_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Expired)) else {
-        return;
-    };
+    let etcd = encrypted(&authority, authority.sign("etcd", HERE, Holds::Expired));
     let own = authority.sign("node", &["node"], Holds::Now);
     let config = reached(&etcd, &authority.file(), Some(&own));
     let (endpoint, advice) = (etcd.endpoint(), "has expired: renew it on etcd's members");
@@ -105,12 +102,11 @@ async fn an_expired_certificate_of_etcd_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_name_in_etcds_certificate_can_be_configured() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", &["etcd.example"], Holds::Now)) else {
-        return;
-    };
+    let etcd = encrypted(&authority, authority.sign("etcd", &["etcd.example"], Holds::Now));
     let own = authority.sign("node", &["node"], Holds::Now);
     let config = reached(&etcd, &authority.file(), Some(&own));
     is_refused(config.clone(), &["etcd.server_name"]).await;
@@ -119,12 +115,11 @@ async fn the_name_in_etcds_certificate_can_be_configured() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_renewed_certificate_is_used_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new(folder.path());
-    let Some(etcd) = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now)) else {
-        return;
-    };
+    let etcd = encrypted(&authority, authority.sign("etcd", HERE, Holds::Now));
     let strangers = Authority::new(&folder.path().join("strangers")).sign("node", &["node"], Holds::Now);
     let own = authority.sign("node", &["node"], Holds::Now);
     std::fs::rename(&strangers.certificate, &own.certificate).unwrap();

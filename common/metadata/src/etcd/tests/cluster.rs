@@ -36,8 +36,9 @@ async fn swap(store: &ClusterStore, by: u64) -> GroupConfiguration {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let store = cluster(store_in(&etcd)).await;
     let largest =
         KeyspaceOptions { groups: fulcrum_cluster::keyspace::MAX_GROUPS, ..KeyspaceOptions::of(Mode::Sync, 3) };
@@ -57,8 +58,9 @@ async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
 /// The watch of `ClusterStore` must keep working after an etcd outage, even if etcd compacts changes that the watch has
 /// not received yet.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_watch_continues_after_an_outage_and_a_compaction() {
-    let Some(mut etcd) = Etcd::start() else { return };
+    let mut etcd = Etcd::start();
     let store = cluster(store_in(&etcd)).await;
     let one = KeyspaceOptions { groups: 1, ..KeyspaceOptions::of(Mode::Sync, 3) };
     let (_, map) = store.create_keyspace("a", one).await.unwrap();

@@ -107,8 +107,9 @@ async fn writes_that_may_have_arrived_have_an_unknown_outcome() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn calls_succeed_if_one_endpoint_works() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let (_port, endpoint) = unreachable_endpoint();
     let store = at(&[endpoint.clone(), etcd.endpoint(), endpoint]);
     for _ in 0..20 {
@@ -118,8 +119,9 @@ async fn calls_succeed_if_one_endpoint_works() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_silent_endpoint_is_tried_only_once() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let store = at(&[silent().await, etcd.endpoint()]);
     unknown(store.txn(vec![], vec![Op::put("/a", "1")]).await);
     for _ in 0..5 {
@@ -128,8 +130,9 @@ async fn a_silent_endpoint_is_tried_only_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_call_that_its_caller_cancels_also_marks_a_silent_endpoint() {
-    let Some(etcd) = Etcd::start() else { return };
+    let etcd = Etcd::start();
     let store = at(&[silent().await, etcd.endpoint()]);
     let dropped = tokio::time::timeout(Duration::from_millis(200), store.get("/a")).await;
     assert!(dropped.is_err(), "{dropped:?}");
@@ -137,8 +140,9 @@ async fn a_call_that_its_caller_cancels_also_marks_a_silent_endpoint() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn calls_watches_and_leases_work_again_after_an_outage() {
-    let Some(mut etcd) = Etcd::start() else { return };
+    let mut etcd = Etcd::start();
     let store = store_in(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     let held = Op::Put { key: "/n".to_owned(), value: "x".into(), lease: Some(lease) };

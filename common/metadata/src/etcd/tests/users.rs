@@ -7,13 +7,13 @@ use fulcrum_test_support::etcd::Etcd;
 use std::time::Duration;
 
 /// Starts an etcd with a user `root`. `arguments` configure its tokens.
-async fn guarded(arguments: &[&str]) -> Option<Etcd> {
-    let etcd = Etcd::start_with(arguments)?;
+async fn guarded(arguments: &[&str]) -> Etcd {
+    let etcd = Etcd::start_with(arguments);
     let mut client = plain_client(&etcd).await;
     client.user_add("root", "right", None).await.unwrap();
     client.user_grant_role("root", "root").await.unwrap();
     client.auth_enable().await.unwrap();
-    Some(etcd)
+    etcd
 }
 
 /// Returns the value of etcd's `--auth-token` option for JWT tokens that are valid for `ttl`.
@@ -66,8 +66,9 @@ async fn calls_succeed_with_stale_tokens(
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_with_users_rejects_missing_and_wrong_passwords() {
-    let Some(etcd) = guarded(&[]).await else { return };
+    let etcd = guarded(&[]).await;
     let right = right(&etcd);
     put(&right, "/a", "1").await;
     assert_eq!(right.get("/a").await.unwrap().unwrap().value, "1");
@@ -82,14 +83,13 @@ async fn etcd_with_users_rejects_missing_and_wrong_passwords() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_expired_token_is_renewed() {
     let folder = tempfile::tempdir().unwrap();
     // etcd rounds the expiry of a token down to a whole second. With a ttl of 1 s, a new token could therefore expire
     // before its first use.
     let tokens = signed_tokens(folder.path(), "2s");
-    let Some(etcd) = guarded(&["--auth-token", &tokens]).await else {
-        return;
-    };
+    let etcd = guarded(&["--auth-token", &tokens]).await;
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     // Wait 3.1 s so that the token has certainly expired. Older versions of etcd accept a token for 1 s longer.
@@ -100,12 +100,11 @@ async fn an_expired_token_is_renewed() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_token_older_than_the_last_user_change_is_renewed() {
     let folder = tempfile::tempdir().unwrap();
     let tokens = signed_tokens(folder.path(), "10m");
-    let Some(etcd) = guarded(&["--auth-token", &tokens]).await else {
-        return;
-    };
+    let etcd = guarded(&["--auth-token", &tokens]).await;
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     let users = std::sync::atomic::AtomicUsize::new(0);
@@ -120,8 +119,9 @@ async fn a_token_older_than_the_last_user_change_is_renewed() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_token_that_etcd_lost_in_a_restart_is_renewed() {
-    let Some(mut etcd) = guarded(&[]).await else { return };
+    let mut etcd = guarded(&[]).await;
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
     etcd.stop();

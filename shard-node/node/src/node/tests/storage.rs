@@ -1,6 +1,7 @@
 //! Tests of the storage engine that need a state machine or a node.
 
 mod group;
+#[cfg(target_os = "linux")]
 mod power;
 
 use crate::node::{Boot, Node, NodeSettings};

@@ -445,7 +445,7 @@ fn search(default_seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn random_faults_keep_all_guarantees() {
+fn long_search_random_faults_keep_all_guarantees() {
     search(150);
 }
 
@@ -457,7 +457,7 @@ fn random_faults_keep_all_guarantees_in_a_few_seeds() {
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn simulation_finds_the_planted_bugs() {
+fn long_search_simulation_finds_the_planted_bugs() {
     use fulcrum_types::planted;
     let mut missed: Vec<&str> = Vec::new();
     // Scenarios find the remaining bugs at once. This simulation needs hundreds of seeds for one, and repeats no write.

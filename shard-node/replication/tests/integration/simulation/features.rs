@@ -46,7 +46,7 @@ pub(super) fn frequencies(plans: &[Plan]) -> [(Feature, usize); 3] {
 }
 
 #[test]
-fn a_long_search_draws_each_feature_about_as_often_as_intended() {
+fn a_search_draws_each_feature_about_as_often_as_intended() {
     let plans: Vec<Plan> = (1..=1_000).map(Plan::draw).collect();
     for ((feature, count), (_, percent)) in frequencies(&plans).into_iter().zip(PERCENTAGES) {
         assert!((count as u64).abs_diff(10 * percent) < 4 * percent, "{count} seeds have {feature:?}");

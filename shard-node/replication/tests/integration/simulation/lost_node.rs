@@ -200,31 +200,31 @@ fn assert_serves(situation: Situation, seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn two_nodes_serve_if_the_third_is_lost_during_the_creation() {
+fn long_search_two_nodes_serve_if_the_third_is_lost_during_the_creation() {
     assert_serves(Situation::Creation, 100);
 }
 
 #[test]
 #[ignore = "long search"]
-fn two_nodes_serve_if_the_third_is_lost_after_a_power_cut() {
+fn long_search_two_nodes_serve_if_the_third_is_lost_after_a_power_cut() {
     assert_serves(Situation::PowerCut, 100);
 }
 
 #[test]
 #[ignore = "long search"]
-fn two_nodes_serve_if_the_third_is_lost_after_a_partition() {
+fn long_search_two_nodes_serve_if_the_third_is_lost_after_a_partition() {
     assert_serves(Situation::Partition, 100);
 }
 
 #[test]
 #[ignore = "long search"]
-fn two_nodes_serve_if_the_third_starts_alone_and_is_lost() {
+fn long_search_two_nodes_serve_if_the_third_starts_alone_and_is_lost() {
     assert_serves(Situation::LoneStart, 100);
 }
 
 #[test]
 #[ignore = "long search"]
-fn two_nodes_serve_if_the_third_survives_alone_and_is_lost() {
+fn long_search_two_nodes_serve_if_the_third_survives_alone_and_is_lost() {
     assert_serves(Situation::LoneSurvivor, 100);
 }
 
@@ -250,7 +250,7 @@ pub(super) const BUGS: [(&str, Situation, u64); 6] = [
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn planted_bugs_are_found() {
+fn long_search_planted_bugs_are_found() {
     let survives = |(bug, situation, seed): &(&'static str, Situation, u64)| {
         let _active = fulcrum_types::planted::activate(bug);
         let failure = failures(*situation, [*seed].into_iter().chain(1..=2_000)).next();

@@ -105,7 +105,7 @@ fn search(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn groups_keep_their_guarantees_while_the_mode_changes() {
+fn long_search_groups_keep_their_guarantees_while_the_mode_changes() {
     search(200);
 }
 

@@ -61,7 +61,7 @@ const FIRST_SEEDS: [(u64, &[Feature]); 13] = [
 
 #[test]
 #[ignore = "long search"]
-fn planted_bugs_are_found() {
+fn long_search_planted_bugs_are_found() {
     let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
     let mut survivors = Vec::new();
     let wanted = std::env::var("SIM_BUG").ok();

@@ -148,25 +148,25 @@ fn search(fault: Fault, seeds: u64) -> (Vec<String>, usize) {
 
 #[test]
 #[ignore = "long search"]
-fn a_dropped_tail_loses_no_acknowledged_entry() {
+fn long_search_a_dropped_tail_loses_no_acknowledged_entry() {
     assert_eq!(run(Fault::DroppedTail, SEEDS), 0);
 }
 
 #[test]
 #[ignore = "long search"]
-fn one_old_disk_loses_no_acknowledged_entry_with_wait_after_restart() {
+fn long_search_one_old_disk_loses_no_acknowledged_entry_with_wait_after_restart() {
     assert_eq!(run(Fault::OldDiskWithWait, SEEDS), 0);
 }
 
 #[test]
 #[ignore = "long search"]
-fn a_certificate_lists_every_write_that_an_old_disk_loses() {
+fn long_search_a_certificate_lists_every_write_that_an_old_disk_loses() {
     assert!(run(Fault::OldDisk, SEEDS) > 0, "no run has lost a write");
 }
 
 #[test]
 #[ignore = "long search"]
-fn one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
+fn long_search_one_old_or_empty_disk_loses_no_acknowledged_entry_in_sync() {
     assert_eq!(run(Fault::BadDiskInSync, SEEDS), 0);
 }
 
@@ -185,7 +185,7 @@ pub(super) const BUGS: [&str; 1] = ["TrustLoneLog"];
 #[cfg(planted)]
 #[test]
 #[ignore = "long search"]
-fn planted_bugs_are_found() {
+fn long_search_planted_bugs_are_found() {
     for bug in BUGS {
         let _active = fulcrum_types::planted::activate(bug);
         let (broken, _) = search(Fault::BadDiskInSync, SEEDS);

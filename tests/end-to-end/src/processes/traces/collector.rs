@@ -1,22 +1,16 @@
 //! An OTLP trace collector on loopback that stores all spans.
 
-use fulcrum_api::sockets::ReservedPort;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-/// Environment variable with the path of a Python interpreter that can run `relay.py`.
-/// If it is set, all spans pass through that relay first. `cargo xtask traces check` sets it.
-const BETWEEN: &str = "FULCRUM_TEST_COLLECTOR";
 /// Tolerance for the difference between the clocks of two processes.
 const SLACK_NS: u64 = 1_000_000;
 
@@ -59,58 +53,20 @@ impl CollectedSpan {
     }
 }
 
-/// The `relay.py` process, which forwards spans through third-party OTLP implementations. A span that passes through
-/// unchanged proves that these implementations can parse it.
-pub struct Between {
-    process: Child,
-    address: String,
-}
-
-impl Between {
-    fn start(python: &OsStr, to: &str) -> Self {
-        let ports = [ReservedPort::any().unwrap(), ReservedPort::any().unwrap()];
-        let [grpc, http] = ports.map(|port| port.address().unwrap().to_string());
-        let process = Command::new(python)
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/otel/relay.py"))
-            .args([&grpc, &http, to.trim_start_matches("http://")])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap_or_else(|error| {
-                panic!("cannot start the Python interpreter {} from {BETWEEN}: {error}", python.display())
-            });
-        Self { process, address: format!("http://{grpc}") }
-    }
-}
-
-impl Drop for Between {
-    fn drop(&mut self) {
-        // The relay ends when its standard input closes, and stops the processes that it started.
-        drop(self.process.stdin.take());
-        let _ = self.process.wait();
-    }
-}
-
 /// All spans that were exported so far.
 #[derive(Clone, Default)]
 pub struct Collector(Arc<Mutex<Vec<CollectedSpan>>>);
 
 impl Collector {
-    /// Starts a collector, with the relay in front of it if [`BETWEEN`] is set. Also returns the endpoint for spans.
-    pub async fn start() -> (Self, String, Option<Between>) {
+    /// Starts a collector. Also returns the endpoint for spans.
+    pub async fn start() -> (Self, String) {
         let collector = Self::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let service = TraceServiceServer::new(collector.clone());
         let server = tonic::transport::Server::builder().add_service(service);
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        match std::env::var_os(BETWEEN) {
-            Some(python) => {
-                let between = Between::start(&python, &address);
-                let address = between.address.clone();
-                (collector, address, Some(between))
-            }
-            None => (collector, address, None),
-        }
+        (collector, address)
     }
 
     /// Returns the spans of a trace.

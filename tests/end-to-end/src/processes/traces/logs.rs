@@ -19,11 +19,13 @@ use tonic::{Code, Request};
 const FILTER: &str = "warn,fulcrum::audit=info,fulcrum_coordinator=debug,fulcrum_shard_node::runtime::effects=debug";
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn text_lines_of_traced_requests_carry_the_trace_id() {
     check_lines("human", |line| Some(line.rsplit_once(" trace_id=")?.1.to_owned())).await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn json_lines_of_traced_requests_carry_the_trace_id() {
     check_lines("json", |line| Some(serde_json::from_str::<Value>(line).ok()?["trace_id"].as_str()?.to_owned())).await;
 }
@@ -38,8 +40,8 @@ struct LoggingCluster {
 
 async fn check_lines(format: &'static str, id_of: fn(&str) -> Option<String>) {
     let _alone = ALONE.lock().await;
-    let Some(mut world) = World::new() else { return };
-    let (collector, endpoint, _between) = Collector::start().await;
+    let mut world = World::new();
+    let (collector, endpoint) = Collector::start().await;
     world.traces = Some((endpoint, "1"));
     world.settings = vec![("FULCRUM__TELEMETRY__FILTER", FILTER), ("FULCRUM__TELEMETRY__FORMAT", format)];
     world.gate_settings = world.settings.clone();

@@ -126,7 +126,7 @@ fn used_shares_even_out() {
 
 #[test]
 #[ignore = "long search"]
-fn used_shares_even_out_in_many_variations() {
+fn long_search_used_shares_even_out_in_many_variations() {
     for seed in 0..20 {
         grow_and_check(seed, 400 * MIB, 90);
         grow_and_check(seed, 1_500 * MIB, 360);

@@ -150,9 +150,8 @@ fn a_power_loss_at_any_fsync_loses_no_acknowledged_write() {
         return write(Path::new(&place));
     }
     // The test tells files apart by their inodes, and only this file system never reuses them.
-    let (Ok(disk), tools) = (tempfile::tempdir_in("/dev/shm"), tempfile::tempdir().unwrap()) else {
-        return fulcrum_test_support::skip::report("the test needs Linux");
-    };
+    let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+    let tools = tempfile::tempdir().unwrap();
     fs::write(tools.path().join("stop.c"), LIBRARY).unwrap();
     let compiled =
         Command::new("cc").args(["-shared", "-fPIC", "-o", "stop.so", "stop.c"]).current_dir(&tools).status();

@@ -163,7 +163,7 @@ fn search(seeds: u64) {
 
 #[test]
 #[ignore = "long search"]
-fn votes_and_the_metadata_store_never_both_elect_a_primary() {
+fn long_search_votes_and_the_metadata_store_never_both_elect_a_primary() {
     search(100);
 }
 

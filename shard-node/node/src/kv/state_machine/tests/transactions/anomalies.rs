@@ -99,7 +99,7 @@ fn write_skew() {
 /// Without read locks, write skew would be possible.
 #[cfg(planted)]
 #[test]
-fn without_read_locks_write_skew_is_possible() {
+fn the_planted_lack_of_read_locks_allows_write_skew() {
     let mut bench = Bench::new(Limits::default());
     let _bug = fulcrum_types::planted::activate("ReleaseReadLocksEarly");
     assert_eq!(bench.prepare(id(1), part().read("y", 0)), prepared(1));
