@@ -2,8 +2,8 @@
 
 use clap::Parser;
 use fulcrum_server::config::Overrides;
+use fulcrum_server::config::ServerConfig;
 use fulcrum_server::process::arguments::{CommonArgs, after_help};
-use fulcrum_server::server::ServerConfig;
 use std::net::SocketAddr;
 
 /// A coordinator of a cluster: serves only transactions. Every router also has a coordinator in its own process.

@@ -20,8 +20,8 @@ use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
+use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::{GroupClient, RoutingTable};
 use fulcrum_server::threads::PerThread;
 use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
 use fulcrum_types::{

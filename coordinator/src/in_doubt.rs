@@ -1,8 +1,8 @@
 //! Lists unfinished transactions. It asks every group directly, without the core, and merges the answers.
 
 use crate::coordinator::Coordinator;
+use fulcrum_routing::GroupClient;
 use fulcrum_server::auth::Caller;
-use fulcrum_server::routing::GroupClient;
 use fulcrum_types::{
     Answer, Answered, GroupId, InDoubt, ListInDoubt, Operation, Participant, Pending, RequestError, TransactionAnswer,
     TransactionInfo, TransactionOperation,

@@ -7,7 +7,7 @@
 //! **Request path.** `service` decodes a call and computes its deadline. `pipeline` does so for many calls on one
 //! stream. [`plan()`] splits a client's [`CommitRequest`] by group into a [`Plan`](fulcrum_two_phase::Plan) and
 //! enforces the limits. The pure core in `two-phase/` executes the plan. `event_loop` feeds events to the core.
-//! `effects` sends the core's calls to the groups through a [`GroupClient`](fulcrum_server::routing::GroupClient).
+//! `effects` sends the core's calls to the groups through a [`GroupClient`](fulcrum_routing::GroupClient).
 //! `contents` builds the response. `in_doubt` lists unfinished transactions: it asks all groups directly, without the
 //! core.
 //!

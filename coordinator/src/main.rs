@@ -29,5 +29,5 @@ async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<()
     };
     let coordinator = fulcrum_coordinator::start(coordinator, store, Arc::new(SystemClock)).await?;
     announce("coordinator", coordinator.address(), coordinator.metrics_address(), None)?;
-    signals.supervise(coordinator, ()).await
+    coordinator.supervise(signals, ()).await
 }

@@ -4,7 +4,7 @@
 //! Each group is the home of its own locks, and releases them by itself after 1 to 30 s.
 
 use crate::lock_rights::LIMITED_LOCKS_FROM;
-use fulcrum_server::routing::{GroupCall, GroupClient};
+use fulcrum_routing::{GroupCall, GroupClient};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{Operation, Priority, RequestError, TransactionId};
 use futures::future::join_all;

@@ -9,6 +9,8 @@ use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineRe
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
 use fulcrum_api::wire::{status, timeout, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_routing::server::ServerContext;
+use fulcrum_routing::{GroupClient, NodeContact};
 use fulcrum_server::audit::Audit;
 use fulcrum_server::auth::needs::Needs;
 use fulcrum_server::auth::{Caller, Verb};
@@ -17,8 +19,6 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::{GroupClient, NodeContact};
-use fulcrum_server::server::ServerContext;
 use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
 use futures::stream::BoxStream;
 use measurement::Measurement;

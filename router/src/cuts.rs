@@ -16,7 +16,7 @@ use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
-use fulcrum_server::routing::{GroupCall, GroupClient, RoutingTable};
+use fulcrum_routing::{GroupCall, GroupClient, RoutingTable};
 use fulcrum_two_phase::cut::{CutAttempt, CutError};
 use fulcrum_types::{
     Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, KeyspaceId, Operation, Participant, RequestError,

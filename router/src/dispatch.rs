@@ -15,17 +15,15 @@ mod levels;
 mod released;
 mod requester;
 
-pub(crate) use fulcrum_server::routing::{RoutedRequest, find_keyspace, validate_bound};
+pub(crate) use fulcrum_routing::{RoutedRequest, find_keyspace, validate_bound};
 
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::staleness::Sampler;
 use admission::{Admission, Permit};
 use fulcrum_api::wire::shard::Reply;
+use fulcrum_routing::levels::ReadHistory;
+use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
-use fulcrum_server::routing::levels::ReadHistory;
-use fulcrum_server::routing::{
-    Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer,
-};
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::{Answered, Mono, RequestError, TraceContext};
 use key_issuer::KeyIssuer;

@@ -2,7 +2,7 @@
 //!
 //! - `kv` serves the key-value API. It turns each call into requests to single groups.
 //! - `dispatch` sends such a request to a replica, retries it, and checks the receipt of the response. It uses the
-//!   streams of [`fulcrum_server::routing`].
+//!   streams of [`fulcrum_routing`].
 //! - `cuts` makes and reads the consistent cuts of snapshots and backups.
 //! - `staleness` samples requests, and measures visibility delay and stale reads.
 //! - `admin` serves operators, and continues their changes in the background.

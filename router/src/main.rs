@@ -39,5 +39,5 @@ async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), Exi
 
     let console_address = console.as_ref().map(RunningConsole::address);
     announce("router", router.address(), router.metrics_address(), console_address)?;
-    signals.supervise(router, console).await
+    router.supervise(signals, console).await
 }

@@ -16,8 +16,8 @@ use fulcrum_api::wire::internal::{Freshness, StalenessRequest, StalenessResponse
 use fulcrum_api::wire::leaderless::{clock_from_wire, clock_to_wire};
 use fulcrum_api::wire::staleness::QUESTIONS_MAX;
 use fulcrum_api::wire::v1;
-use fulcrum_server::routing::{Backends, NodeClock, RoutingTable};
-use fulcrum_server::server::ServerContext;
+use fulcrum_routing::server::ServerContext;
+use fulcrum_routing::{Backends, NodeClock, RoutingTable};
 use fulcrum_types::{Mode, Mono, NodeId};
 use futures::future::join_all;
 use sampler::{ReadSample, WriteSample};

@@ -1,7 +1,8 @@
 //! The timers of a router that depend on each other, and assertions of their relations.
 
 use fulcrum_cluster::lock_queue::ENTRY_TTL;
-use fulcrum_server::timers::{ATTEMPT_TIMEOUT, DEFAULT_DEADLINE};
+use fulcrum_routing::timers::ATTEMPT_TIMEOUT;
+use fulcrum_server::timers::DEFAULT_DEADLINE;
 use std::time::Duration;
 
 // ---- locks ----

@@ -6,7 +6,7 @@
 use foldhash::HashMap;
 use fulcrum_advice::{ByZone, Clients, Demand, Request, UsedFeature, median};
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_server::routing::{RequestKind, RoutedRequest};
+use fulcrum_routing::{RequestKind, RoutedRequest};
 use fulcrum_types::{Condition, KeyspaceId, Level, Mode, Mutation, Operation, WriteOp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -43,8 +43,8 @@ use fulcrum_metadata::{ClusterEvent, ClusterStore, Metadata, SplitEnd, StoreErro
 use fulcrum_node::event::Event;
 use fulcrum_os::Clock;
 use fulcrum_replication::CasOutcome;
+use fulcrum_routing::{Backends, RoutingTable};
 use fulcrum_server::auth::Guard;
-use fulcrum_server::routing::{Backends, RoutingTable};
 use fulcrum_server::tls::Dialer;
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt};

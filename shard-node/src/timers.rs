@@ -1,7 +1,7 @@
 //! The timers of a shard-node's process that depend on each other, and assertions of their relations.
 
 use fulcrum_cluster::placement::{STALLED_AFTER, SURVEY_INTERVAL_MAX};
-use fulcrum_server::timers::ISOLATION_TIMEOUT;
+use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use std::time::Duration;
 
 // ---- the metadata store ----

@@ -1,17 +1,4 @@
-//! The failure of one attempt of a request, and the text of nested errors.
-
-use fulcrum_types::RequestError;
-
-/// Why an attempt failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AttemptError {
-    /// The server answered with an error.
-    Rejected(RequestError),
-    /// The request was not sent, so it was not applied.
-    NotSent(String),
-    /// The request was sent but no response arrived. It may have been applied.
-    Lost(String),
-}
+//! The text of nested errors.
 
 /// Appends the messages of an error's causes to `text`. Skips each message that `text` already contains.
 #[must_use]

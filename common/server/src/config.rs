@@ -8,6 +8,10 @@
 //! This file only loads and checks. Every other `config.rs` declares the settings of the module or program beside it,
 //! such as `tls/config.rs` for the section `[tls]`.
 
+mod server;
+
+pub use server::ServerConfig;
+
 use crate::tls::TlsConfig;
 use config::{Config, Environment, File, FileFormat, Map};
 use fulcrum_api::config::{ConfigError, Validate, invalid};

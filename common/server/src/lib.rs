@@ -1,13 +1,13 @@
 //! What the three services share: start and stop, listeners, security, settings and telemetry.
 //!
-//! - `process` runs a program. It needs the feature `etcd`. [`config`] loads its settings. [`server`] starts and stops
-//!   a router or coordinator, and [`lifecycle`] runs the thread of any service.
+//! - `process` runs a program. It needs the feature `etcd`. [`config`] loads its settings.
+//!   [`lifecycle`] runs the thread of any service.
 //! - [`http_server`] accepts the connections of the metrics port and of the console.
 //! - [`listener`] limits connections and requests. [`fair_queue`] shares a process between keyspaces.
 //!   [`memory`] says how much of the machine a process may use. [`machine`] identifies the machine.
 //! - [`pools`] limits the memory that clients cause. [`batch_get`] limits the size of a response.
 //! - [`tls`] encrypts connections. [`auth`] checks tokens. [`audit`] records what operators do.
-//! - [`routing`] sends requests to shard groups. [`call`] traces and answers the calls of clients.
+//! - [`call`] traces and answers the calls of clients.
 //! - [`telemetry`], [`log_rate_limiter`], [`metrics`] and [`metrics_server`] report what a process does.
 //! - [`timers`] has the timers that depend on each other.
 
@@ -28,8 +28,6 @@ pub mod metrics_server;
 pub mod pools;
 #[cfg(feature = "etcd")]
 pub mod process;
-pub mod routing;
-pub mod server;
 pub mod telemetry;
 pub mod threads;
 pub mod timers;

@@ -70,7 +70,7 @@ impl GrpcPort {
     }
 
     /// Like [`Self::serve`], but assigns the connections to `runtimes` in turn.
-    pub(crate) async fn serve_on(
+    pub async fn serve_on(
         self,
         runtimes: &[Handle],
         routes: Routes,

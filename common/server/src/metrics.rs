@@ -11,7 +11,7 @@ mod requests;
 pub use outcomes::{FAILED_OUTCOMES, action_name, cause};
 pub use requests::{DEFAULT_LATENCY_GOAL, RequestMetrics, RequestSample};
 
-use crate::routing::RoutingTable;
+use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{MapVersion, Release};
 use parking_lot::RwLock;
 use prometheus::core::{Atomic, Collector, Desc, GenericGauge, GenericGaugeVec, MetricVec, MetricVecBuilder};
@@ -294,14 +294,14 @@ declare_metrics! {
 }
 
 /// Registers the metrics that show the release of this process, and the active version in its cluster map.
-pub fn register_release(table: Arc<RoutingTable>, metrics: &Metrics) {
+pub fn register_release(current_map: impl Fn() -> Arc<ClusterMap> + Send + Sync + 'static, metrics: &Metrics) {
     let Release { name, oldest, newest } = Release::current();
     ReleaseMetrics::new(metrics).release_info.with_label_values(&[name, oldest.to_string(), newest.to_string()]).set(1);
     metrics.gauge_read_by(
         "fulcrum_cluster_version",
         "The active cluster version in the cluster map of this process. 0 until the process has a map.",
         move || {
-            let map = &table.view().map;
+            let map = current_map();
             if map.version() == MapVersion::ZERO { 0 } else { map.cluster_version.0.into() }
         },
     );

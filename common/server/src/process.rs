@@ -8,11 +8,11 @@ mod declare_settings;
 mod registration;
 pub mod waiting;
 
-use crate::server::Server;
+pub use registration::Registration;
+
 use crate::telemetry::{self, TelemetryConfig};
 use fulcrum_api::config::ConfigError;
 use fulcrum_metadata::StartError;
-use registration::Registration;
 use std::future::Future;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -142,32 +142,6 @@ impl Signals {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }
-    }
-
-    /// Registers the process until a signal arrives, then drops `console` and shuts the server down.
-    ///
-    /// # Errors
-    /// The server failed, or did not shut down cleanly.
-    pub async fn supervise<T: Send + 'static>(
-        mut self,
-        server: Server<T>,
-        console: impl Send + 'static,
-    ) -> Result<(), ExitReason> {
-        let mut registration = Registration::new(server.store.clone(), server.name, server.address());
-        tokio::select! {
-            ended = server.ended() => return Err(ExitReason::of_end(ended)),
-            never = registration.keep_registered() => match never {},
-            () = self.next() => {}
-        }
-
-        // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
-        // requests to etcd.
-        let stopping = tokio::task::spawn_blocking(move || {
-            drop(console);
-            server.shutdown();
-        });
-        let (stopped, ()) = self.while_stopping(async { tokio::join!(stopping, registration.end()) }).await?;
-        stopped.map_err(|error| ExitReason::Service(format!("the service did not shut down cleanly: {error}")))
     }
 
     /// Waits for an orderly shutdown.

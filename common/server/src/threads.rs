@@ -47,7 +47,7 @@ impl<T> PerThread<T> {
 }
 
 /// The threads of a server. They end together when this is dropped, because a call can need a task of another thread.
-pub(crate) struct ServingThreads {
+pub struct ServingThreads {
     runtimes: Vec<Handle>,
     started: Vec<ServiceThread>,
     stop: CancellationToken,
@@ -55,7 +55,7 @@ pub(crate) struct ServingThreads {
 
 impl ServingThreads {
     /// Starts threads until there are `count`, including the current one. The default is one for each core.
-    pub(crate) async fn start(name: &str, count: Option<u32>, blocking_wait: Duration) -> Result<Self, StartError> {
+    pub async fn start(name: &str, count: Option<u32>, blocking_wait: Duration) -> Result<Self, StartError> {
         let count = match count {
             Some(count) => count as usize,
             None => std::thread::available_parallelism().map_or(1, usize::from),
@@ -83,7 +83,8 @@ impl ServingThreads {
         Ok(threads)
     }
 
-    pub(crate) fn runtimes(&self) -> &[Handle] {
+    /// Returns the runtime of each thread, beginning with the one that has started the others.
+    pub fn runtimes(&self) -> &[Handle] {
         &self.runtimes
     }
 }

@@ -29,6 +29,7 @@
 pub mod ids;
 pub mod time;
 
+mod attempt;
 pub mod budget;
 pub mod causal;
 pub mod certificate;
@@ -60,6 +61,7 @@ pub mod watch;
 pub mod window;
 pub mod write;
 
+pub use attempt::AttemptError;
 pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
 pub use certificate::LossReports;
 pub use command::Command;

@@ -1,7 +1,7 @@
 //! Tests of requests that meet a split.
 
 use super::*;
-use fulcrum_server::routing::has_moved;
+use fulcrum_routing::has_moved;
 use fulcrum_types::Epoch;
 
 /// Fake groups that serve only their keys in `newest`. The first call installs that map at the coordinator.

@@ -10,7 +10,7 @@ use crate::lock;
 use fulcrum_metadata::{Op, TxnOutcome};
 use fulcrum_node::Node;
 use fulcrum_node::event::{Event, Output};
-use fulcrum_server::routing::{AttemptEnded, AttemptError, RequestTap};
+use fulcrum_routing::{AttemptEnded, AttemptError, RequestTap};
 use fulcrum_shard_node::Tap;
 use fulcrum_types::{Epoch, GroupId, GroupRequest, NodeId, Now, Operation};
 use std::sync::{Arc, Mutex};

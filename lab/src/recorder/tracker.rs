@@ -18,7 +18,7 @@ use bytes::Bytes;
 use fulcrum_node::event::RequestId;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
-use fulcrum_server::routing::AttemptError;
+use fulcrum_routing::AttemptError;
 use fulcrum_types::{Answered, Epoch, GroupConfiguration, GroupId, NodeId, Operation, RequestError, codec};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};

@@ -12,9 +12,9 @@ use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ReportUsageRe
 use fulcrum_api::wire::v1::AdviseRequest;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
+use fulcrum_routing::RoutingView;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::metrics::RequestMetrics;
-use fulcrum_server::routing::RoutingView;
 use fulcrum_types::{KeyspaceId, NodeId};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_metadata::{ClusterStore, StoreError};
-use fulcrum_server::routing::RoutingTable;
+use fulcrum_routing::RoutingTable;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 use fulcrum_api::wire::v1::status_response::{Group, Node, Replica, UnreadableKeyspace};
 use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::{Keyspace, NodeInfo, ShardGroup};
-use fulcrum_server::routing::RoutingView;
+use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 

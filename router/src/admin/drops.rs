@@ -14,7 +14,7 @@
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_os::entropy::random_u64;
-use fulcrum_server::routing::{GroupClient, RoutingTable};
+use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, PAUSE_FOREVER,
     Participant, Pending, RequestError, TransactionAnswer, TransactionOperation,

@@ -5,7 +5,7 @@
 
 use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::{internal, v1};
-use fulcrum_server::routing::RoutingView;
+use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
 use futures::future::join_all;
 use std::collections::BTreeMap;

@@ -13,8 +13,8 @@ use fulcrum_api::wire::v1::status_response::{MetadataMember, Node, Placement, Pr
 use fulcrum_cluster::map::NodeSurvey;
 use fulcrum_cluster::placement::{ClusterState, Measurements, PlacementTimeouts, assess};
 use fulcrum_metadata::{PlacementView, StoreError};
-use fulcrum_server::routing::{IsolatedNodes, RoutingView, isolated_nodes};
-use fulcrum_server::timers::ISOLATION_TIMEOUT;
+use fulcrum_routing::timers::ISOLATION_TIMEOUT;
+use fulcrum_routing::{IsolatedNodes, RoutingView, isolated_nodes};
 use fulcrum_types::NodeId;
 use futures::future::join_all;
 use std::collections::BTreeSet;

@@ -9,7 +9,7 @@ use super::cluster_status::is_from_primary;
 use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::{internal, v1};
-use fulcrum_server::routing::{NodeClient, Primary, RoutingView};
+use fulcrum_routing::{NodeClient, Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError};
 use futures::future::join_all;
 use std::collections::BTreeSet;

@@ -7,7 +7,7 @@ use super::{AdminService, invalid, node_request, store_error};
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_metadata::Replacement;
-use fulcrum_server::routing::RoutingView;
+use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId, RequestError};
 use tonic::Status;
 

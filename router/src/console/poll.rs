@@ -24,7 +24,7 @@ use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::PlacementView;
-use fulcrum_server::routing::IsolatedNodes;
+use fulcrum_routing::IsolatedNodes;
 use fulcrum_types::{GroupId, NodeId, TransactionId};
 use history::History;
 use probe::Probe;

@@ -8,7 +8,7 @@ use crate::dispatch::RoutedRequest;
 use crate::kv::charge_call;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::RequestKind;
+use fulcrum_routing::RequestKind;
 use fulcrum_types::{GroupId, Query, RequestError, SlotSet, SnapshotToken};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,9 +13,9 @@
 use super::released::ReleasedRequests;
 use super::requester::Requester;
 use super::{Dispatch, RequestCallback, RoutedRequest};
+use fulcrum_routing::NodeContact;
 use fulcrum_server::fair_queue::{FairQueue, KeyspaceLoads, Response, Ticket};
 use fulcrum_server::metrics::gauge;
-use fulcrum_server::routing::NodeContact;
 use fulcrum_server::threads::PerThread;
 use fulcrum_types::RequestError;
 use parking_lot::Mutex;

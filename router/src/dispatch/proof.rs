@@ -20,7 +20,7 @@ use fulcrum_api::wire::Malformed;
 use fulcrum_api::wire::claims::{Claims, receipt_of};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::KeyspaceOptions;
-use fulcrum_server::routing::RoutingTable;
+use fulcrum_routing::RoutingTable;
 use fulcrum_types::{
     GroupId, Index, Level, LogPosition, Mode, NodeId, Operation, ReadRequest, RequestError, Role, StalenessBasis,
 };

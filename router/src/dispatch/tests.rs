@@ -6,7 +6,7 @@ use fulcrum_cluster::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
-use fulcrum_server::routing::{AttemptError, RequestOwner};
+use fulcrum_routing::{AttemptError, RequestOwner};
 use fulcrum_types::{
     Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query,
     ReadRequest, ScanQuery, SessionToken, WriteOp, WriteRequest,
@@ -168,7 +168,7 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
         let reason = "reset".into();
         let failure = if lost { AttemptError::Lost(reason) } else { AttemptError::NotSent(reason) };
         let mut attempts = Attempts::new(group, request.kind, 0);
-        attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
+        attempts.after(&*dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
         let submitted = admitted(&dispatch, &mut request, move |request, _| assert_eq!(request.in_doubt, lost));
         let error = attempts.out_of_time();
         submitted.complete(request, Err(error), &attempts, Duration::ZERO);
@@ -201,7 +201,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
     };
     let view = dispatch.table.view();
     let mut attempts = dispatch.new_attempts(&request);
-    attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
+    attempts.after(&*view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
     let (sender, ended) = oneshot::channel();
     let submitted = admitted(&dispatch, &mut request, move |request, result| drop(sender.send((request, result))));
     let map_version = view.map.version();

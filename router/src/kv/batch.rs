@@ -12,8 +12,8 @@ use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_routing::{ReadConsistency, into_answer};
 use fulcrum_server::batch_get::BatchGetCollector;
-use fulcrum_server::routing::{ReadConsistency, into_answer};
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
     WriteRequest,

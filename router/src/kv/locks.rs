@@ -24,8 +24,8 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
+use fulcrum_routing::{RequestKind, into_answer};
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::{RequestKind, into_answer};
 use fulcrum_types::{
     Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
     Receipt, RequestError, ScanQuery, Selection, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,

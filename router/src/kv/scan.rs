@@ -21,7 +21,7 @@ use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::{Fallback, ReadConsistency, other_history};
+use fulcrum_routing::{Fallback, ReadConsistency, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
     Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,

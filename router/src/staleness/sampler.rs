@@ -6,7 +6,7 @@ use fulcrum_api::wire::claims::receipt_of;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::staleness::{key_hash, log_through, written_dot};
 use fulcrum_api::wire::v1;
-use fulcrum_server::routing::RoutedRequest;
+use fulcrum_routing::RoutedRequest;
 use fulcrum_types::{
     Answer, Dot, GroupId, KeyspaceId, Level, Mode, NodeId, Operation, Query, ReadRequest, Receipt, Slot,
     StalenessBasis, VersionVector,

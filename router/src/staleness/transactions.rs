@@ -5,7 +5,7 @@
 
 use super::Sampler;
 use async_trait::async_trait;
-use fulcrum_server::routing::{GroupCall, GroupClient, ResponseCallback, StreamedGroupClient};
+use fulcrum_routing::{GroupCall, GroupClient, ResponseCallback, StreamedGroupClient};
 use fulcrum_types::{
     Answer, Answered, Decision, Operation, Participant, RequestError, TransactionAnswer, TransactionOperation, Verdict,
     Vote,

@@ -23,8 +23,8 @@ use fulcrum_cluster::placement::{ClusterState, Effect, Placement, RebuildBlocked
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement, SplitEnd};
 use fulcrum_os::Clock;
-use fulcrum_server::routing::{Backends, RoutingTable, isolated_nodes};
-use fulcrum_server::timers::ISOLATION_TIMEOUT;
+use fulcrum_routing::timers::ISOLATION_TIMEOUT;
+use fulcrum_routing::{Backends, RoutingTable, isolated_nodes};
 use fulcrum_types::{GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

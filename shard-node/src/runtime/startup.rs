@@ -26,11 +26,11 @@ use fulcrum_node::event::Event;
 use fulcrum_node::{Boot, Node, NodeSettings};
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
+use fulcrum_routing::{Backends, GroupClient, Relay, RoutingTable, StreamedGroupClient};
 use fulcrum_server::auth::Guard;
 use fulcrum_server::listener::{ConnectionLimits, GrpcPort};
-use fulcrum_server::metrics::{Metrics, register_metadata, register_release};
+use fulcrum_server::metrics::{Metrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
-use fulcrum_server::routing::{Backends, GroupClient, Relay, RoutingTable, StreamedGroupClient};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, StorageError, Store, salvage, set_aside_folder};
 use fulcrum_types::BootId;
@@ -254,7 +254,7 @@ impl SharedParts {
         followers: Followers,
     ) -> MetadataConnection {
         register_metadata(metadata.clone(), self.metrics.served());
-        register_release(self.table.clone(), self.metrics.served());
+        self.table.register_release(self.metrics.served());
 
         let info = NodeInfo { address, zone: self.config.zone.clone(), machine: self.config.machine.clone() };
         let membership = Membership { node: self.local.node, info, lease: self.config.times.node_lease };

@@ -3,7 +3,7 @@
 use fulcrum_api::wire::kv::{KeyValues, SingleKeyWrite};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_routing::ReadConsistency;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, MapVersion, Operation, Query, RecordedOutcome, RequestError, SessionToken,
 };

@@ -7,7 +7,7 @@ use crate::runtime::disk_watch::DiskWatch;
 use fulcrum_api::wire::internal::measure_response::Usage;
 use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ProbeRequest, ReportUsageRequest};
 use fulcrum_api::wire::types::millis;
-use fulcrum_server::routing::{Backends, RoutingTable};
+use fulcrum_routing::{Backends, RoutingTable};
 use fulcrum_types::NodeId;
 use futures::future::join_all;
 use parking_lot::Mutex;

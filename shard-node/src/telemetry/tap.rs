@@ -2,7 +2,7 @@
 
 use fulcrum_node::Node;
 use fulcrum_node::event::{Event, Output};
-use fulcrum_server::routing::RequestTap;
+use fulcrum_routing::RequestTap;
 use fulcrum_types::Now;
 
 /// Observes one node, and its requests to other groups. It runs in the event loop, and must not block.

@@ -8,7 +8,7 @@ use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_os::{Clock, SystemClock};
-use fulcrum_server::routing::GroupClient;
+use fulcrum_routing::GroupClient;
 use fulcrum_shard_node::ShardNode;
 use fulcrum_test_support::eventually;
 use fulcrum_types::*;

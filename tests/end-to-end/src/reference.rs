@@ -106,7 +106,7 @@ fn the_reference_of_settings_is_current() {
     let sections = [
         ("shard_node", "ShardNodeConfig", json!(node)),
         ("router", "$section RouterConfig", json!(fulcrum_router::RouterConfig::default())),
-        ("coordinator", "$section", json!(fulcrum_server::server::ServerConfig::default())),
+        ("coordinator", "$section", json!(fulcrum_server::config::ServerConfig::default())),
         ("etcd", "EtcdConfig", json!(fulcrum_metadata::etcd::EtcdConfig::default())),
         ("tls", "TlsConfig", json!(fulcrum_server::tls::TlsConfig::default())),
         ("auth", "AuthConfig", json!(fulcrum_server::auth::AuthConfig::default())),

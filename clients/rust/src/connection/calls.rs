@@ -17,9 +17,8 @@ pub(crate) use kinds::{KeyCalls, StreamKind, TransactionCalls};
 
 use crate::connection::transport::Transport;
 use driver::Driver;
-use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::batch::BatchBuilder;
-use fulcrum_types::{RequestError, TraceContext};
+use fulcrum_types::{AttemptError, RequestError, TraceContext};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -1,14 +1,13 @@
 //! The gRPC calls of the client, and the meaning of their failures.
 
 use crate::connection::transport::Transport;
-use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::status;
 use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::backup_client::BackupClient;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
-use fulcrum_types::RequestError;
+use fulcrum_types::{AttemptError, RequestError};
 use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;

@@ -18,9 +18,8 @@
 //! [`crate::connection::routers`] chooses the router of each attempt.
 
 use crate::values::error::Error;
-use fulcrum_api::error::AttemptError;
 use fulcrum_api::trace::{Span, SpanError};
-use fulcrum_types::{ErrorAction, RequestError};
+use fulcrum_types::{AttemptError, ErrorAction, RequestError};
 
 /// An error names at most this many causes of earlier attempts.
 const CAUSES_MAX: usize = 3;

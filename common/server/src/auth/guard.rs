@@ -17,8 +17,8 @@ use crate::metrics::Metrics;
 use fulcrum_api::secret::Internal;
 use fulcrum_api::secret::TokenId;
 use fulcrum_api::secret::{self, INTERNAL, ROOT, Secret, SecretHash};
-use fulcrum_metadata::TokenTable;
 use fulcrum_metadata::error::StartError;
+use fulcrum_metadata::{ClusterEvent, TokenTable};
 use fulcrum_metadata::{Revision, StoreError};
 use fulcrum_os::clock::Clock;
 use fulcrum_types::RequestError;
@@ -156,6 +156,15 @@ impl Guard {
         if known.revision.is_none_or(|revision| revision < table.revision) {
             known.direct_read_at = Some(Instant::now());
             self.install(&mut known, table);
+        }
+    }
+
+    /// Applies an event of the metadata store. Ignores the events that do not concern tokens.
+    pub fn follow(&self, event: &ClusterEvent) {
+        match event {
+            ClusterEvent::Tokens { table, asked } => self.hear(table, *asked),
+            ClusterEvent::TokensUnreadable { error, revision, asked } => self.cannot_read(error, *revision, *asked),
+            _ => {}
         }
     }
 

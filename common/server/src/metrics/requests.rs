@@ -97,7 +97,7 @@ impl RequestMetrics {
     }
 
     /// Expires old pauses, forever.
-    pub(crate) async fn expire_pauses(self: Arc<Self>) {
+    pub async fn expire_pauses(self: Arc<Self>) {
         loop {
             tokio::time::sleep(PAUSE_PERIOD).await;
             self.series_by_kind.lock().values_mut().for_each(|series| series.longest_pause.next_period(PAUSE_PERIOD));
@@ -105,7 +105,7 @@ impl RequestMetrics {
     }
 
     /// Removes the series of keyspaces that no longer exist, from all metrics of the registry.
-    pub(crate) fn follow(&self, map: &ClusterMap) {
+    pub fn follow(&self, map: &ClusterMap) {
         self.registry.keep_keyspaces(map.keyspaces().values().map(|keyspace| keyspace.name.as_str()));
         self.series_by_kind.lock().retain(|key, _| map.keyspaces().contains_key(&key.keyspace));
     }

@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 const END_WITHIN: Duration = Duration::from_secs(1);
 
-pub(super) struct Registration {
+/// The entry of this process in the metadata store.
+pub struct Registration {
     store: ClusterStore,
     name: String,
     lease: Option<NodeLease>,
@@ -18,7 +19,7 @@ pub(super) struct Registration {
 
 impl Registration {
     /// Names the process by its kind and address. The host name replaces an address such as `0.0.0.0`.
-    pub(super) fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
+    pub fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
         let name = match crate::machine::host_name() {
             Ok(host) if address.ip().is_unspecified() => format!("{kind} {host}:{}", address.port()),
             _ => format!("{kind} {address}"),
@@ -27,7 +28,7 @@ impl Registration {
     }
 
     /// Registers the process and renews its lease. Retries after every error.
-    pub(super) async fn keep_registered(&mut self) -> Infallible {
+    pub async fn keep_registered(&mut self) -> Infallible {
         loop {
             // `false` means that the lease has expired. After an error or a timeout, it may still be valid.
             if let Some(lease) = self.lease
@@ -49,7 +50,7 @@ impl Registration {
     }
 
     /// Revokes the lease. After a failure, the lease expires by itself.
-    pub(super) async fn end(self) {
+    pub async fn end(self) {
         if let Some(lease) = self.lease {
             let _ = timeout(END_WITHIN, self.store.leave_node(lease)).await;
         }

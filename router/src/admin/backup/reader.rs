@@ -4,7 +4,7 @@ use super::{CutPageSender, READ_TIMEOUT, to_status};
 use crate::kv::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
-use fulcrum_server::routing::GroupClient;
+use fulcrum_routing::GroupClient;
 use fulcrum_types::{
     Answer, CutId, CutOperation, CutRead, GroupCut, KeyRange, Operation, Participant, Query, RequestError, ScanQuery,
     SlotSet,

@@ -11,7 +11,7 @@ use fulcrum_api::wire::{internal, v1};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
-use fulcrum_server::routing::{Backends, RequestKind, RoutingTable};
+use fulcrum_routing::{Backends, RequestKind, RoutingTable};
 use fulcrum_types::{
     Answer, Answered, Epoch, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError, WriteOp,
     WriteRequest,

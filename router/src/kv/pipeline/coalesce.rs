@@ -27,7 +27,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::ReadConsistency;
+use fulcrum_routing::ReadConsistency;
 use fulcrum_types::{GroupId, KeyspaceId, Operation, SessionToken, SlotSet};
 use gets::GetCoalescer;
 use std::collections::{BTreeMap, HashMap};

@@ -5,8 +5,8 @@ use super::*;
 use crate::dispatch::tests::dispatch;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_os::SystemClock;
+use fulcrum_routing::ClusterClock;
 use fulcrum_server::lifecycle::Lifecycle;
-use fulcrum_server::routing::ClusterClock;
 use std::time::Duration;
 
 pub(crate) async fn service() -> KvService {
@@ -39,7 +39,7 @@ async fn a_read_with_an_oversized_session_clock_is_rejected() {
         let dots = vec![v1::Dot::default(); actors];
         let session = Some(v1::SessionToken { clocks: [(1, v1::VersionVector { dots })].into(), ..Default::default() });
         let options = v1::ReadOptions { session, ..Default::default() };
-        fulcrum_server::routing::ReadConsistency::decode(keyspace, Some(options))
+        fulcrum_routing::ReadConsistency::decode(keyspace, Some(options))
     };
     assert!(decode(MAX_CLOCK_ACTORS).is_ok());
     assert_eq!(decode(MAX_CLOCK_ACTORS + 1).unwrap_err().code(), "INVALID");

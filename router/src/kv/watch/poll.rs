@@ -13,7 +13,7 @@ use crate::kv::unexpected_answer;
 use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_REPLICA_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::into_answer;
+use fulcrum_routing::into_answer;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, MapVersion, NodeId,
     Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split,

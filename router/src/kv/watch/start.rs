@@ -12,8 +12,8 @@ use bytes::Bytes;
 use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::{ClusterMap, Keyspace};
+use fulcrum_routing::other_history;
 use fulcrum_server::pools::Account;
-use fulcrum_server::routing::other_history;
 use fulcrum_types::{
     Answer, ChangesQuery, Cursor, GroupId, KeyspaceId, Level, MapVersion, Query, ReadRequest, RequestError, Selection,
     SlotSet, SnapshotToken, TraceContext, WatchPosition,

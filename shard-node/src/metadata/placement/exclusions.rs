@@ -1,4 +1,4 @@
-//! Makes placement treat the [isolated](fulcrum_server::routing::isolated_nodes) nodes like nodes without a lease.
+//! Makes placement treat the [isolated](fulcrum_routing::isolated_nodes) nodes like nodes without a lease.
 //!
 //! A new node is excluded until it has passed a check. A node that has passed is excluded after two failed checks in a
 //! row, so that one slow response does not cancel its relocations.

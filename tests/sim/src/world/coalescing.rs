@@ -10,7 +10,7 @@ use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
 use fulcrum_node::event::Event;
-use fulcrum_server::routing::requires_split;
+use fulcrum_routing_policy::requires_split;
 use fulcrum_types::{Answer, Answered, GroupId, GroupRequest, NodeId, Operation, RequestError, WriteRequest};
 use std::collections::BTreeMap;
 

@@ -12,9 +12,9 @@ use crate::run::situations::Situation;
 use crate::workloads::cuts;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
-use fulcrum_server::routing::{AttemptError, Attempts, Next, Primary, RoutingView, has_moved, home_slot};
+use fulcrum_routing_policy::{Attempts, Next, Primary, StaticView, has_moved, home_slot};
 use fulcrum_types::{
-    Answered, BootId, GroupRequest, NodeId, Operation, Participant, RequestError, TransactionOperation,
+    Answered, AttemptError, BootId, GroupRequest, NodeId, Operation, Participant, RequestError, TransactionOperation,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -79,7 +79,7 @@ pub(crate) struct GroupCall {
     began: Time,
     deadline: Time,
     attempts: Attempts,
-    view: RoutingView,
+    view: StaticView,
     /// The number of the latest attempt.
     attempt: u64,
     awaits_response: bool,
@@ -179,14 +179,14 @@ impl World {
 
     /// Builds a routing view from the primaries in the metadata store, and omits some at random. The store's entry is
     /// outdated if a voting group has failed over without it.
-    fn routing_view(&mut self, process: Endpoint) -> RoutingView {
+    fn routing_view(&mut self, process: Endpoint) -> StaticView {
         let map = self.map_at(process);
         let GroupCalls { rng, unknown_primary_percent, .. } = &mut self.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
             let primary = Primary { node: configuration.primary?, epoch: configuration.epoch };
             (!rng.percent(*unknown_primary_percent)).then_some((*group, primary))
         });
-        RoutingView::with_primaries(map, known)
+        StaticView::new(map, known)
     }
 
     fn is_owner_running(&self, owner: Owner) -> bool {

@@ -3,7 +3,7 @@
 //! The production [`LevelChoice`] reads from a model of the replicas. The model also knows how long the levels would
 //! have taken that a read did not send, which the rules need and real nodes cannot tell.
 
-use fulcrum_server::routing::levels::{Candidate, LevelChoice, LevelStep, ReadHistory, ReadPath, SILENT_AFTER};
+use fulcrum_routing_policy::levels::{Candidate, LevelChoice, LevelStep, ReadHistory, ReadPath, SILENT_AFTER};
 use fulcrum_sim::environment::queue::Queue;
 use fulcrum_sim::environment::rng::Rng;
 use fulcrum_sim::environment::time::{MS, SEC, Time};

@@ -4,11 +4,10 @@
 use super::CallResult;
 use crate::connection::rpc;
 use crate::connection::transport::Transport;
-use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::batch::Batch;
 use fulcrum_api::wire::v1::{self, pipeline_answer, pipeline_op, transaction_answer, transaction_call};
 use fulcrum_api::wire::{status, trace};
-use fulcrum_types::TraceContext;
+use fulcrum_types::{AttemptError, TraceContext};
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};

@@ -7,9 +7,8 @@ use crate::connection::rpc::{admin, backup, kv, transactions};
 use crate::connection::transport::Transport;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::{FinalError, Retries};
-use fulcrum_api::error::AttemptError;
 use fulcrum_api::wire::{status, v1};
-use fulcrum_types::{RequestError, TraceContext};
+use fulcrum_types::{AttemptError, RequestError, TraceContext};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 

@@ -1,9 +1,8 @@
 //! Tests with a metadata store that was restored to an earlier state, or has unreadable tokens.
 
 use super::*;
-use crate::routing::{RoutingTable, follow};
 use async_trait::async_trait;
-use fulcrum_cluster::{ClusterId, ClusterMap};
+use fulcrum_cluster::ClusterId;
 use fulcrum_metadata::{
     ClusterStore, Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, TxnOutcome,
     WatchError, WatchStream,
@@ -103,8 +102,13 @@ impl World {
             let rights = [right.parse().unwrap()];
             store.set_token_rights("app", &rights).await.unwrap();
         }
-        let table = Arc::new(RoutingTable::new(Arc::new(ClusterMap::new(cluster()))));
-        tokio::spawn(follow(store.clone(), table, Some(self.guard.clone()), |_| {}));
+        let guard = self.guard.clone();
+        let mut events = store.watch();
+        tokio::spawn(async move {
+            while let Some(event) = events.next().await {
+                guard.follow(&event);
+            }
+        });
         self.until(true).await;
         (metadata, store)
     }

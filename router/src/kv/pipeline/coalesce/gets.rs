@@ -5,7 +5,7 @@ use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::routing::{Fallback, ReadConsistency, RequestKind};
+use fulcrum_routing::{Fallback, ReadConsistency, RequestKind};
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, VersionVector};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -16,11 +16,11 @@ use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_server::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
+use fulcrum_routing_policy::{Attempts, Next, RequestKind, StaticView};
 use fulcrum_types::{
-    Answer, Answered, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyRange,
-    KeyspaceId, Level, MapVersion, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, ScanQuery,
-    Sequence, Siblings, SlotSet, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, AttemptError, ClientId, Conflicts, Direction, ErrorAction, GroupId, GroupRequest, IdempotencyKey,
+    KeyRange, KeyspaceId, Level, MapVersion, Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError,
+    ScanQuery, Sequence, Siblings, SlotSet, StalenessBasis, VersionVector, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -209,8 +209,8 @@ impl World {
         (read, self.keyspace().read_quorum_at(level))
     }
 
-    fn client_routing_view(&self, client: usize) -> RoutingView {
-        RoutingView::new(self.client_map(client))
+    fn client_routing_view(&self, client: usize) -> StaticView {
+        StaticView::new(self.client_map(client), [])
     }
 
     /// Returns the map of a client's router. Only a split makes it necessary to catch up with the session.

@@ -1,0 +1,77 @@
+//! The terms of one attempt: how long the sender waits, and what it does if the node falls silent.
+
+use crate::timers::{ATTEMPT_TIMEOUT, LARGE_ATTEMPT_TIMEOUT};
+use crate::{Attempts, RequestKind, RoutedRequest};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_cluster::limits::LARGE_BYTES;
+use fulcrum_types::{GroupRequest, MapVersion, Operation, Query, ReadRequest};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// What happens to a request if its node stops responding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnSilence {
+    /// The request waits for its timeout.
+    Wait,
+    /// The request waits for its timeout, but the node is probed, so that later requests can avoid it.
+    Suspect,
+    /// The request fails as soon as the node is suspected, so that it can continue at another replica.
+    Leave,
+}
+
+/// What differs between the attempts of one request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt {
+    /// The version of the cluster map that chose the node.
+    pub(super) map_version: MapVersion,
+    /// How long the node has for its response.
+    pub(super) timeout: Duration,
+    /// When to stop waiting for the response.
+    pub(super) give_up: Instant,
+    /// What happens if the node stops responding before `give_up`.
+    pub(super) on_silence: OnSilence,
+}
+
+impl Attempt {
+    /// Creates the next attempt of `request`, which starts at `now`.
+    pub(crate) fn new(request: &RoutedRequest, earlier: &Attempts, map: &ClusterMap, now: Instant) -> Self {
+        // An attempt may end before the deadline only if another one can follow.
+        let is_repeatable = request.kind.may_repeat();
+        let mut timeout = request.until.saturating_duration_since(now);
+        if is_repeatable {
+            let is_large = request.operation.bytes() >= LARGE_BYTES;
+            let first_timeout = if is_large { LARGE_ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT };
+            timeout = timeout.min(earlier.timeout(first_timeout));
+        }
+
+        // Silence matters only if another replica could serve the request.
+        let needs_this_node = !map.is_leaderless(request.group) && !is_read_at_any_replica(request);
+        let on_silence = if needs_this_node {
+            OnSilence::Wait
+        } else if is_repeatable {
+            OnSilence::Leave
+        } else {
+            OnSilence::Suspect
+        };
+
+        Self { map_version: map.version(), timeout, give_up: now + timeout, on_silence }
+    }
+
+    /// Returns what the node receives in this attempt.
+    pub(super) fn message<'a>(&self, request: &'a RoutedRequest) -> GroupRequest<&'a Operation> {
+        GroupRequest {
+            keyspace: request.keyspace.id,
+            group: request.group,
+            map_version: self.map_version,
+            deadline: self.timeout,
+            operation: &request.operation,
+        }
+    }
+}
+
+/// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
+/// shows no fault.
+fn is_read_at_any_replica(request: &RoutedRequest) -> bool {
+    matches!(request.kind, RequestKind::Read(_))
+        && matches!(request.operation, Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. }))
+}

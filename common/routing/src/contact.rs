@@ -1,0 +1,68 @@
+//! What the rounds of the [prober](super::prober) show about all nodes together.
+//!
+//! A process is **cut off** if no node has answered in 3 rounds. It is then not ready, and does not retry requests that
+//! it cannot send, so that its clients have time to use another router.
+//!
+//! The responses also name the light keyspaces of the nodes, for the [scheduler](fulcrum_server::fair_queue) of a
+//! router.
+
+use crate::timers::CUT_OFF_ROUNDS;
+use fulcrum_api::wire::internal::ProbeResponse;
+use fulcrum_server::fair_queue::KeyspaceLoads;
+use fulcrum_types::KeyspaceId;
+use fulcrum_types::window::WINDOW_MIN;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::watch;
+
+/// What the probes have shown: whether this process reaches any shard-node, and which keyspaces are light there.
+#[derive(Debug, Default)]
+pub struct NodeContact {
+    is_established: AtomicBool,
+    /// Number of rounds that have begun since the last response.
+    rounds_begun: AtomicU64,
+    light_keyspaces: watch::Sender<KeyspaceLoads>,
+}
+
+impl NodeContact {
+    /// Whether no node has answered in the last 3 rounds.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.rounds_begun.load(Ordering::Relaxed) > CUT_OFF_ROUNDS
+    }
+
+    /// Returns a receiver of the light keyspaces that the nodes have reported in the last round.
+    #[must_use]
+    pub fn light_keyspaces(&self) -> watch::Receiver<KeyspaceLoads> {
+        self.light_keyspaces.subscribe()
+    }
+
+    /// Passes the light keyspaces in the responses of one round to the receivers.
+    pub fn report_loads<'a>(&self, responses: impl Iterator<Item = &'a ProbeResponse>) {
+        let mut loads = KeyspaceLoads::new();
+        for response in responses.filter(|response| response.light_load > 0) {
+            // The limit keeps the arithmetic of the scheduler safe from a wrong response.
+            *loads.entry(KeyspaceId(response.light_keyspace)).or_default() += response.light_load.min(WINDOW_MIN);
+        }
+        self.light_keyspaces.send_replace(loads);
+    }
+
+    /// Whether a node has answered since the start, and the process is not cut off.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_established.load(Ordering::Relaxed) && !self.is_cut_off()
+    }
+
+    pub(crate) fn begin_round(&self) {
+        let silent_rounds = self.rounds_begun.fetch_add(1, Ordering::Relaxed);
+        if silent_rounds == CUT_OFF_ROUNDS {
+            tracing::warn!("no shard-node responds; this process is not ready; check the nodes and the network");
+        }
+    }
+
+    pub(crate) fn confirm(&self) {
+        if self.is_cut_off() {
+            tracing::info!("a shard-node responds again");
+        }
+        self.rounds_begun.store(0, Ordering::Relaxed);
+        self.is_established.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,144 @@
+//! The health of each node, its distance from this process, and its relay.
+//!
+//! All threads share one row per node. The [prober](super::prober) and the streams write it. A node that changes its
+//! address gets a new row, so a late result from the old address changes nothing.
+//!
+//! A node is **suspected** when a stream to it fails, or when it answers neither its requests nor a probe. Any response
+//! ends the suspicion.
+
+use crate::node_clock::ClockReadings;
+use crate::relay_choice::RelayChoice;
+use fulcrum_cluster::map::ClusterMap;
+use fulcrum_types::{MapVersion, NodeId};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// A round-trip time is the shortest of this many measurements. Longer ones include time in queues.
+pub(crate) const SAMPLES_KEPT: usize = 8;
+/// A round-trip time is unknown until it has this many measurements. The first one includes the time to connect.
+pub(crate) const SAMPLES_NEEDED: usize = 4;
+
+/// The relay of a node, and the relay's address.
+pub(crate) type RelayAddress = (NodeId, String);
+
+/// What this process knows about one node at one address.
+#[derive(Debug, Default)]
+pub(crate) struct NodeHealth {
+    pub(crate) id: NodeId,
+    pub(crate) address: String,
+    /// The first version of the cluster map in which this process saw the address.
+    pub(crate) since: MapVersion,
+
+    is_suspected: AtomicBool,
+    /// Number of messages and probe responses received.
+    responses: AtomicU64,
+    /// Asks the prober to check the node, unless it responds soon.
+    pub(crate) check: Notify,
+    /// Tells the connections of all threads that the node has failed such a check.
+    pub(crate) silence: Notify,
+
+    /// The latest measurements of the round-trip time, newest first.
+    samples: Mutex<VecDeque<Duration>>,
+    /// The shortest of `samples` plus 1 ns, or 0 while there are too few. Requests read it without a lock.
+    round_trip_ns: AtomicU64,
+    pub(crate) clock: Mutex<ClockReadings>,
+
+    pub(crate) relay_choice: Mutex<RelayChoice>,
+    /// The chosen relay, which the connections of all threads follow.
+    pub(crate) relay: watch::Sender<Option<RelayAddress>>,
+}
+
+impl NodeHealth {
+    /// Records a response, which ends any suspicion.
+    pub(crate) fn responded(&self) {
+        self.responses.fetch_add(1, Ordering::Relaxed);
+        self.is_suspected.store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) fn responses(&self) -> u64 {
+        self.responses.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn suspect(&self) {
+        self.is_suspected.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_suspected(&self) -> bool {
+        self.is_suspected.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_round_trip(&self, sample: Duration) {
+        let mut samples = self.samples.lock();
+        samples.push_front(sample);
+        samples.truncate(SAMPLES_KEPT);
+        if samples.len() >= SAMPLES_NEEDED {
+            let shortest = samples.iter().copied().fold(sample, Duration::min);
+            self.round_trip_ns.store(shortest.as_nanos() as u64 + 1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.round_trip_ns.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_nanos)
+    }
+
+    /// Returns the shortest recent measurement, even if there are too few for [`NodeTable::round_trip`].
+    pub(crate) fn shortest_sample(&self) -> Duration {
+        self.samples.lock().iter().copied().min().unwrap_or_default()
+    }
+}
+
+/// The zone of this process, and a row for each node of the cluster map. Clones share the rows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeTable {
+    zone: Option<String>,
+    rows: BTreeMap<NodeId, Arc<NodeHealth>>,
+}
+
+impl NodeTable {
+    /// Sets the zone of this process. An empty name means no zone.
+    pub(crate) fn set_zone(&mut self, zone: Option<String>) {
+        self.zone = zone.filter(|zone| !zone.is_empty());
+    }
+
+    /// Keeps the rows whose node has the same address in `map`, and adds the missing ones.
+    pub(crate) fn follow(&mut self, map: &ClusterMap) {
+        self.rows.retain(|id, row| map.address(*id) == Some(row.address.as_str()));
+        for (id, info) in map.nodes() {
+            self.rows.entry(*id).or_insert_with(|| {
+                let address = info.address.clone();
+                Arc::new(NodeHealth { id: *id, address, since: map.version(), ..NodeHealth::default() })
+            });
+        }
+    }
+
+    pub(crate) fn get(&self, node: NodeId) -> Option<&Arc<NodeHealth>> {
+        self.rows.get(&node)
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<NodeHealth>> {
+        self.rows.values()
+    }
+
+    /// Returns the suspected ones among `replicas`, and has them probed again.
+    pub(crate) fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
+        let mut suspects = Vec::new();
+        for row in replicas.iter().filter_map(|node| self.get(*node)).filter(|row| row.is_suspected()) {
+            row.check.notify_one();
+            suspects.push(row.id);
+        }
+        suspects
+    }
+
+    pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.get(node)?.round_trip()
+    }
+
+    /// Whether this process has a zone, and the node is not in it.
+    pub(crate) fn is_outside_zone(&self, map: &ClusterMap, node: NodeId) -> bool {
+        self.zone.is_some() && map.zone(node) != self.zone.as_deref()
+    }
+}

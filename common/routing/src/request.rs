@@ -1,0 +1,269 @@
+//! A request to one group: how the calls of the public API create it, and how it adapts to a split.
+
+use crate::{Fallback, ReadConsistency, RequestKind, RoutingView, has_moved, requires_split};
+use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::v1;
+use fulcrum_cluster::Keyspace;
+use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
+use fulcrum_cluster::limits::MAX_KEY_BYTES;
+use fulcrum_types::{
+    GroupId, Level, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, TraceContext,
+    WriteRequest,
+};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// A request to a group. It keeps this form until an attempt encodes it for a node.
+#[derive(Clone)]
+pub struct RoutedRequest {
+    /// The keyspace, as the cluster map showed it when the group was chosen.
+    pub keyspace: Arc<Keyspace>,
+    /// The group that receives the request.
+    pub group: GroupId,
+    /// The operation to perform.
+    pub operation: Operation,
+    /// Determines which replicas can serve the request and whether it can be repeated.
+    pub kind: RequestKind,
+    /// Name of the operation in metrics.
+    pub name: &'static str,
+    /// The deadline.
+    pub until: Instant,
+    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
+    pub passthrough: bool,
+    /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
+    /// its operations inherit the value.
+    pub in_doubt: bool,
+    /// Whether a read of removed data waits for the replicas that cannot answer, because they may still have it.
+    pub awaits_all_replicas: bool,
+    /// The client's session. A one-key request takes the child's position from it after a split.
+    pub session: Option<Arc<SessionToken>>,
+    /// Set if this is a read that accepts weaker levels.
+    pub fallback: Option<Arc<Fallback>>,
+    /// The span that runs the request, if the trace is recorded.
+    pub trace: Option<TraceContext>,
+}
+
+impl RoutedRequest {
+    /// Creates a request whose response this process decodes itself.
+    #[must_use]
+    pub fn new(
+        name: &'static str,
+        kind: RequestKind,
+        keyspace: Arc<Keyspace>,
+        group: GroupId,
+        operation: Operation,
+        until: Instant,
+    ) -> Self {
+        Self {
+            keyspace,
+            group,
+            operation,
+            kind,
+            name,
+            until,
+            passthrough: false,
+            in_doubt: false,
+            awaits_all_replicas: false,
+            session: None,
+            fallback: None,
+            trace: None,
+        }
+    }
+
+    /// Creates a write. It is safe to retry, because the router adds an idempotency key if the client has sent none.
+    /// [`Self::adapt_to_mode`] makes the exceptions for `leaderless` groups.
+    #[must_use]
+    pub fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> Self {
+        Self::new("write", RequestKind::Write { idempotent: true }, keyspace, group, operation, until)
+    }
+
+    /// Creates the request of a put, delete or increment.
+    ///
+    /// # Errors
+    /// The request is malformed, or its keyspace does not exist.
+    pub fn single_write(
+        view: &RoutingView,
+        request: impl TryInto<SingleKeyWrite, Error = RequestError>,
+        until: Instant,
+    ) -> Result<Self, RequestError> {
+        let write = request.try_into()?;
+        Ok(Self::decoded_write(find_keyspace(view, &write.keyspace)?, write, until))
+    }
+
+    /// Like [`Self::single_write`], for a decoded write.
+    #[must_use]
+    pub fn decoded_write(keyspace: &Arc<Keyspace>, write: SingleKeyWrite, until: Instant) -> Self {
+        let group = keyspace.group_of(&write.op.key);
+        let (operation, session) = write.into_operation(keyspace, group);
+        Self {
+            passthrough: true,
+            session: session.map(Arc::new),
+            ..Self::write(keyspace.clone(), group, operation, until)
+        }
+    }
+
+    /// Creates the request of a get.
+    ///
+    /// # Errors
+    /// The read options are invalid, or the keyspace does not exist.
+    pub fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let consistency = ReadConsistency::decode(keyspace, request.options)?;
+
+        let group = keyspace.group_of(&request.key);
+        let kind = consistency.kind(keyspace, group);
+        let operation = consistency.request(keyspace, group, Query::get(vec![request.key]));
+        Ok(Self {
+            passthrough: true,
+            session: consistency.session.map(Arc::new),
+            fallback: consistency.fallback,
+            ..Self::new("get", kind, keyspace.clone(), group, operation, until)
+        })
+    }
+
+    /// Creates the request for the stored outcome of a write.
+    ///
+    /// # Errors
+    /// The idempotency key is missing or malformed, or the keyspace does not exist.
+    pub fn outcome(view: &RoutingView, request: v1::GetOutcomeRequest, until: Instant) -> Result<Self, RequestError> {
+        let keyspace = find_keyspace(view, &request.keyspace)?;
+        let Some(key) = request.idempotency else {
+            let reason = "the `idempotency` field is missing; set it to the write's idempotency key".into();
+            return Err(RequestError::Invalid { reason });
+        };
+
+        let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
+        let operation = Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&request.key) };
+        Ok(Self::new("get_outcome", kind, keyspace.clone(), keyspace.group_of(&request.key), operation, until))
+    }
+
+    /// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.
+    ///
+    /// # Errors
+    /// Names the limit.
+    pub fn check_limits(&self) -> Result<(), RequestError> {
+        match &self.operation {
+            Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
+            Operation::Read(read) => match &read.query {
+                Query::Get { keys, .. } => validate_keys(keys)?,
+                Query::Scan(scan) | Query::Current(scan) => {
+                    validate_bound(&scan.range.start)?;
+                    validate_bound(&scan.range.end)?;
+                }
+                Query::Changes(_) => {}
+            },
+            Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether `view` assigns a slot of the request to another group.
+    #[must_use]
+    pub fn has_moved(&self, view: &RoutingView) -> bool {
+        has_moved(&view.map, Participant::new(self.keyspace.id, self.group), &self.operation)
+    }
+
+    /// Returns the slot of a request for one key.
+    fn slot(&self) -> Option<Slot> {
+        match &self.operation {
+            Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) if keys.len() == 1 => {
+                Some(self.keyspace.slot_of(&keys[0]))
+            }
+            Operation::Write(requests) => match &requests[..] {
+                [WriteRequest { ops, .. }] if ops.len() == 1 => Some(self.keyspace.slot_of(&ops[0].key)),
+                _ => None,
+            },
+            Operation::Outcome { slot, .. } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Addresses a one-key request to the owner of its slot in `view`. Returns whether that is another group.
+    pub fn follow_slot(&mut self, view: &RoutingView) -> bool {
+        let Some(slot) = self.slot() else { return false };
+        let Some(keyspace) = view.map.keyspace(self.keyspace.id) else { return false };
+        let group = keyspace.slots.group_of(slot);
+        if group == self.group {
+            return false;
+        }
+        self.keyspace = keyspace.clone();
+        self.group = group;
+
+        let seen = self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups));
+        match &mut self.operation {
+            Operation::Read(read) => {
+                let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
+                read.seen = seen;
+                read.seen_clock = clock.cloned().unwrap_or_default();
+                self.kind = RequestKind::of_read(read.level, seen);
+            }
+            Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
+            _ => {}
+        }
+        true
+    }
+
+    /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could
+    /// apply again.
+    ///
+    /// # Errors
+    /// The mode lacks a feature of the request, or an earlier owner of the slot may have applied it.
+    pub fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
+        self.keyspace.check_operation(&self.operation)?;
+        let options = &self.keyspace.options;
+        if options.mode.is_ordered() || self.operation.write_ops().all(|op| options.may_repeat(op)) {
+            return Ok(());
+        }
+
+        self.kind = RequestKind::Write { idempotent: false };
+        if self.in_doubt {
+            // The slot's earlier owner may have applied the write. The client is told that the outcome is unknown.
+            Err(RequestError::SlotMoving)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether the request contains several client requests.
+    #[must_use]
+    pub fn is_coalesced(&self) -> bool {
+        self.operation.requests() > 1
+    }
+
+    /// Returns whether this is a coalesced request that must be split after this result. Its operations are then sent
+    /// alone.
+    #[must_use]
+    pub fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
+        self.is_coalesced() && result.as_ref().is_err_and(requires_split)
+    }
+
+    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read
+    /// level. If the client relies on the default level, its retry uses the new default. If the client specified the
+    /// level explicitly, its retry fails with a final error.
+    #[must_use]
+    pub fn retryable_after_mode_change(&self, error: RequestError) -> RequestError {
+        match error {
+            RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
+                RequestError::CannotServe { level, bound: None, hint: None }
+            }
+            error => error,
+        }
+    }
+}
+
+/// Returns the keyspace with this name.
+///
+/// # Errors
+/// The keyspace does not exist, or this process cannot read it.
+pub fn find_keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {
+    view.map.keyspace_by_name(name).ok_or_else(|| view.map.missing_keyspace(name))
+}
+
+/// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
+///
+/// # Errors
+/// The bound is too long.
+pub fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
+    if bound.len() > MAX_KEY_BYTES + 1 { Err(LimitError::KeyTooLong(bound.len())) } else { Ok(()) }
+}

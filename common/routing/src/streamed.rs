@@ -1,0 +1,197 @@
+//! Implements [`GroupClient`] with a view of the cluster and streams to its shard-nodes.
+//!
+//! A transaction's decision is stored with its **home slot**. After a split, a call for the decision follows that slot
+//! to the child. Every other call for the child's keys ends with `WrongGroup`.
+
+use crate::{
+    Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
+    RoutingTable, home_slot, into_answer,
+};
+use async_trait::async_trait;
+use fulcrum_api::wire::shard::Reply;
+use fulcrum_cluster::Keyspace;
+use fulcrum_server::pools::Account;
+use fulcrum_types::{Answered, GroupId, KeyspaceId, Operation, Participant, RequestError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Sends requests to groups over the streams of [`Backends`]. `retries` has its retry loop, and `in_flight` its way to
+/// send a request without a task.
+pub struct StreamedGroupClient {
+    pub(crate) table: Arc<RoutingTable>,
+    pub(crate) backends: Backends,
+    /// Counts the calls, to spread them over equally good replicas.
+    rotation: AtomicU64,
+    /// Notified by each call. The first one starts `_probes`.
+    has_called: Arc<Notify>,
+    _probes: Option<AbortOnDropHandle<()>>,
+}
+
+impl StreamedGroupClient {
+    /// Creates a client that reads the primaries from `table`. The caller keeps that table up to date.
+    #[must_use]
+    pub fn new(table: Arc<RoutingTable>, backends: Backends) -> Self {
+        Self { table, backends, rotation: AtomicU64::new(0), has_called: Arc::default(), _probes: None }
+    }
+
+    /// Like [`Self::new`], for a shard-node. The client also probes the nodes, and reaches a silent one through a relay.
+    /// The probes begin with the first call, because many nodes never call another group.
+    #[must_use]
+    pub fn with_relays(table: Arc<RoutingTable>, backends: Backends) -> Self {
+        let client = Self::new(table.clone(), backends.clone());
+        let has_called = client.has_called.clone();
+        let probes = tokio::spawn(async move {
+            has_called.notified().await;
+            Prober::run(table, backends, None).await;
+        });
+        Self { _probes: Some(AbortOnDropHandle::new(probes)), ..client }
+    }
+
+    /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
+    async fn call(&self, call: GroupCall) -> Result<Answered, RequestError> {
+        let started = Instant::now();
+        let keyspace = tokio::time::timeout(call.deadline, self.await_keyspace(call.to.keyspace)).await;
+        let keyspace = keyspace.map_err(|_| RequestError::DeadlineExceeded)?;
+        let mut request = route(keyspace, call, started);
+
+        loop {
+            let mut attempts = self.new_attempts(&request);
+            let result = self.run(&request, &mut attempts, started).await;
+            if let Err(RequestError::WrongGroup { .. }) = result
+                && let Some(home) = self.new_home(&request)
+            {
+                request.group = home;
+                request.in_doubt = attempts.is_in_doubt();
+                continue;
+            }
+            return conclude(result, &attempts);
+        }
+    }
+
+    /// Waits until the cluster map has a keyspace. A transaction can name one that this process does not know yet.
+    async fn await_keyspace(&self, id: KeyspaceId) -> Arc<Keyspace> {
+        let mut changes = self.table.changes();
+        loop {
+            if let Some(keyspace) = self.table.view().map.keyspace(id) {
+                return keyspace.clone();
+            }
+            changes.changed().await.expect("the table holds the sender");
+        }
+    }
+
+    /// Returns the owner of the request's home slot, if the request was sent to another group.
+    fn new_home(&self, request: &RoutedRequest) -> Option<GroupId> {
+        let slot = home_slot(&request.operation)?;
+        let group = self.table.view().map.keyspace(request.keyspace.id)?.slots.group_of(slot);
+        (group != request.group).then_some(group)
+    }
+
+    fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
+        self.has_called.notify_one();
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        Attempts::for_operation(request.group, &request.operation, rotation).of_doubt(request.in_doubt)
+    }
+}
+
+/// Creates the request of a call that begins at `started`.
+fn route(keyspace: Arc<Keyspace>, call: GroupCall, started: Instant) -> RoutedRequest {
+    let kind = RequestKind::of(&call.operation);
+    let until = started + call.deadline;
+    let request = RoutedRequest::new("call", kind, keyspace, call.to.group, call.operation, until);
+    RoutedRequest { trace: call.trace, ..request }
+}
+
+/// Decodes the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
+/// attempt may have been applied.
+fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
+    match result {
+        Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
+        result => into_answer(result?),
+    }
+}
+
+#[async_trait]
+impl GroupClient for StreamedGroupClient {
+    async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError> {
+        let call = GroupCall { to, operation, deadline, trace: None };
+        self.call(call).await
+    }
+
+    fn submit(self: Arc<Self>, call: GroupCall, callback: ResponseCallback) {
+        // Only a task can wait for the keyspace, or follow a slot to its new owner.
+        let view = self.table.view();
+        let keyspace = match view.map.keyspace(call.to.keyspace) {
+            Some(keyspace) if home_slot(&call.operation).is_none() => keyspace,
+            _ => {
+                tokio::spawn(async move { callback(self.call(call).await) });
+                return;
+            }
+        };
+
+        let started = Instant::now();
+        let request = route(keyspace.clone(), call, started);
+        let attempts = self.new_attempts(&request);
+        let caller = Caller { groups: self.clone(), account: Account::current(), callback };
+        self.start(&view, started, request, attempts, caller);
+    }
+}
+
+/// Waits for the response to a submitted call.
+struct Caller {
+    groups: Arc<StreamedGroupClient>,
+    account: Account,
+    callback: ResponseCallback,
+}
+
+impl RequestOwner for Caller {
+    fn groups(&self) -> &StreamedGroupClient {
+        &self.groups
+    }
+
+    fn account(&self) -> &Account {
+        &self.account
+    }
+
+    fn complete(self, _: RoutedRequest, result: Result<Reply, RequestError>, attempts: &Attempts, _: Duration) {
+        (self.callback)(conclude(result, attempts));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{AbortCause, Decide, Level, TransactionId, TransactionOperation};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_waits_for_its_keyspace_until_the_deadline() {
+        use fulcrum_cluster::{ClusterMap, map::ClusterId};
+
+        let table = RoutingTable::new(Arc::new(ClusterMap::new(ClusterId::of_number(1))));
+        let client = StreamedGroupClient::new(Arc::new(table), Backends::default());
+        let list = Operation::Transaction(TransactionOperation::List { limit: 1 });
+        let started = Instant::now();
+        let result = client.ask(Participant::new(KeyspaceId(1), GroupId(1)), list, Duration::from_secs(3)).await;
+        assert_eq!(result.err(), Some(RequestError::DeadlineExceeded));
+        assert_eq!(started.elapsed(), Duration::from_secs(3));
+    }
+
+    #[test]
+    fn recorded_steps_go_to_the_primary_and_can_be_repeated() {
+        let id = TransactionId::default();
+        let decide = TransactionOperation::Decide(Decide {
+            id,
+            fingerprint: None,
+            cause: AbortCause::Operator,
+            home_slot: None,
+        });
+        let of = |step| RequestKind::of(&Operation::Transaction(step));
+        assert_eq!(of(decide), RequestKind::Write { idempotent: true });
+        let list = TransactionOperation::List { limit: 1 };
+        assert_eq!(of(list), RequestKind::ReadAtPrimary(Level::Linearizable));
+        assert_eq!(of(TransactionOperation::LookUp(id)), RequestKind::Read(Level::Eventual));
+    }
+}
