@@ -8,11 +8,11 @@
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_range_limit};
 use fulcrum_cluster::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_two_phase::PlannedRead;
+use fulcrum_two_phase::{PlannedRead, session_position};
 use fulcrum_types::{
-    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, LogPosition, NamedKey,
-    Observations, Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, SessionToken, Slot,
-    TransactionRead, TransactionValues, Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyWrite, NamedKey, Observations,
+    Participant, RangeQuery, RangeRead, RangeRows, Receipt, RequestError, Slot, TransactionRead, TransactionValues,
+    Version,
 };
 use std::collections::BTreeMap;
 
@@ -34,11 +34,6 @@ pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Sl
     validate_key(&key.what)?;
     let slot = keyspace.slot_of(&key.what);
     Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
-}
-
-/// Returns the position that the history of a participant must contain for a session.
-pub(crate) fn session_position(map: &ClusterMap, session: &SessionToken, at: Participant) -> Option<LogPosition> {
-    map.keyspace(at.keyspace)?.scaling.session_position(at.group, &session.groups)
 }
 
 /// Finds the group of a range read, and builds the request to it.
@@ -210,4 +205,27 @@ fn missing_result() -> RequestError {
 
 fn invalid(reason: String) -> RequestError {
     RequestError::Invalid { reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_types::{Mode, NodeId};
+
+    #[test]
+    fn the_largest_read_spans_any_number_of_groups() {
+        let mut map = ClusterMap::new(ClusterId::of_number(1));
+        for node in 1..=3 {
+            map.set_node(NodeId(node), NodeInfo::new(format!("127.0.0.1:{node}")));
+        }
+        let names: Vec<_> = (0..9).map(|number| format!("wide{number}")).collect();
+        for name in &names {
+            map.add_keyspace(name, KeyspaceOptions { groups: 127, ..KeyspaceOptions::of(Mode::Sync, 3) }).unwrap();
+        }
+
+        let key = |n: usize| InKeyspace { keyspace: names[n % 9].clone(), what: n.to_string().into() };
+        let read = TransactionRead { keys: (0..MAX_TRANSACTION_KEYS).map(key).collect(), ..Default::default() };
+        assert!(split_read(&map, &read).unwrap().0.len() > 512);
+    }
 }

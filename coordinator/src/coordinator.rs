@@ -14,7 +14,6 @@ use crate::event_loop::EventLoop;
 use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
-use crate::plan::plan;
 use crate::read_locks::ReadLocks;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::{LARGE_BYTES, MAX_PARTICIPANTS, MAX_TRANSACTION_AGE, MAX_TRANSACTION_BYTES};
@@ -23,7 +22,7 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
-use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase};
+use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase, plan};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
     Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,

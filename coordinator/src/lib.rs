@@ -5,7 +5,7 @@
 //! participant and the home group have a primary that can commit.
 //!
 //! **Request path.** `service` decodes a call and computes its deadline. `pipeline` does so for many calls on one
-//! stream. [`plan()`] splits a client's [`CommitRequest`] by group into a [`Plan`](fulcrum_two_phase::Plan) and
+//! stream. [`fulcrum_two_phase::plan()`] splits a client's commit by group into a [`Plan`](fulcrum_two_phase::Plan) and
 //! enforces the limits. The pure core in `two-phase/` executes the plan. `event_loop` feeds events to the core.
 //! `effects` sends the core's calls to the groups through a [`GroupClient`](fulcrum_routing::GroupClient).
 //! `contents` builds the response. `in_doubt` lists unfinished transactions: it asks all groups directly, without the
@@ -32,7 +32,6 @@ mod lock_rights;
 mod look_up;
 mod lost_home;
 mod metrics;
-mod plan;
 mod read_locks;
 mod server;
 mod service;
@@ -44,9 +43,5 @@ mod traces;
 pub use coordinator::Coordinator;
 pub use lock_rights::LockRights;
 pub use metrics::Metrics;
-pub use plan::plan;
 pub use server::start;
 pub use service::TransactionsService;
-
-/// The contents of a transaction, as input of [`plan()`].
-pub use fulcrum_types::{CommitRequest, InKeyspace};

@@ -110,7 +110,7 @@ pub use fulcrum_types::{
     GroupId, IdempotencyKey, InDoubt, Level, ListInDoubt, LoweredBy, Mode, Mutation, NodeId,
     Pending as PendingTransaction, QuorumReceipt, RangeRead, Rate, Receipt, RequestError, Right, Role, SessionToken,
     Sibling, Siblings, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
-    Version, VersionedValue, WatchPosition, WriteOp, WriteOutcome,
+    Version, VersionedValue, WatchPosition, WatchState, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in the guides as doctests.

@@ -58,6 +58,7 @@ pub mod traffic;
 pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
+mod watch_state;
 pub mod window;
 pub mod write;
 
@@ -101,4 +102,5 @@ pub use transaction_request::{
     OutcomeRequest, OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
+pub use watch_state::WatchState;
 pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};

@@ -7,7 +7,7 @@
 //!
 //! - A [`Cursor`] is a place in one group's log.
 //! - A [`WatchPosition`] adds how far the load has come in that group.
-//! - A `WatchToken` of `fulcrum-api` has the positions of all groups.
+//! - A [`WatchState`](crate::WatchState) has the positions of all groups.
 
 mod index;
 

@@ -22,7 +22,7 @@
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
 //! makes the consistent cuts. `internal_attempts` repeats commits of increments. `invariants` checks the
-//! state after every step.
+//! state after every step. `planning` has [`plan()`], which splits a client's request by group.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
@@ -35,6 +35,7 @@ mod internal_attempts;
 mod invariants;
 mod look_up;
 mod outbox;
+mod planning;
 mod reads;
 mod resolve;
 mod timers;
@@ -44,3 +45,4 @@ mod votes;
 pub use contract::*;
 pub use core::{TwoPhase, is_final};
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
+pub use planning::{plan, session_position};

@@ -168,7 +168,7 @@ impl Watch {
     #[must_use]
     pub fn events(self) -> WatchEvents {
         let token = if let Start::Token(token) = &self.start { Some(token.clone()) } else { None };
-        let is_loading = token.as_ref().map_or(matches!(self.start, Start::CurrentValues), WatchToken::is_loading);
+        let is_loading = token.as_ref().map_or(matches!(self.start, Start::CurrentValues), |token| token.is_loading());
         let token = Arc::new(Mutex::new(token));
         let active = ActiveWatch {
             last_contact: Instant::now(),

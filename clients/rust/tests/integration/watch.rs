@@ -2,7 +2,7 @@
 
 use crate::support::{Reaction, connected};
 use fulcrum_api::wire::v1;
-use fulcrum_client::{Error, ErrorAction, RequestError, WatchEvent, WatchPosition, WatchToken};
+use fulcrum_client::{Error, ErrorAction, RequestError, WatchEvent, WatchPosition, WatchState, WatchToken};
 use fulcrum_types::{
     Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, SlotSet, Version, VersionedValue,
 };
@@ -14,7 +14,11 @@ fn at(index: u64) -> LogPosition {
 }
 
 fn token(position: WatchPosition) -> WatchToken {
-    WatchToken { map_version: MapVersion(1), groups: [(GroupId(1), position)].into(), ..WatchToken::default() }
+    WatchToken(WatchState {
+        map_version: MapVersion(1),
+        groups: [(GroupId(1), position)].into(),
+        ..WatchState::default()
+    })
 }
 
 fn behind(index: u64) -> WatchPosition {

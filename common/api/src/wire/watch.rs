@@ -6,7 +6,7 @@
 use super::{Malformed, v1};
 use crate::watch_token::WatchToken;
 use fulcrum_types::{
-    Change, ChangeKind, Cursor, GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Version, WatchPosition,
+    Change, ChangeKind, Cursor, GroupId, MapVersion, ReplicatedTime, Slot, SlotSet, Version, WatchPosition, WatchState,
 };
 
 impl From<WatchPosition> for v1::WatchPosition {
@@ -45,7 +45,7 @@ impl From<v1::WatchPosition> for WatchPosition {
 }
 
 impl From<WatchToken> for v1::WatchToken {
-    fn from(token: WatchToken) -> Self {
+    fn from(WatchToken(token): WatchToken) -> Self {
         let included = token.included.into_iter();
         let included =
             included.map(|(group, version)| v1::watch_token::Included { group: group.0, version: version.0 });
@@ -61,12 +61,12 @@ impl From<WatchToken> for v1::WatchToken {
 impl From<v1::WatchToken> for WatchToken {
     fn from(wire: v1::WatchToken) -> Self {
         let included = wire.included.into_iter().map(|wire| (GroupId(wire.group), Version(wire.version)));
-        Self {
+        Self(WatchState {
             map_version: MapVersion(wire.map_version),
             groups: wire.groups.into_iter().map(|(group, position)| (GroupId(group), position.into())).collect(),
             slot: wire.slot.map(|slot| Slot(u16::try_from(slot).unwrap_or(u16::MAX))),
             included: included.collect(),
-        }
+        })
     }
 }
 
@@ -155,12 +155,12 @@ mod tests {
                 loading: [(Bytes::from_static(b"k"), SlotSet::ALL)].into(),
             },
         ];
-        let token = WatchToken {
+        let token = WatchToken(WatchState {
             map_version: MapVersion(5),
             groups: (1..).map(GroupId).zip(positions).collect(),
             slot: Some(Slot(0)),
             included: [(GroupId(2), Version(6))].into(),
-        };
+        });
         assert_eq!(WatchToken::from(v1::WatchToken::from(token.clone())), token);
     }
 

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
-    use fulcrum_types::{Epoch, Mode, NodeId};
+    use fulcrum_types::{Epoch, Mode, NodeId, WatchState};
 
     /// A keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
     fn map() -> ClusterMap {
@@ -307,7 +307,7 @@ mod tests {
 
     fn token_of(groups: &[u64]) -> WatchToken {
         let groups = groups.iter().map(|group| (GroupId(*group), WatchPosition::default()));
-        WatchToken { groups: groups.collect(), ..WatchToken::default() }
+        WatchToken(WatchState { groups: groups.collect(), ..WatchState::default() })
     }
 
     /// A token whose groups 1 and 2 load their slots after these keys, without naming the slots.
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn the_token_of_one_key_resumes_no_watch_of_other_keys() {
         let slot = fulcrum_cluster::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
-        let token = WatchToken { slot: Some(slot), ..token_of(&[1, 2]) };
+        let token = WatchToken(WatchState { slot: Some(slot), ..token_of(&[1, 2]).0 });
         assert!(resume(token.clone(), &Selection::Key("a".into())).is_ok());
         assert!(resume(token.clone(), &Selection::Prefix("x/{a}/".into())).is_ok(), "the prefix has the same slot");
         for other in [Selection::Key("b".into()), Selection::Prefix("{b}".into()), Selection::All] {

@@ -151,7 +151,7 @@ impl Workload {
             writes: accounts.into_values().map(|key| self.in_keyspace(KeyWrite::new(key, mutation()))).collect(),
             session: SessionToken::default(),
         };
-        let plan = fulcrum_coordinator::plan(self.world.map(), commit)?;
+        let plan = fulcrum_two_phase::plan(self.world.map(), commit)?;
         let reply = self.world.coordinate(Input::Commit { request: RequestId(self.drawn), plan, deadline })?;
         ensure!(matches!(reply, Reply::Committed { .. }), "a transfer failed: {reply:?}");
         Ok(())

@@ -5,7 +5,7 @@ use fulcrum_api::wire::v1::WatchRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_client::{
-    Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchToken,
+    Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchState, WatchToken,
 };
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::SnapshotToken;
@@ -166,7 +166,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     expected.sort();
     assert_eq!(seen, expected);
     let stranger = client.keyspace("k").watch().key("x");
-    let foreign = WatchToken { groups: [(GroupId(999), Default::default())].into(), ..Default::default() };
+    let foreign = WatchToken(WatchState { groups: [(GroupId(999), Default::default())].into(), ..Default::default() });
     let error = stranger.from(foreign).events().try_next().await;
     assert_eq!(error.unwrap_err().code(), "HISTORY_LOST");
 }

@@ -1,6 +1,6 @@
 //! Simulation of transactions: coordinators and their clients.
 //!
-//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_coordinator::plan()`])
+//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_two_phase::plan()`])
 //! and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`]) and the
 //! [`clients`]. All messages use the simulated network.
 //!

@@ -12,12 +12,11 @@ use crate::run::situations::Situation;
 use crate::world::World;
 use crate::world::group_calls::Owner;
 use bytes::Bytes;
-use fulcrum_api::watch_token::WatchToken;
 use fulcrum_checker::snapshots::Snapshot;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, GroupId, KeyspaceId, Level, LogPosition, Operation, Participant, Query,
-    ReadRequest, RequestError, Selection, SnapshotToken, VersionedValue, WatchPosition,
+    ReadRequest, RequestError, Selection, SnapshotToken, VersionedValue, WatchPosition, WatchState,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +34,7 @@ pub(super) struct Watch {
     /// The values of the snapshot.
     loaded: BTreeMap<Bytes, VersionedValue>,
     selection: Selection,
-    token: WatchToken,
+    token: WatchState,
     pub(super) received: Vec<(GroupId, Change)>,
     compacted_errors: u32,
     /// Whether the watch has lost its place in a log.
@@ -43,7 +42,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    fn new(selection: Selection, token: WatchToken) -> Self {
+    fn new(selection: Selection, token: WatchState) -> Self {
         Self {
             began_at: Vec::new(),
             loaded: BTreeMap::new(),
@@ -61,7 +60,7 @@ impl Watch {
         };
         let watch = |selection, slot, groups: Vec<GroupId>| {
             let groups = groups.into_iter().map(|group| (group, WatchPosition::default())).collect();
-            let token = WatchToken { groups, slot, ..WatchToken::default() };
+            let token = WatchState { groups, slot, ..WatchState::default() };
             Self::new(selection, token)
         };
 
@@ -101,14 +100,14 @@ impl Watch {
 
         let is_ahead = |group, index| self.token.groups.get(group).is_some_and(|at| at.cursor.position.index < index);
         let missed = logged.next().filter(|(group, next)| !self.has_ended && !is_ahead(group, next.position.index));
-        missed.map_or(Ok(()), |missed| Err(format!("a watch at {} has missed {missed:?}", self.token)))
+        missed.map_or(Ok(()), |missed| Err(format!("a watch at {:?} has missed {missed:?}", self.token)))
     }
 }
 
 impl World {
     /// Starts a watch at a snapshot whose groups were all read.
     pub(crate) fn watch_after_snapshot(&mut self, snapshot: &SnapshotToken, seen: &Snapshot) {
-        let token = WatchToken::after(snapshot, self.plan.map.groups_of(KEYSPACE));
+        let token = WatchState::after(snapshot, self.plan.map.groups_of(KEYSPACE));
         let number = self.splits.watches.len();
         let limit = if token.included.is_empty() { WATCHES_MAX } else { 2 * WATCHES_MAX };
         if !self.plan.has(Feature::KeyspaceWatches) || token.groups.is_empty() || number >= limit {

@@ -11,9 +11,8 @@ use crate::run::situations::Situation;
 use crate::world::group_calls::Owner;
 use crate::world::{SimulationEvent, World};
 use fulcrum_checker::TransactionOutcome;
-use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
-use fulcrum_types::{Answered, RequestError, TransactionId};
+use fulcrum_types::{Answered, CommitRequest, RequestError, TransactionId};
 
 /// The attempt numbers of background calls lie above this one.
 const BACKGROUND_ATTEMPTS: u64 = 1 << 40;

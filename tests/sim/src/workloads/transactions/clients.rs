@@ -24,12 +24,11 @@ use bytes::Bytes;
 use fulcrum_checker::bank::{BankLog, TransferTicket};
 use fulcrum_checker::{Element, Step, TransactionLog, TransactionOutcome, TransactionTicket};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, ClientId, Decision, IdempotencyKey, Mutation, Observed, Operation, Participant,
-    Priority, Receipt, RequestError, Sequence, SessionToken, TransactionId, TransactionState, WriteOp, WriteOutcome,
-    WriteRequest,
+    AbortCause, Answer, Answered, ClientId, CommitRequest, Decision, IdempotencyKey, Mutation, Observed, Operation,
+    Participant, Priority, Receipt, RequestError, Sequence, SessionToken, TransactionId, TransactionState, WriteOp,
+    WriteOutcome, WriteRequest,
 };
 use std::sync::Arc;
 

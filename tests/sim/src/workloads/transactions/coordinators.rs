@@ -13,11 +13,10 @@ use crate::run::situations::Situation;
 use crate::world::group_calls::Owner;
 use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
-use fulcrum_coordinator::{CommitRequest, plan};
 use fulcrum_two_phase::{
-    Coordinate, Effect, Input, InternalAttempts, Observation, Options, Reply, RequestId, Status, TwoPhase,
+    Coordinate, Effect, Input, InternalAttempts, Observation, Options, Reply, RequestId, Status, TwoPhase, plan,
 };
-use fulcrum_types::{Mono, Operation, RequestError, TransactionId};
+use fulcrum_types::{CommitRequest, Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

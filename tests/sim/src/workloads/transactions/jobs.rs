@@ -4,10 +4,9 @@ use super::workload::{CoordinatorRequest, Item, Workload};
 use crate::environment::time::Time;
 use bytes::Bytes;
 use fulcrum_cluster::ClusterMap;
-use fulcrum_coordinator::CommitRequest;
 use fulcrum_types::{
-    Condition, Direction, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query,
-    ReadRequest, ScanQuery, Version,
+    CommitRequest, Condition, Direction, KeyCondition, KeyRange, KeyWrite, Level, Mutation, Observed, Operation,
+    Participant, Query, ReadRequest, ScanQuery, Version,
 };
 
 /// A client's job. Items are identified by their index in the workload.

@@ -5,9 +5,10 @@ use crate::plan::{GroupPlan, Plan};
 use bytes::Bytes;
 use fulcrum_checker::bank::Account;
 use fulcrum_checker::{Element, TransactionKey};
-use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_two_phase::PlannedRead;
-use fulcrum_types::{AbortCause, Observations, Observed, Participant, SessionToken, Slot, TransactionId};
+use fulcrum_types::{
+    AbortCause, CommitRequest, InKeyspace, Observations, Observed, Participant, SessionToken, Slot, TransactionId,
+};
 use std::collections::BTreeMap;
 
 /// Opening balance of each account.

@@ -2,14 +2,13 @@
 
 use super::{CommandOutput, Story, Transaction, text};
 use bytes::Bytes;
-use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_sim::environment::time::{MS, Time, WALL_ORIGIN_MS};
 use fulcrum_sim::workloads::transactions::workload::{CoordinatorRequest, in_item_order, reads_of};
 use fulcrum_sim::world::SCRIPT_TIMEOUT;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
-    AbortCause, Decision, KeyWrite, Mutation, Priority, RangeRows, RequestError, SessionToken, TransactionId,
-    TransactionState,
+    AbortCause, CommitRequest, Decision, InKeyspace, KeyWrite, Mutation, Priority, RangeRows, RequestError,
+    SessionToken, TransactionId, TransactionState,
 };
 
 impl Story {

@@ -5,8 +5,7 @@ use super::{ActiveTransaction, Client, Ticket};
 use crate::environment::time::Time;
 use bytes::Bytes;
 use fulcrum_checker::{TransactionKey, TransactionOutcome};
-use fulcrum_coordinator::InKeyspace;
-use fulcrum_types::{CommittedPart, GroupId, Mutation, Version};
+use fulcrum_types::{CommittedPart, GroupId, InKeyspace, Mutation, Version};
 
 impl ActiveTransaction {
     /// Finds the item of a key in the commit. Keys in different keyspaces can have the same name.

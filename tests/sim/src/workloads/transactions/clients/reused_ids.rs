@@ -4,9 +4,8 @@
 use super::{Client, add_to_commit, decode, encode};
 use crate::environment::time::Time;
 use fulcrum_checker::{Step, TransactionOutcome, TransactionTicket};
-use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
-use fulcrum_types::RequestError;
+use fulcrum_types::{CommitRequest, RequestError};
 
 /// Another transaction with an id that is already in use.
 pub struct ReusedId {

@@ -1,18 +1,17 @@
-//! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
+//! Splits a client's request by group into a plan. No other module of this crate knows the cluster map.
 //!
 //! The plan also names the *home group*, which records the decision, and has a *fingerprint*: a hash of all reads,
 //! conditions and writes. Groups use it to tell a retry from another transaction with the same id. Every coordinator
 //! must therefore compute the same hash, whichever groups own the keys.
 
-use crate::contents::session_position;
+use crate::{Plan, PlannedPart};
 use bytes::Bytes;
 use fulcrum_cluster::key::{LimitError, validate_key, validate_range, validate_range_count, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_cluster::{ClusterMap, Keyspace, lock_queue};
-use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
-    CommitRequest, Condition, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part, Participant,
-    RangeCheck, ReadCheck, RequestError, Slot, codec,
+    CommitRequest, Condition, Fingerprint, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, LogPosition, Mutation, Part,
+    Participant, RangeCheck, ReadCheck, RequestError, SessionToken, Slot, codec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
@@ -70,6 +69,12 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         home_slot,
         parts,
     })
+}
+
+/// Returns the position that the history of a participant must contain for a session.
+#[must_use]
+pub fn session_position(map: &ClusterMap, session: &SessionToken, at: Participant) -> Option<LogPosition> {
+    map.keyspace(at.keyspace)?.scaling.session_position(at.group, &session.groups)
 }
 
 /// Tags that precede each item in the fingerprint, so that a read never hashes like a write.
@@ -283,9 +288,9 @@ fn invalid(reason: String) -> RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Shape;
     use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
     use fulcrum_test_support::encodings::Encodings;
-    use fulcrum_two_phase::Shape;
     use fulcrum_types::{ErrorAction, KeyRange, Mode, NodeId, TransactionId, Version};
 
     fn map() -> ClusterMap {
@@ -337,9 +342,6 @@ mod tests {
             map.add_keyspace(name, KeyspaceOptions { groups: 127, ..KeyspaceOptions::of(Mode::Sync, 3) }).unwrap();
         }
         let puts: Vec<_> = (0..MAX_TRANSACTION_KEYS).map(|n| put(&names[n % 9], &n.to_string())).collect();
-        let keys = puts.iter().map(|put| InKeyspace { keyspace: put.keyspace.clone(), what: put.what.key.clone() });
-        let read = fulcrum_types::TransactionRead { keys: keys.collect(), ..Default::default() };
-        assert!(crate::contents::split_read(&map, &read).unwrap().0.len() > 512);
         assert!(plan(&map, writes(puts)).unwrap().parts.len() > 512);
     }
 
