@@ -1,6 +1,7 @@
 //! Configuration of a router.
 
 use fulcrum_api::config::{ConfigError, Validate, invalid};
+use fulcrum_console::ConsoleOptions;
 use fulcrum_server::config::{check_listen, check_most};
 use std::net::SocketAddr;
 
@@ -22,6 +23,20 @@ fulcrum_server::declare_server_config! {
         pub console_prefix: String = String::new(),
         /// Maximum number of requests to groups in flight. Further requests are rejected as overload.
         pub requests_max: u32 = 20_000,
+    }
+}
+
+impl RouterConfig {
+    /// The options of the console, or `None` if it is not enabled.
+    #[must_use]
+    pub fn console_options(&self) -> Option<ConsoleOptions> {
+        let hosts = self.console_hosts.split(',').map(str::trim);
+        Some(ConsoleOptions {
+            values: self.console_values,
+            hosts: hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect(),
+            prefix: self.console_prefix.clone(),
+            ..ConsoleOptions::new(self.console_listen?)
+        })
     }
 }
 

@@ -6,7 +6,7 @@
 //! - `cuts` makes and reads the consistent cuts of snapshots and backups.
 //! - `staleness` samples requests, and measures visibility delay and stale reads.
 //! - `admin` serves operators, and continues their changes in the background.
-//! - [`console`] serves the read-only web page.
+//! - `inspector` gives [`fulcrum_console`] read-only access to these services.
 //! - [`server`] starts the services with a [`RouterConfig`].
 //! - `usage` records the recent traffic of each keyspace, for `fulcrum advise`.
 //! - `timers` has the timers that depend on each other.
@@ -15,19 +15,18 @@
 //! store. It caches no values and keeps no state that a restart would lose.
 
 pub mod config;
-pub mod console;
 pub mod server;
 
 mod admin;
 mod cuts;
 mod dispatch;
+mod inspector;
 mod kv;
 mod metrics;
 mod staleness;
 mod timers;
 mod usage;
 
-pub use admin::cluster_status::NodeAnswers;
 pub use config::RouterConfig;
-pub use console::inspector::Inspector;
+pub use inspector::RouterInspector;
 pub use server::{Router, RunningRouter};

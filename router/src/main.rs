@@ -4,9 +4,9 @@ mod arguments;
 
 use crate::arguments::{RouterArguments, RouterSettings};
 use clap::Parser;
+use fulcrum_console::{Console, RunningConsole};
 use fulcrum_os::SystemClock;
 use fulcrum_router::Router;
-use fulcrum_router::console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_server::config::load;
 use fulcrum_server::process::{ExitReason, Signals, announce, run, waiting};
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), Exi
         () = signals.next() => return Ok(()),
     };
 
-    let console_options = ConsoleOptions::of(&config);
+    let console_options = config.console_options();
     let router = Router::start(config, store, Arc::new(SystemClock)).await?;
     let console = match console_options {
         Some(options) => Some(Console::start(&router, options).await?),

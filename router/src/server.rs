@@ -5,9 +5,9 @@ use crate::admin::drops::KeyspaceDrops;
 use crate::admin::losses::LossLedger;
 use crate::admin::{AdminService, alters, backup};
 use crate::config::RouterConfig;
-use crate::console::inspector::Inspector;
 use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
+use crate::inspector::RouterInspector;
 use crate::kv::KvService;
 use crate::metrics::Metrics;
 use crate::staleness::{Measurement, SampledGroups};
@@ -39,7 +39,7 @@ const SERVICES: &[&str] = &[
 pub struct Router;
 
 /// A running router, with read-only access to its services.
-pub type RunningRouter = Server<Inspector>;
+pub type RunningRouter = Server<RouterInspector>;
 
 impl Router {
     /// Starts a router. Returns when it listens and has the cluster map.
@@ -58,7 +58,7 @@ impl Router {
 }
 
 /// Creates the gRPC services, and starts their background tasks.
-fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Inspector) {
+fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, RouterInspector) {
     let dispatch = start_dispatch(config, &context);
     let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
     let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline);
@@ -76,7 +76,7 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, In
         .add_service(AuthenticationCheck::for_clients(&guard, AdminServer::new(admin.clone())))
         .add_service(AuthenticationCheck::for_clients(&guard, backup_server));
 
-    let inspector = Inspector { runtime: Handle::current(), admin, kv, transactions, tls: context.tls };
+    let inspector = RouterInspector { runtime: Handle::current(), admin, kv, transactions, tls: context.tls };
     (routes, inspector)
 }
 

@@ -71,17 +71,6 @@ const _: () = {
 
 /// Deadline of a read.
 pub(crate) const CONSOLE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a poll waits for the answers. It uses the previous answer of a slower source.
-pub(crate) const CONSOLE_ANSWER_WAIT: Duration = Duration::from_millis(300);
-/// A node or the metadata store counts as unreachable after this time without an answer.
-pub(crate) const CONSOLE_SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Polls do not start at exact intervals. A request that is due within this time starts now.
-pub(crate) const CONSOLE_JITTER: Duration = Duration::from_millis(100);
-
-const _: () = assert!(
-    CONSOLE_ANSWER_WAIT.as_millis() + CONSOLE_JITTER.as_millis() < CONSOLE_SILENCE_TIMEOUT.as_millis(),
-    "a source that misses one poll must not count as unreachable"
-);
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::time::Duration;
 
-pub use fulcrum_router::console::json::receipt as receipt_json;
+pub use fulcrum_console::json::receipt as receipt_json;
 
 /// Largest integer that every JSON parser reads exactly. jq and JavaScript store numbers as 64-bit floats.
 const EXACT_MAX: u64 = (1 << 53) - 1;

@@ -40,6 +40,8 @@ pub mod transactions;
 pub mod types;
 pub mod watch;
 
+pub use admin::NodeAnswers;
+
 /// Generated code. The modules follow the protobuf packages.
 #[allow(missing_docs, clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]
 mod generated {

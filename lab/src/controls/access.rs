@@ -6,7 +6,7 @@
 use crate::lab::LabError;
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::{HeaderValue, Method, Request, StatusCode};
-use fulcrum_router::console::reply::HttpError;
+use fulcrum_console::reply::HttpError;
 use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq;
 

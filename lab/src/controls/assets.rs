@@ -1,11 +1,11 @@
 //! The files of the lab's page, embedded in the program.
 //!
 //! The console serves them beside its own files, and `index.html` replaces that of the console. An import such as
-//! `../dom.js` therefore names a file of `router/src/console/page`.
+//! `../dom.js` therefore names a file of `router/console/src/page`.
 
-use fulcrum_router::console::assets::Asset;
+use fulcrum_console::assets::Asset;
 
-pub(super) const ASSETS: &[Asset] = fulcrum_router::page_assets![
+pub(super) const ASSETS: &[Asset] = fulcrum_console::page_assets![
     "index.html",
     "lab/diagram.css",
     "lab/lab.css",

@@ -5,7 +5,7 @@ use crate::local_cluster::Topology;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
-use fulcrum_router::console::reply::HttpError;
+use fulcrum_console::reply::HttpError;
 use fulcrum_types::{GroupId, NodeId};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -3,14 +3,11 @@
 //! Each node describes a group as its own replica sees it. In that report, only the node's replica is `reachable`.
 
 use fulcrum_api::wire::v1::status_response::{Group, Node, Replica, UnreadableKeyspace};
-use fulcrum_api::wire::{internal, v1};
+use fulcrum_api::wire::{NodeAnswers, v1};
 use fulcrum_cluster::{Keyspace, NodeInfo, ShardGroup};
 use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// The status that each node reported, or the reason why it did not.
-pub type NodeAnswers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
+use std::collections::BTreeSet;
 
 /// Merges the reports of all nodes. `only` restricts the groups to one keyspace.
 pub(crate) fn status_response(

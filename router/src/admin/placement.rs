@@ -4,8 +4,8 @@
 //! metadata store and its own probes. It therefore shows under-replicated groups even while no shard-node runs
 //! placement.
 
-use crate::admin::cluster_status::NodeAnswers;
 use crate::admin::{AdminService, invalid, store_error};
+use fulcrum_api::wire::NodeAnswers;
 use fulcrum_api::wire::placement::measurements;
 use fulcrum_api::wire::types::millis;
 use fulcrum_api::wire::v1;

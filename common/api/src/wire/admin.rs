@@ -1,10 +1,14 @@
 //! Methods of the messages for operators, and the parts of their JSON that `build.rs` cannot derive.
 
 use super::v1::status_response::{Group, Placement, Replica};
-use super::{types, v1};
-use fulcrum_types::{ClusterVersion, DataSize, Mode, Release, Role, Traffic};
+use super::{internal, types, v1};
+use fulcrum_types::{ClusterVersion, DataSize, Mode, NodeId, Release, Role, Traffic};
 use serde::{Serialize, Serializer};
+use std::collections::BTreeMap;
 use std::fmt;
+
+/// The status that each node reported, or the reason why it did not.
+pub type NodeAnswers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
 
 impl From<Release> for v1::Release {
     fn from(release: Release) -> Self {

@@ -1,6 +1,6 @@
 // The entry point of the lab's page: the cards of the console, arranged with those of the lab.
 //
-// Imports from `..` are files of the console, in `router/src/console/page`. Its `operations.js` describes a layout.
+// Imports from `..` are files of the console, in `router/console/src/page`. Its `operations.js` describes a layout.
 
 import { advice } from "../advice.js";
 import { start } from "../app.js";

@@ -1,0 +1,146 @@
+//! Reads the router's metrics, as totals since the router started.
+
+use crate::model::{Buckets, ReadCounts, Rejections};
+use fulcrum_api::wire::v1::status_response::Node;
+use fulcrum_server::metrics::FAILED_OUTCOMES;
+use prometheus::proto::{Metric, MetricFamily};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Causes of errors for which the client is responsible. `deploy/prometheus/rules/recording.yml` excludes the same.
+const CLIENT_CAUSES: [&str; 4] = ["request", "aborted", "locked", "compacted"];
+
+/// The totals at one moment.
+#[derive(Default)]
+pub(super) struct Counters {
+    /// By keyspace and level. The level of writes is `write`, and that of commits is `transaction`.
+    pub(super) requests: BTreeMap<(String, String), RequestCounters>,
+    /// By keyspace and cause.
+    pub(super) errors: BTreeMap<(String, String), u64>,
+    /// By keyspace and zone.
+    pub(super) visibility: BTreeMap<(String, String), Buckets>,
+    /// By keyspace and achieved level.
+    pub(super) weak_reads: BTreeMap<(String, String), ReadCounts>,
+    /// By node.
+    pub(super) commit_waits: BTreeMap<u64, u64>,
+    pub(super) latency_goal: Duration,
+    pub(super) rejections: Rejections,
+    pub(super) receipts_violated: u64,
+    pub(super) tokens_unreadable: bool,
+    pub(super) tls_expires: Option<u64>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct RequestCounters {
+    pub(super) ok: u64,
+    pub(super) failed: u64,
+    /// Invalid requests, and conflicts between transactions.
+    pub(super) caller_errors: u64,
+    pub(super) within_goal: u64,
+    pub(super) latencies: Buckets,
+    pub(super) staleness: Buckets,
+}
+
+impl Counters {
+    pub(super) fn read(families: &[MetricFamily], nodes: &[Node]) -> Self {
+        let mut counters =
+            Self { commit_waits: nodes.iter().map(|node| (node.id, node.commit_waits)).collect(), ..Self::default() };
+
+        for family in families {
+            // The polls of watches wait for changes, so their duration is not a latency.
+            let series = family.get_metric().iter();
+            for metric in series.filter(|metric| label(metric, "operation") != "changes") {
+                counters.add(family.name(), metric);
+            }
+        }
+        counters
+    }
+
+    /// Adds one series of the metric `name`.
+    fn add(&mut self, name: &str, metric: &Metric) {
+        let count = metric.get_counter().get_value() as u64;
+        let gauge = metric.get_gauge().get_value() as u64;
+        let buckets = || Buckets::of(metric.get_histogram());
+
+        match name {
+            "fulcrum_router_requests_total" => match label(metric, "outcome") {
+                "ok" => self.requests_of(metric).ok += count,
+                outcome if FAILED_OUTCOMES.contains(&outcome) => self.requests_of(metric).failed += count,
+                _ => self.requests_of(metric).caller_errors += count,
+            },
+            "fulcrum_router_requests_within_goal_total" => self.requests_of(metric).within_goal += count,
+            "fulcrum_router_latency_goal_seconds" => {
+                self.latency_goal =
+                    Duration::try_from_secs_f64(metric.get_gauge().get_value()).unwrap_or(Duration::MAX);
+            }
+            "fulcrum_router_request_duration_seconds" => self.requests_of(metric).latencies.add(&buckets()),
+            "fulcrum_router_served_staleness_seconds" => self.requests_of(metric).staleness.add(&buckets()),
+            "fulcrum_router_visibility_delay_seconds" => {
+                self.visibility.entry(keyspace_and(metric, "zone")).or_default().add(&buckets());
+            }
+            "fulcrum_router_read_samples_total" => self.weak_reads_of(metric).samples += count,
+            "fulcrum_router_weak_reads_total" => match label(metric, "freshness") {
+                "current" => self.weak_reads_of(metric).current += count,
+                "stale" => self.weak_reads_of(metric).stale += count,
+                _ => self.weak_reads_of(metric).unknown += count,
+            },
+            "fulcrum_router_errors_total" if !CLIENT_CAUSES.contains(&label(metric, "cause")) => {
+                *self.errors.entry(keyspace_and(metric, "cause")).or_default() += count;
+            }
+
+            // The remaining metrics concern the router as a whole.
+            "fulcrum_router_receipts_violated_total" => self.receipts_violated += count,
+            "fulcrum_tls_refused_total" if label(metric, "reason") != "hung_up" => self.rejections.handshakes += count,
+            "fulcrum_auth_refused_total" => self.rejections.calls += count,
+            "fulcrum_connections_refused_total" => self.rejections.connections += count,
+            "fulcrum_auth_tokens_unreadable" => self.tokens_unreadable = gauge > 0,
+            "fulcrum_tls_certificate_expires_seconds" => self.tls_expires = Some(gauge),
+            _ => {}
+        }
+    }
+
+    fn requests_of(&mut self, metric: &Metric) -> &mut RequestCounters {
+        self.requests.entry(keyspace_and(metric, "level")).or_default()
+    }
+
+    fn weak_reads_of(&mut self, metric: &Metric) -> &mut ReadCounts {
+        self.weak_reads.entry(keyspace_and(metric, "level")).or_default()
+    }
+}
+
+impl ReadCounts {
+    /// The reads since an earlier reading.
+    pub(super) fn since(self, earlier: Self) -> Self {
+        Self {
+            samples: self.samples.saturating_sub(earlier.samples),
+            current: self.current.saturating_sub(earlier.current),
+            stale: self.stale.saturating_sub(earlier.stale),
+            unknown: self.unknown.saturating_sub(earlier.unknown),
+        }
+    }
+}
+
+impl RequestCounters {
+    /// The requests since an earlier reading. `None` means that there had been none.
+    pub(super) fn since(&self, earlier: Option<&Self>) -> Self {
+        let Some(earlier) = earlier else { return self.clone() };
+        Self {
+            ok: self.ok.saturating_sub(earlier.ok),
+            failed: self.failed.saturating_sub(earlier.failed),
+            caller_errors: self.caller_errors.saturating_sub(earlier.caller_errors),
+            within_goal: self.within_goal.saturating_sub(earlier.within_goal),
+            latencies: self.latencies.since(&earlier.latencies),
+            staleness: self.staleness.since(&earlier.staleness),
+        }
+    }
+}
+
+fn keyspace_and(metric: &Metric, other: &str) -> (String, String) {
+    (label(metric, "keyspace").to_owned(), label(metric, other).to_owned())
+}
+
+/// The value of a label. Empty if the metric has no such label.
+fn label<'a>(metric: &'a Metric, name: &str) -> &'a str {
+    let pair = metric.get_label().iter().find(|pair| pair.name() == name);
+    pair.map_or("", |pair| pair.value())
+}

@@ -1,0 +1,177 @@
+//! Derives the problems and the headline from a view.
+//!
+//! The conditions and runbooks are those of `deploy/prometheus/rules/alerts.yml`. An alert waits before it fires, but a
+//! problem appears at once.
+
+mod data;
+mod groups;
+mod processes;
+mod requests;
+
+#[cfg(test)]
+mod tests;
+
+use crate::model::Group;
+use crate::view::View;
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// Number of groups or nodes that a sentence names.
+const NAMED: usize = 4;
+
+/// How bad a problem is, worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    Critical,
+    Warning,
+    /// Only the headline has this severity.
+    Ok,
+}
+
+/// Something that is wrong, with its effect and the next step.
+#[derive(Debug, Serialize)]
+pub(crate) struct Problem {
+    /// The kind of problem. It is unique together with `subject`.
+    id: &'static str,
+    /// Distinguishes problems of the same kind, for example by their node or keyspace.
+    subject: String,
+    severity: Severity,
+    /// One sentence that says what is wrong.
+    what: String,
+    /// What this means for clients.
+    effect: String,
+    /// The command that an operator should run next.
+    command: String,
+    /// The name of the runbook that explains the problem.
+    runbook: &'static str,
+    /// Empty if the problem concerns the whole cluster.
+    keyspaces: BTreeSet<String>,
+    groups: Vec<u64>,
+    nodes: Vec<u64>,
+}
+
+impl Problem {
+    /// A problem whose runbook has the name `id`. Its command is `fulcrum status`.
+    fn new(id: &'static str, severity: Severity, what: impl Into<String>, effect: impl Into<String>) -> Self {
+        Self {
+            id,
+            subject: String::new(),
+            severity,
+            what: what.into(),
+            effect: effect.into(),
+            command: "fulcrum status".to_owned(),
+            runbook: id,
+            keyspaces: BTreeSet::new(),
+            groups: Vec::new(),
+            nodes: Vec::new(),
+        }
+    }
+
+    fn command(mut self, command: impl Into<String>) -> Self {
+        self.command = command.into();
+        self
+    }
+
+    fn runbook(mut self, runbook: &'static str) -> Self {
+        self.runbook = runbook;
+        self
+    }
+
+    fn about_groups(mut self, groups: &[&Group]) -> Self {
+        self.keyspaces = groups.iter().map(|group| group.keyspace.clone()).collect();
+        self.groups = groups.iter().map(|group| group.id).collect();
+        self
+    }
+
+    fn about_node(mut self, node: u64) -> Self {
+        self.subject = format!("n{node}");
+        self.nodes = vec![node];
+        self
+    }
+
+    fn about_keyspace(mut self, keyspace: &str) -> Self {
+        self.subject = keyspace.to_owned();
+        self.keyspaces = [keyspace.to_owned()].into();
+        self
+    }
+}
+
+/// Returns all problems, worst first. Within one severity, causes come before their consequences.
+pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
+    let mut problems = groups::unavailable(view);
+    problems.extend(processes::nodes(view));
+    problems.extend(processes::metadata(view));
+    problems.extend(data::losses(view));
+    problems.extend(data::in_doubt(view));
+    problems.extend(groups::slow_replica(view));
+    problems.extend(groups::under_replicated(view));
+    problems.extend(groups::lagging(view));
+    problems.extend(groups::repair_backlogs(view));
+    problems.extend(groups::stuck_splits(view));
+    problems.extend(processes::disk_shortage(view));
+    problems.extend(processes::full_disks(view));
+    problems.extend(requests::by_keyspace(view));
+    problems.extend(processes::router(view));
+
+    problems.sort_by_key(|problem| problem.severity);
+    problems
+}
+
+/// The first line of the page: how many groups accept writes.
+#[derive(Debug, Serialize)]
+pub(crate) struct Headline {
+    level: Severity,
+    text: String,
+    groups: usize,
+    writable: usize,
+    replicas: usize,
+    in_sync: usize,
+}
+
+/// Summarizes a view in one sentence. `problems` is the result of [`find`].
+pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
+    let groups = view.groups.len();
+    let writable = view.groups.iter().filter(|group| group.writable).count();
+    let lacks_replicas = view.groups.iter().any(|group| group.live_in_sync() < group.wanted);
+    let redundancy = if lacks_replicas { ", with less redundancy" } else { "" };
+
+    let text = match (groups, groups - writable) {
+        (0, _) => "No keyspace yet".to_owned(),
+        (1, 0) => format!("The only group accepts writes{redundancy}"),
+        (1, _) => "The only group does not accept writes".to_owned(),
+        (_, 0) => format!("All {groups} groups accept writes{redundancy}"),
+        (_, 1) => format!("1 of {groups} groups does not accept writes"),
+        (_, paused) => format!("{paused} of {groups} groups do not accept writes"),
+    };
+
+    Headline {
+        level: problems.first().map_or(Severity::Ok, |worst| worst.severity),
+        text,
+        groups,
+        writable,
+        replicas: view.groups.iter().map(|group| group.replicas.len()).sum(),
+        in_sync: view.groups.iter().map(|group| group.live_in_sync()).sum(),
+    }
+}
+
+/// Names groups or nodes in a sentence: "g1", "g1 and g2", or "g1, g2, g3 and 9 more".
+fn names(prefix: char, ids: impl IntoIterator<Item = u64>) -> String {
+    let ids: BTreeSet<u64> = ids.into_iter().collect();
+    // The count of the others takes the place of the last name.
+    let named = if ids.len() > NAMED { NAMED - 1 } else { NAMED };
+    let mut names: Vec<String> = ids.iter().take(named).map(|id| format!("{prefix}{id}")).collect();
+    if ids.len() > NAMED {
+        names.push(format!("{} more", ids.len() - named));
+    }
+
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// A number with its noun: "1 group", "2 groups".
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

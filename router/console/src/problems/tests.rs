@@ -1,0 +1,214 @@
+//! Tests of the problems and the headline.
+
+use super::*;
+use crate::model::{Cost, Outcomes, Rejections, Snapshot};
+use crate::poll::slots::SlotTracker;
+use crate::runbooks;
+use crate::testing::{Recording, certificate, failover};
+
+/// Returns the headline and the problems. Checks that each problem has a runbook.
+fn look(snapshot: &Snapshot) -> (String, Vec<Problem>) {
+    let view = View::of(snapshot, |_| true);
+    let problems = find(&view);
+    for problem in &problems {
+        assert!(runbooks::find(problem.runbook).is_some(), "{problem:?}");
+    }
+    (headline(&view, &problems).text, problems)
+}
+
+fn ids(snapshot: &Snapshot) -> Vec<&'static str> {
+    look(snapshot).1.iter().map(|problem| problem.id).collect()
+}
+
+#[test]
+fn a_healthy_cluster_has_no_problems() {
+    assert_eq!(ids(&Recording::healthy().snapshot()), [""; 0]);
+}
+
+#[test]
+fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_store() {
+    let mut snapshot = Recording::healthy().without_node(1).snapshot();
+    let (headline, problems) = look(&snapshot);
+    assert_eq!(headline, "2 of 2 groups do not accept writes");
+    let texts: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
+    assert_eq!(texts, ["g1 and g2 have no primary.", "n1 does not answer."]);
+    assert!(!problems[0].effect.contains("metadata store"));
+
+    snapshot.cluster.metadata = false;
+    assert!(look(&snapshot).1[0].effect.contains("metadata store"));
+    assert!(ids(&snapshot).contains(&"metadata-unreachable"));
+}
+
+#[test]
+fn a_relayed_node_is_a_problem_unless_the_store_is_down() {
+    let mut recording = Recording::healthy();
+    recording.status.nodes[1].metadata_problem = Some("no connection to etcd (relayed by 127.0.0.1:7401)".to_owned());
+    let mut snapshot = recording.snapshot();
+    assert_eq!(look(&snapshot).1[0].what, "n2 cannot reach the metadata store.");
+    snapshot.cluster.metadata = false;
+    assert_eq!(ids(&snapshot), ["metadata-unreachable"]);
+}
+
+#[test]
+fn an_unreadable_keyspace_is_a_problem_for_the_tokens_that_may_read_it() {
+    let mut snapshot = Recording::healthy().snapshot();
+    snapshot.unreadable = vec!["carts".to_owned()];
+    assert_eq!(look(&snapshot).1[0].what, "The metadata of carts is unreadable.");
+    assert!(find(&View::of(&snapshot, |name| name == "orders")).is_empty());
+}
+
+#[test]
+fn a_dead_backup_reduces_redundancy() {
+    let (headline, problems) = look(&Recording::healthy().without_node(3).snapshot());
+    assert_eq!(headline, "All 2 groups accept writes, with less redundancy");
+    assert_eq!(problems[1].what, "g1 and g2 have 2 of 3 replicas in sync.");
+}
+
+#[test]
+fn each_reason_for_rejected_writes_has_its_own_problem() {
+    use fulcrum_api::wire::v1::status_response::Group;
+    let first = |change: fn(&mut Group)| {
+        let mut recording = Recording::healthy();
+        change(&mut recording.status.groups[0]);
+        ids(&recording.snapshot())[0]
+    };
+    assert_eq!(first(|group| group.needs_forced_start = true), "needs-forced-start");
+    assert_eq!(first(|group| group.in_sync = vec![1]), "in-sync-below-minimum");
+    assert_eq!(first(|group| group.replicas[1].silent_ms = 700), "writes-wait");
+    let no_majority = |group: &mut Group| (group.ready, group.missing_voters) = (false, vec![1, 2]);
+    assert_eq!(first(no_majority), "majority-lost");
+    assert_eq!(first(|group| group.replicas[1].lag_ms = 6_000), "replication-lag");
+}
+
+#[test]
+fn a_leaderless_group_needs_its_write_quorum_and_no_primary() {
+    use fulcrum_api::wire::v1::Role;
+    use fulcrum_api::wire::v1::status_response::Replica;
+    let problems = |change: fn(&mut [Replica])| {
+        let mut recording = Recording::healthy().with_leaderless();
+        change(&mut recording.status.groups[2].replicas);
+        ids(&recording.snapshot())
+    };
+    assert_eq!(problems(|_| {}), [""; 0]);
+    assert_eq!(problems(|all| all[0].reachable = false), ["under-replicated"]);
+    assert_eq!(problems(|all| all[0].lag_ms = 61_000), ["repair-backlog"]);
+    let catching_up = |all: &mut [Replica]| (all[0].reachable, all[1].role) = (false, Role::Learner.into());
+    assert_eq!(problems(catching_up), ["no-quorum"]);
+    let partitioned = |all: &mut [Replica]| (all[0].silent_ms, all[1].silent_ms) = (5_000, 5_000);
+    assert_eq!(problems(partitioned), ["no-quorum"]);
+}
+
+#[test]
+fn the_problem_of_lost_writes_names_every_group_with_an_open_loss() {
+    let problem = |closed: [bool; 3]| {
+        let mut recording = Recording::healthy();
+        let mut certificates = [(); 3].map(|()| certificate(Some(4)));
+        for ((one, group), closed) in certificates.iter_mut().zip([2, 5, 7]).zip(closed) {
+            (one.group, one.closed) = (group, closed);
+        }
+        recording.history.note_certificates(&certificates);
+        look(&recording.snapshot()).1.pop()
+    };
+    let lost = problem([false, true, false]).unwrap();
+    assert_eq!(lost.what, "feed lost 8 acknowledged writes in a failover.");
+    assert_eq!(lost.command, "fulcrum failover replay g2 g7");
+    assert!(problem([true; 3]).is_none());
+}
+
+#[test]
+fn an_old_loss_stays_a_problem_and_an_unknown_one_while_its_node_is_down() {
+    let after = |mut recording: Recording, minutes: u64, lost| {
+        let now = Recording::NOW_MS;
+        recording.history.note_failovers(&[failover(2, minutes * 60_000)], now);
+        recording.history.note_certificates(&[certificate(lost)]);
+        look(&recording.snapshot()).1.pop()
+    };
+    let lost = after(Recording::healthy(), 600, Some(7)).unwrap();
+    assert_eq!(lost.what, "feed lost 7 acknowledged writes in a failover.");
+    assert_eq!(lost.command, "fulcrum failover replay g2");
+    assert!(after(Recording::healthy(), 16, None).is_none());
+    assert!(after(Recording::healthy(), 1, Some(0)).is_none());
+    let unknown = after(Recording::healthy().without_node(1), 60, None).unwrap();
+    assert_eq!(unknown.effect, "The number of lost writes is unknown until the cluster hears from n1 again.");
+}
+
+#[test]
+fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
+    let with_median = |p50_ms| {
+        let mut snapshot = Recording::healthy().snapshot();
+        snapshot.traffic.slowest_node = Some(3);
+        snapshot.traffic.costs.push(Cost {
+            keyspace: "orders".to_owned(),
+            mode: "sync",
+            level: "write".to_owned(),
+            rate: 100.0,
+            p50_ms: Some(p50_ms),
+            p99_ms: Some(p50_ms),
+            answered: Some(1.0),
+            stale_ms: None,
+        });
+        ids(&snapshot)
+    };
+    assert_eq!(with_median(44.0), ["slow-replica"]);
+    assert_eq!(with_median(3.0), [""; 0]);
+}
+
+#[test]
+fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
+    let mut snapshot = Recording::healthy().snapshot();
+    snapshot.metadata_rollback = Some("restored".to_owned());
+    snapshot.needs_disks = true;
+    let node = &mut snapshot.nodes[1].status;
+    (node.disk_healthy, node.invalid_aborts) = (Some(false), 1);
+    node.disk = Some(fulcrum_api::wire::v1::DiskSpace { free_bytes: 14, size_bytes: 100 });
+    let traffic = &mut snapshot.traffic;
+    (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
+    traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
+    traffic.rejections = Rejections { handshakes: 7, calls: 61, connections: 1 };
+    let outcomes = Outcomes { requests: 100, errors: [("deadline".to_owned(), 2)].into(), within_goal: 85 };
+    traffic.outcomes.insert("orders".to_owned(), outcomes);
+    let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
+    let warnings = "needs-disks disk-almost-full request-errors latency-budget-burns certificate-expires \
+                    connections-full connections-refused calls-rejected";
+    assert_eq!(ids(&snapshot).join(" "), format!("{critical} {warnings}"));
+}
+
+#[test]
+fn a_scale_is_a_problem_after_10_seconds_without_a_new_group() {
+    let mut recording = Recording::healthy();
+    let orders = recording.map.keyspace_by_name("orders").unwrap().id;
+    recording.map.begin_scale(orders, 4).unwrap();
+    let mut tracker = SlotTracker::default();
+    let mut poll = |now_ms, new_group: Option<u64>| {
+        let mut snapshot = recording.snapshot();
+        snapshot.keyspaces[0].groups.extend(new_group);
+        tracker.add(&mut snapshot.keyspaces, &recording.status, now_ms);
+        look(&snapshot).1.pop().map(|problem| problem.what)
+    };
+
+    for (now_ms, new_group) in [(0, None), (9_000, None), (10_000, Some(3)), (19_000, Some(3))] {
+        assert_eq!(poll(now_ms, new_group), None);
+    }
+    assert_eq!(poll(20_000, Some(3)).unwrap(), "The splits of orders make no progress.");
+}
+
+#[test]
+fn a_hot_slot_is_no_problem() {
+    use fulcrum_types::{Rate, Slot, Traffic};
+    let mut recording = Recording::healthy();
+    let rate = |requests| Rate { requests, bytes: 0 };
+    let traffic = Traffic::new(rate(10_000), [(Slot(7), rate(4000)), (Slot(8), rate(400))]);
+    recording.status.groups[0].replicas[0].traffic = Some((&traffic).into());
+    let mut snapshot = recording.snapshot();
+    SlotTracker::default().add(&mut snapshot.keyspaces, &recording.status, 0);
+    assert_eq!(ids(&snapshot), [""; 0]);
+    let hot = snapshot.keyspaces.iter().flat_map(|keyspace| &keyspace.hot_slots);
+    assert_eq!(hot.map(|hot| (hot.slot, hot.share)).collect::<Vec<_>>(), [(7, 0.4)]);
+}
+
+#[test]
+fn a_sentence_names_at_most_four_groups() {
+    assert_eq!(names('g', [2, 2]), "g2");
+    assert_eq!(names('g', 1..=4), "g1, g2, g3 and g4");
+    assert_eq!(names('g', 1..=12), "g1, g2, g3 and 9 more");
+}
