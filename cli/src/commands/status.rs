@@ -16,7 +16,7 @@ use crate::render::{Paint, Table, bytes, count, latency, names, number_of, perce
 use crate::timers::LONG_SILENCE_MS;
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
-use fulcrum_client::v1::{self, Role};
+use fulcrum_client::v1::{self, GroupState, Role};
 use fulcrum_client::{ClusterStatus, GroupStatus, NodeStatus, ReplicaStatus};
 use fulcrum_types::{DataSize, GroupId, Mode};
 use serde_json::{Value, json};
@@ -329,55 +329,49 @@ fn worst_lag(group: &GroupStatus) -> String {
 
 /// The last cell of a group's row: red if the group needs an operator, and yellow if it is degraded.
 fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> String {
-    // The reasons why a group does not serve, from the most specific one.
-    if group.needs_forced_start && group.is_leaderless() {
-        return paint.red("too many members have lost data: run `fulcrum failover force`");
-    }
-    if group.needs_forced_start {
-        return paint.red("no in-sync replica has data: run `fulcrum failover force`");
-    }
-    if !group.missing_voters.is_empty() {
-        let missing = names('n', &group.missing_voters);
-        return paint.red(&format!("no majority: no answer from {missing}; start them or repair their network"));
-    }
-    if !group.ready && !group.waits_for.is_empty() {
-        let awaited = names('n', &group.waits_for);
-        return paint.red(&format!(
-            "a restarted replica waits for {awaited}; start them or see docs/runbooks/group-without-primary.md"
-        ));
-    }
-    if let Some(awaited) = awaited_members(group) {
-        return paint
-            .red(&format!("writes wait for {awaited}; start them or see docs/runbooks/in-sync-below-minimum.md"));
-    }
-    if !group.ready && !group.is_leaderless() {
-        return paint.yellow("no serving primary");
-    }
+    let absent = absent_replicas(group);
+    match (group.state(), awaited_members(group)) {
+        (GroupState::NeedsForcedStart, _) if group.is_leaderless() => {
+            paint.red("too many members have lost data: run `fulcrum failover force`")
+        }
+        (GroupState::NeedsForcedStart, _) => paint.red("no in-sync replica has data: run `fulcrum failover force`"),
+        (GroupState::NoMajority, _) => {
+            let missing = names('n', &group.missing_voters);
+            paint.red(&format!("no majority: no answer from {missing}; start them or repair their network"))
+        }
+        _ if !group.ready && !group.waits_for.is_empty() => paint.red(&format!(
+            "a restarted replica waits for {}; start them or see docs/runbooks/group-without-primary.md",
+            names('n', &group.waits_for)
+        )),
+        (_, Some(awaited)) => {
+            paint.red(&format!("writes wait for {awaited}; start them or see docs/runbooks/in-sync-below-minimum.md"))
+        }
 
-    // The remaining states name the replicas that do not take part. Only a leaderless group can be unready here.
-    let missing: Vec<String> = group
-        .replicas
-        .iter()
-        // A replica can stay in the in-sync set while it is down, damaged or stopped. It then has no role.
-        .filter(|replica| {
-            !group.in_sync.contains(&replica.node) || !replica.reachable || replica.role() == Role::Unspecified
-        })
-        .map(|replica| format!("n{} {}", replica.node, replica_problem(replica)))
-        .collect();
-    if !group.ready {
-        return paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' ']));
+        // The state covers only the write quorum. A leaderless group is also unready without its read quorum.
+        (state, _) if state == GroupState::NoQuorum || (group.is_leaderless() && !group.ready) => {
+            paint.red(format!("no quorum: {absent}").trim_end_matches([':', ' ']))
+        }
+        _ if !group.ready => paint.yellow("no serving primary"),
+        _ if !absent.is_empty() => paint.yellow(&absent),
+        _ if failover_risk(status, group).is_some() => paint.yellow("may not fail over"),
+        _ => paint.green("ok"),
     }
-    if !missing.is_empty() {
-        return paint.yellow(&missing.join(", "));
-    }
-    if failover_risk(status, group).is_some() { paint.yellow("may not fail over") } else { paint.green("ok") }
 }
 
-/// Names the members of a `sync` group that its primary has not removed, although they have long been silent.
+/// Names the members that block the writes of a `sync` group, if its primary has had the time to remove them.
 fn awaited_members(group: &GroupStatus) -> Option<String> {
     let silent = group.replicas.iter().filter(|replica| replica.silent_ms >= LONG_SILENCE_MS);
-    let awaited: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.in_sync.contains(node)).collect();
+    let awaited: Vec<u64> = silent.map(|replica| replica.node).filter(|node| group.blocked_by.contains(node)).collect();
     (group.mode() == v1::Mode::Sync && !awaited.is_empty()).then(|| names('n', &awaited))
+}
+
+/// Lists the replicas that do not take part in their group, each with its problem.
+fn absent_replicas(group: &GroupStatus) -> String {
+    // A replica can stay in the in-sync set while it is down, damaged or stopped. It then has no role.
+    let absent = group.replicas.iter().filter(|replica| {
+        !group.in_sync.contains(&replica.node) || !replica.reachable || replica.role() == Role::Unspecified
+    });
+    absent.map(|replica| format!("n{} {}", replica.node, replica_problem(replica))).collect::<Vec<_>>().join(", ")
 }
 
 /// Says why a replica does not take part in its group.
@@ -445,6 +439,7 @@ mod tests {
             in_sync: vec![1, 2],
             replicas: vec![replica(1, Role::Primary, 0), replica(2, Role::Backup, 3), replica(3, Role::Unspecified, 0)],
             ready: true,
+            state: GroupState::Ok.into(),
             ..GroupStatus::default()
         };
         ClusterStatus {
@@ -615,6 +610,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         (group.mode, group.ready, group.primary) = (v1::Mode::Raft.into(), false, None);
         group.in_sync = vec![1, 2, 3];
         group.missing_voters = vec![2, 3];
+        group.set_state(GroupState::NoMajority);
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("no majority: no answer from n2 n3"), "{shown}");
         assert_eq!(as_json(&status)["groups"][0]["missing_voters"], json!([2, 3]));
@@ -651,6 +647,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let mut status = sample();
         let backup = status.groups[0].replicas.iter_mut().find(|replica| replica.node == 2).unwrap();
         backup.silent_ms = LONG_SILENCE_MS;
+        status.groups[0].blocked_by = vec![2];
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("writes wait for n2; start"), "{shown}");
     }
@@ -668,7 +665,9 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     fn a_group_that_needs_a_forced_start_names_the_command() {
         let mut status = sample();
         status.groups[0].needs_forced_start = true;
+        status.groups[0].set_state(GroupState::NeedsForcedStart);
         assert!(render(&status, Paint::plain()).contains("fulcrum failover force"));
         assert_eq!(as_json(&status)["groups"][0]["needs_forced_start"], true);
+        assert_eq!(as_json(&status)["groups"][0]["state"], "needs_forced_start");
     }
 }

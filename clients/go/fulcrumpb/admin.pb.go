@@ -21,6 +21,78 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Whether a group accepts writes, and the most severe reason if it does not.
+type GroupState int32
+
+const (
+	GroupState_GROUP_STATE_UNSPECIFIED GroupState = 0
+	// The group accepts writes. Some replicas can still be down.
+	GroupState_GROUP_STATE_OK GroupState = 1
+	// The members have lost their data. The group waits for an operator to force its start.
+	GroupState_GROUP_STATE_NEEDS_FORCED_START GroupState = 2
+	// No majority of the voters responds.
+	GroupState_GROUP_STATE_NO_MAJORITY GroupState = 3
+	// Fewer replicas are in sync than `min_in_sync` requires.
+	GroupState_GROUP_STATE_BELOW_MINIMUM GroupState = 4
+	// No primary serves.
+	GroupState_GROUP_STATE_NO_PRIMARY GroupState = 5
+	// The primary serves, but cannot acknowledge writes until silent members answer or leave the in-sync set.
+	GroupState_GROUP_STATE_WAITING GroupState = 6
+	// Fewer replicas of a `leaderless` group serve than its write quorum.
+	GroupState_GROUP_STATE_NO_QUORUM GroupState = 7
+)
+
+// Enum value maps for GroupState.
+var (
+	GroupState_name = map[int32]string{
+		0: "GROUP_STATE_UNSPECIFIED",
+		1: "GROUP_STATE_OK",
+		2: "GROUP_STATE_NEEDS_FORCED_START",
+		3: "GROUP_STATE_NO_MAJORITY",
+		4: "GROUP_STATE_BELOW_MINIMUM",
+		5: "GROUP_STATE_NO_PRIMARY",
+		6: "GROUP_STATE_WAITING",
+		7: "GROUP_STATE_NO_QUORUM",
+	}
+	GroupState_value = map[string]int32{
+		"GROUP_STATE_UNSPECIFIED":        0,
+		"GROUP_STATE_OK":                 1,
+		"GROUP_STATE_NEEDS_FORCED_START": 2,
+		"GROUP_STATE_NO_MAJORITY":        3,
+		"GROUP_STATE_BELOW_MINIMUM":      4,
+		"GROUP_STATE_NO_PRIMARY":         5,
+		"GROUP_STATE_WAITING":            6,
+		"GROUP_STATE_NO_QUORUM":          7,
+	}
+)
+
+func (x GroupState) Enum() *GroupState {
+	p := new(GroupState)
+	*p = x
+	return p
+}
+
+func (x GroupState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (GroupState) Descriptor() protoreflect.EnumDescriptor {
+	return file_fulcrum_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (GroupState) Type() protoreflect.EnumType {
+	return &file_fulcrum_v1_admin_proto_enumTypes[0]
+}
+
+func (x GroupState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use GroupState.Descriptor instead.
+func (GroupState) EnumDescriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 // All settings of a keyspace.
 type KeyspaceOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3463,7 +3535,11 @@ type StatusResponse_Group struct {
 	WriteQuorum uint32 `protobuf:"varint,14,opt,name=write_quorum,json=writeQuorum,proto3" json:"write_quorum,omitempty"`
 	ReadQuorum  uint32 `protobuf:"varint,15,opt,name=read_quorum,json=readQuorum,proto3" json:"read_quorum,omitempty"`
 	// The members that restarted replicas wait for before they take part in an election.
-	WaitsFor      []uint64 `protobuf:"varint,16,rep,packed,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
+	WaitsFor []uint64 `protobuf:"varint,16,rep,packed,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
+	// Whether the group accepts writes. Only routers set this field and `blocked_by`.
+	State GroupState `protobuf:"varint,17,opt,name=state,proto3,enum=fulcrum.v1.GroupState" json:"state,omitempty"`
+	// The silent members that writes wait for. Empty while the mode can acknowledge writes without them.
+	BlockedBy     []uint64 `protobuf:"varint,18,rep,packed,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3599,6 +3675,20 @@ func (x *StatusResponse_Group) GetReadQuorum() uint32 {
 func (x *StatusResponse_Group) GetWaitsFor() []uint64 {
 	if x != nil {
 		return x.WaitsFor
+	}
+	return nil
+}
+
+func (x *StatusResponse_Group) GetState() GroupState {
+	if x != nil {
+		return x.State
+	}
+	return GroupState_GROUP_STATE_UNSPECIFIED
+}
+
+func (x *StatusResponse_Group) GetBlockedBy() []uint64 {
+	if x != nil {
+		return x.BlockedBy
 	}
 	return nil
 }
@@ -4663,7 +4753,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xa6\x1e\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xf3\x1e\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4749,7 +4839,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\b_machineB\x0f\n" +
 	"\r_peer_problemJ\x04\b\n" +
-	"\x10\v\x1a\x82\x04\n" +
+	"\x10\v\x1a\xcf\x04\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12$\n" +
@@ -4767,7 +4857,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\fwrite_quorum\x18\x0e \x01(\rR\vwriteQuorum\x12\x1f\n" +
 	"\vread_quorum\x18\x0f \x01(\rR\n" +
 	"readQuorum\x12\x1b\n" +
-	"\twaits_for\x18\x10 \x03(\x04R\bwaitsForB\n" +
+	"\twaits_for\x18\x10 \x03(\x04R\bwaitsFor\x12,\n" +
+	"\x05state\x18\x11 \x01(\x0e2\x16.fulcrum.v1.GroupStateR\x05state\x12\x1d\n" +
+	"\n" +
+	"blocked_by\x18\x12 \x03(\x04R\tblockedByB\n" +
 	"\n" +
 	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xf8\x04\n" +
 	"\aReplica\x12\x12\n" +
@@ -4966,7 +5059,17 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_within_us\"$\n" +
 	"\x0eAdviseResponse\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\tR\x04json2\x9c\r\n" +
+	"\x04json\x18\x01 \x01(\tR\x04json*\xed\x01\n" +
+	"\n" +
+	"GroupState\x12\x1b\n" +
+	"\x17GROUP_STATE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eGROUP_STATE_OK\x10\x01\x12\"\n" +
+	"\x1eGROUP_STATE_NEEDS_FORCED_START\x10\x02\x12\x1b\n" +
+	"\x17GROUP_STATE_NO_MAJORITY\x10\x03\x12\x1d\n" +
+	"\x19GROUP_STATE_BELOW_MINIMUM\x10\x04\x12\x1a\n" +
+	"\x16GROUP_STATE_NO_PRIMARY\x10\x05\x12\x17\n" +
+	"\x13GROUP_STATE_WAITING\x10\x06\x12\x19\n" +
+	"\x15GROUP_STATE_NO_QUORUM\x10\a2\x9c\r\n" +
 	"\x05Admin\x12I\n" +
 	"\x0eCreateKeyspace\x12!.fulcrum.v1.CreateKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12T\n" +
 	"\rListKeyspaces\x12 .fulcrum.v1.ListKeyspacesRequest\x1a!.fulcrum.v1.ListKeyspacesResponse\x12C\n" +
@@ -5007,177 +5110,180 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_admin_proto_rawDescData
 }
 
+var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
-	(*KeyspaceOptions)(nil),                    // 0: fulcrum.v1.KeyspaceOptions
-	(*KeyspaceSpec)(nil),                       // 1: fulcrum.v1.KeyspaceSpec
-	(*Keyspace)(nil),                           // 2: fulcrum.v1.Keyspace
-	(*ScaleKeyspaceRequest)(nil),               // 3: fulcrum.v1.ScaleKeyspaceRequest
-	(*CreateKeyspaceRequest)(nil),              // 4: fulcrum.v1.CreateKeyspaceRequest
-	(*AlterKeyspaceRequest)(nil),               // 5: fulcrum.v1.AlterKeyspaceRequest
-	(*ListKeyspacesRequest)(nil),               // 6: fulcrum.v1.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),              // 7: fulcrum.v1.ListKeyspacesResponse
-	(*GetKeyspaceRequest)(nil),                 // 8: fulcrum.v1.GetKeyspaceRequest
-	(*DropKeyspaceRequest)(nil),                // 9: fulcrum.v1.DropKeyspaceRequest
-	(*DropKeyspaceResponse)(nil),               // 10: fulcrum.v1.DropKeyspaceResponse
-	(*StatusRequest)(nil),                      // 11: fulcrum.v1.StatusRequest
-	(*StatusResponse)(nil),                     // 12: fulcrum.v1.StatusResponse
-	(*Traffic)(nil),                            // 13: fulcrum.v1.Traffic
-	(*DrainNodeRequest)(nil),                   // 14: fulcrum.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),                  // 15: fulcrum.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),                  // 16: fulcrum.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),                 // 17: fulcrum.v1.RemoveNodeResponse
-	(*PlacementRequest)(nil),                   // 18: fulcrum.v1.PlacementRequest
-	(*PlacementSettings)(nil),                  // 19: fulcrum.v1.PlacementSettings
-	(*RepairMetadataRequest)(nil),              // 20: fulcrum.v1.RepairMetadataRequest
-	(*RepairMetadataResponse)(nil),             // 21: fulcrum.v1.RepairMetadataResponse
-	(*Release)(nil),                            // 22: fulcrum.v1.Release
-	(*FinalizeUpgradeRequest)(nil),             // 23: fulcrum.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),            // 24: fulcrum.v1.FinalizeUpgradeResponse
-	(*WatchMapRequest)(nil),                    // 25: fulcrum.v1.WatchMapRequest
-	(*ClusterMap)(nil),                         // 26: fulcrum.v1.ClusterMap
-	(*FailoverReportRequest)(nil),              // 27: fulcrum.v1.FailoverReportRequest
-	(*FailoverReportResponse)(nil),             // 28: fulcrum.v1.FailoverReportResponse
-	(*CloseLossesRequest)(nil),                 // 29: fulcrum.v1.CloseLossesRequest
-	(*CloseLossesResponse)(nil),                // 30: fulcrum.v1.CloseLossesResponse
-	(*PromoteRequest)(nil),                     // 31: fulcrum.v1.PromoteRequest
-	(*PromoteResponse)(nil),                    // 32: fulcrum.v1.PromoteResponse
-	(*ForceStartRequest)(nil),                  // 33: fulcrum.v1.ForceStartRequest
-	(*ForceStartResponse)(nil),                 // 34: fulcrum.v1.ForceStartResponse
-	(*Token)(nil),                              // 35: fulcrum.v1.Token
-	(*TokenRight)(nil),                         // 36: fulcrum.v1.TokenRight
-	(*CreateTokenRequest)(nil),                 // 37: fulcrum.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),                // 38: fulcrum.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),                  // 39: fulcrum.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),                 // 40: fulcrum.v1.ListTokensResponse
-	(*SetTokenRightsRequest)(nil),              // 41: fulcrum.v1.SetTokenRightsRequest
-	(*RevokeTokenRequest)(nil),                 // 42: fulcrum.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),                // 43: fulcrum.v1.RevokeTokenResponse
-	(*AdviseRequest)(nil),                      // 44: fulcrum.v1.AdviseRequest
-	(*AdviseResponse)(nil),                     // 45: fulcrum.v1.AdviseResponse
-	(*StatusResponse_MetadataMember)(nil),      // 46: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 47: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 48: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 49: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_Node)(nil),                // 50: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 51: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 52: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 53: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 54: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 55: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 56: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 57: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 58: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 59: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 60: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 61: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 62: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 63: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 64: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 65: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 66: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 67: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 68: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 69: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 70: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 71: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 72: fulcrum.v1.IdempotencyKey
+	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
+	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
+	(*KeyspaceSpec)(nil),                       // 2: fulcrum.v1.KeyspaceSpec
+	(*Keyspace)(nil),                           // 3: fulcrum.v1.Keyspace
+	(*ScaleKeyspaceRequest)(nil),               // 4: fulcrum.v1.ScaleKeyspaceRequest
+	(*CreateKeyspaceRequest)(nil),              // 5: fulcrum.v1.CreateKeyspaceRequest
+	(*AlterKeyspaceRequest)(nil),               // 6: fulcrum.v1.AlterKeyspaceRequest
+	(*ListKeyspacesRequest)(nil),               // 7: fulcrum.v1.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),              // 8: fulcrum.v1.ListKeyspacesResponse
+	(*GetKeyspaceRequest)(nil),                 // 9: fulcrum.v1.GetKeyspaceRequest
+	(*DropKeyspaceRequest)(nil),                // 10: fulcrum.v1.DropKeyspaceRequest
+	(*DropKeyspaceResponse)(nil),               // 11: fulcrum.v1.DropKeyspaceResponse
+	(*StatusRequest)(nil),                      // 12: fulcrum.v1.StatusRequest
+	(*StatusResponse)(nil),                     // 13: fulcrum.v1.StatusResponse
+	(*Traffic)(nil),                            // 14: fulcrum.v1.Traffic
+	(*DrainNodeRequest)(nil),                   // 15: fulcrum.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),                  // 16: fulcrum.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),                  // 17: fulcrum.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),                 // 18: fulcrum.v1.RemoveNodeResponse
+	(*PlacementRequest)(nil),                   // 19: fulcrum.v1.PlacementRequest
+	(*PlacementSettings)(nil),                  // 20: fulcrum.v1.PlacementSettings
+	(*RepairMetadataRequest)(nil),              // 21: fulcrum.v1.RepairMetadataRequest
+	(*RepairMetadataResponse)(nil),             // 22: fulcrum.v1.RepairMetadataResponse
+	(*Release)(nil),                            // 23: fulcrum.v1.Release
+	(*FinalizeUpgradeRequest)(nil),             // 24: fulcrum.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),            // 25: fulcrum.v1.FinalizeUpgradeResponse
+	(*WatchMapRequest)(nil),                    // 26: fulcrum.v1.WatchMapRequest
+	(*ClusterMap)(nil),                         // 27: fulcrum.v1.ClusterMap
+	(*FailoverReportRequest)(nil),              // 28: fulcrum.v1.FailoverReportRequest
+	(*FailoverReportResponse)(nil),             // 29: fulcrum.v1.FailoverReportResponse
+	(*CloseLossesRequest)(nil),                 // 30: fulcrum.v1.CloseLossesRequest
+	(*CloseLossesResponse)(nil),                // 31: fulcrum.v1.CloseLossesResponse
+	(*PromoteRequest)(nil),                     // 32: fulcrum.v1.PromoteRequest
+	(*PromoteResponse)(nil),                    // 33: fulcrum.v1.PromoteResponse
+	(*ForceStartRequest)(nil),                  // 34: fulcrum.v1.ForceStartRequest
+	(*ForceStartResponse)(nil),                 // 35: fulcrum.v1.ForceStartResponse
+	(*Token)(nil),                              // 36: fulcrum.v1.Token
+	(*TokenRight)(nil),                         // 37: fulcrum.v1.TokenRight
+	(*CreateTokenRequest)(nil),                 // 38: fulcrum.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),                // 39: fulcrum.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),                  // 40: fulcrum.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),                 // 41: fulcrum.v1.ListTokensResponse
+	(*SetTokenRightsRequest)(nil),              // 42: fulcrum.v1.SetTokenRightsRequest
+	(*RevokeTokenRequest)(nil),                 // 43: fulcrum.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),                // 44: fulcrum.v1.RevokeTokenResponse
+	(*AdviseRequest)(nil),                      // 45: fulcrum.v1.AdviseRequest
+	(*AdviseResponse)(nil),                     // 46: fulcrum.v1.AdviseResponse
+	(*StatusResponse_MetadataMember)(nil),      // 47: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 48: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 49: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 50: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_Node)(nil),                // 51: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 52: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 53: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 54: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 55: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 56: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 57: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 58: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 59: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 60: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 61: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 62: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 63: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 64: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 65: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 66: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 67: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 68: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 69: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 70: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 71: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 72: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 73: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	63, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	64, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	65, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	66, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
-	0,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	0,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
-	1,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
-	1,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
-	2,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	50, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	51, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	49, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	67, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	48, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	47, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	68, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	46, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	57, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	58, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	59, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	60, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	61, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	36, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	36, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	35, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	35, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	36, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	22, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	55, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	56, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	54, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	68, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	22, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	63, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	52, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	69, // 35: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	13, // 36: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	53, // 37: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	0,  // 38: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	70, // 39: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	62, // 40: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	70, // 41: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	70, // 42: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	4,  // 45: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	6,  // 46: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	8,  // 47: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	5,  // 48: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	3,  // 49: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	9,  // 50: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	11, // 51: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	44, // 52: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	25, // 53: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	27, // 54: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	29, // 55: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	31, // 56: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	33, // 57: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	14, // 58: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	16, // 59: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	18, // 60: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	20, // 61: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	23, // 62: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	37, // 63: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	39, // 64: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	41, // 65: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	42, // 66: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	2,  // 67: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	7,  // 68: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	2,  // 69: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 70: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	2,  // 71: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	10, // 72: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	12, // 73: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	45, // 74: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	26, // 75: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	28, // 76: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	30, // 77: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	32, // 78: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	34, // 79: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	15, // 80: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	17, // 81: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	19, // 82: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	21, // 83: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	24, // 84: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	38, // 85: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	40, // 86: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	35, // 87: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	43, // 88: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	67, // [67:89] is the sub-list for method output_type
-	45, // [45:67] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	64, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	65, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	66, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	67, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
+	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
+	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
+	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
+	51, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	52, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	50, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	68, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	49, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	48, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	69, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	47, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	58, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	59, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	60, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	61, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	62, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	37, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	37, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	36, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	36, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	37, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	23, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	56, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	57, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	55, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	69, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	23, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	64, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	53, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 35: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	70, // 36: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 37: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	54, // 38: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 39: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	71, // 40: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	63, // 41: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	71, // 42: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	73, // 45: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 46: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 47: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 48: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 49: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 50: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 51: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 52: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	45, // 53: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	26, // 54: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	28, // 55: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	30, // 56: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	32, // 57: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	34, // 58: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 59: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 60: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 61: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	21, // 62: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	24, // 63: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	38, // 64: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	40, // 65: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	42, // 66: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	43, // 67: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 68: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 69: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 70: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 71: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 72: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 73: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 74: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	46, // 75: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	27, // 76: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	29, // 77: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	31, // 78: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	33, // 79: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	35, // 80: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 81: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 82: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 83: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	22, // 84: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	25, // 85: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	39, // 86: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	41, // 87: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	36, // 88: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	44, // 89: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	68, // [68:90] is the sub-list for method output_type
+	46, // [46:68] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5204,13 +5310,14 @@ func file_fulcrum_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_fulcrum_v1_admin_proto_goTypes,
 		DependencyIndexes: file_fulcrum_v1_admin_proto_depIdxs,
+		EnumInfos:         file_fulcrum_v1_admin_proto_enumTypes,
 		MessageInfos:      file_fulcrum_v1_admin_proto_msgTypes,
 	}.Build()
 	File_fulcrum_v1_admin_proto = out.File

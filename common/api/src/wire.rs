@@ -25,6 +25,7 @@ pub mod batch;
 pub mod claims;
 mod codec;
 pub mod decoded_size;
+mod group_state;
 pub mod kv;
 pub mod leaderless;
 pub mod map;

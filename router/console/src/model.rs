@@ -105,21 +105,6 @@ pub(crate) struct HotSlot {
     pub(crate) share: f64,
 }
 
-/// Whether a group accepts writes, and the reason if it does not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum GroupState {
-    Ok,
-    NeedsForcedStart,
-    NoMajority,
-    NoPrimary,
-    /// Fewer replicas of a leaderless group serve than its write quorum.
-    NoQuorum,
-    BelowMinimum,
-    /// The primary serves, but cannot acknowledge writes until silent replicas answer or leave the in-sync set.
-    Waiting,
-}
-
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Group {
     /// Its list of replicas is empty. The field `replicas` replaces it.
@@ -131,9 +116,6 @@ pub(crate) struct Group {
     /// `None` in a group with a primary.
     pub(crate) quorums: Option<Quorums>,
     pub(crate) writable: bool,
-    pub(crate) state: GroupState,
-    /// In the state `Waiting`: the replicas that writes wait for.
-    pub(crate) blocked_by: Vec<u64>,
     pub(crate) paused_since_ms: Option<u64>,
     /// The replication factor of the keyspace.
     #[serde(skip)]

@@ -6,7 +6,7 @@ use crate::poll::history::History;
 use fulcrum_api::wire::v1::failover_report_response::Certificate;
 use fulcrum_api::wire::v1::{self, status_response as wire};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
-use fulcrum_types::{Mode, NodeId};
+use fulcrum_types::{GroupId, Mode, NodeId};
 
 /// The inputs of a poll.
 pub(crate) struct Recording {
@@ -64,9 +64,20 @@ impl Recording {
         self
     }
 
+    /// The status as a router returns it, with the state of each group.
+    pub(crate) fn response(&self) -> v1::StatusResponse {
+        let mut status = self.status.clone();
+        for group in &mut status.groups {
+            if let Some(keyspace) = self.map.keyspace_of(GroupId(group.id)) {
+                group.derive_state(&keyspace.options);
+            }
+        }
+        status
+    }
+
     pub(crate) fn snapshot(&self) -> Snapshot {
         let mut tracker = ClusterTracker::default();
-        let groups = tracker.groups(&self.map, &self.status, Self::NOW_MS);
+        let groups = tracker.groups(&self.map, &self.response(), Self::NOW_MS);
         let certificates = self.history.certificates();
         Snapshot {
             time_ms: Self::NOW_MS,

@@ -103,7 +103,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
     let waiting = reports.iter().filter(|report| report.needs_forced_start).count();
     let needs_forced_start = waiting > 0 && (leaderless.is_some() || waiting == reports.len());
 
-    Group {
+    let mut merged = Group {
         id: id.0,
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         mode: options.map_or(0, |options| v1::Mode::from(options.mode).into()),
@@ -116,7 +116,11 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
         write_quorum: leaderless.map_or(0, |options| options.write_quorum),
         read_quorum: leaderless.map_or(0, |options| options.read_quorum),
         ..newest.cloned().unwrap_or_default()
+    };
+    if let Some(options) = options {
+        merged.derive_state(options);
     }
+    merged
 }
 
 /// Combines a replica's own report with the reports of the `observers`: the primary, or all replicas of a `leaderless`

@@ -90,3 +90,9 @@ pub(crate) fn mode_name<S: Serializer>(mode: &i32, serializer: S) -> Result<S::O
 pub(crate) fn role_name<S: Serializer>(role: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     types::role(*role).ok().map(Role::name).serialize(serializer)
 }
+
+/// Writes the name of a group's state instead of its number, such as `no_primary`.
+pub(crate) fn state_name<S: Serializer>(state: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+    let known = v1::GroupState::try_from(*state).ok().filter(|state| *state != v1::GroupState::Unspecified);
+    known.map(|state| state.as_str_name().trim_start_matches("GROUP_STATE_").to_lowercase()).serialize(serializer)
+}

@@ -5,9 +5,9 @@
 
 use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
-use crate::model::{Group, GroupState, Keyspace};
+use crate::model::{Group, Keyspace};
 use crate::view::View;
-use fulcrum_api::wire::v1::Mode;
+use fulcrum_api::wire::v1::{GroupState, Mode};
 use fulcrum_types::GroupId;
 
 /// Lag from which a replica counts as behind.
@@ -49,7 +49,7 @@ pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
 
     let mut problems = Vec::new();
     for (state, describe) in reasons {
-        if let Some(groups) = groups_where(view, |group| group.state == state) {
+        if let Some(groups) = groups_where(view, |group| group.state() == state) {
             problems.push(describe(view, &groups).about_groups(&groups));
         }
     }
