@@ -267,8 +267,8 @@ impl ClusterStore {
             if let Some(random) = self.id_randomness() {
                 map.randomize_ids(random);
             }
-            let unfit = map.unfit(&live, &drained, survey);
-            let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
+            let unsuitable = map.unsuitable(&live, &drained, survey);
+            let id = map.add_keyspace_beside(name, options.clone(), &unsuitable)?;
             map.continue_versions(id, now_ms);
             for group in map.groups_of(id) {
                 ops.push(self.put_configuration(group, &map.first_configuration(group))?);

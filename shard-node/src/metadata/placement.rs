@@ -63,7 +63,7 @@ struct Candidacy {
     exclusions: Exclusions,
     /// The last check has found this node isolated. It must pass one before it takes the leader key again, because each
     /// attempt adds to the history of the store.
-    is_unfit: bool,
+    is_excluded: bool,
 }
 
 /// Runs placement on this node.
@@ -139,7 +139,7 @@ impl Placer {
                 candidacy.exclusions = Exclusions::default();
                 return Ok(None);
             }
-            None if !candidacy.is_unfit => with_deadline(store.lead_placement(self.node, lease)).await?,
+            None if !candidacy.is_excluded => with_deadline(store.lead_placement(self.node, lease)).await?,
             _ => {}
         }
 
@@ -150,9 +150,9 @@ impl Placer {
         }
 
         self.check_connections(&mut candidacy.exclusions, &view.cluster_state).await;
-        candidacy.is_unfit = !candidacy.exclusions.may_lead(self.node, &view.cluster_state);
+        candidacy.is_excluded = !candidacy.exclusions.may_lead(self.node, &view.cluster_state);
         let Some(leader) = view.leader else { return Ok(None) };
-        if candidacy.is_unfit {
+        if candidacy.is_excluded {
             tracing::warn!("leaving placement to another node, because this one seems isolated; see `fulcrum status`");
             return with_deadline(store.resign_placement(leader)).await.map(|()| None);
         }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Nodes that should get no replicas of new groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Unfit {
+pub struct UnsuitableNodes {
     /// Nodes that have no lease, or are isolated. They get replicas only if there are too few other nodes.
     pub dead: BTreeSet<NodeId>,
     /// Nodes that are being drained. They get no replicas.
@@ -36,15 +36,15 @@ impl ClusterMap {
     /// Adds a keyspace: allocates unused ids, assigns slots and places replicas. A scale adds the groups beyond
     /// [`MAX_INITIAL_GROUPS`].
     pub fn add_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<KeyspaceId, MapError> {
-        self.add_keyspace_beside(name, options, &Unfit::default())
+        self.add_keyspace_beside(name, options, &UnsuitableNodes::default())
     }
 
-    /// Like [`Self::add_keyspace`], but avoids the nodes in `unfit`.
+    /// Like [`Self::add_keyspace`], but avoids the nodes in `unsuitable`.
     pub fn add_keyspace_beside(
         &mut self,
         name: &str,
         mut options: KeyspaceOptions,
-        unfit: &Unfit,
+        unsuitable: &UnsuitableNodes,
     ) -> Result<KeyspaceId, MapError> {
         validate_name(name)?;
         options.validate()?;
@@ -65,7 +65,7 @@ impl ClusterMap {
 
         // Placing the groups is the first change of the map.
         let keyspace = self.next_keyspace;
-        let groups = self.add_groups(keyspace, options.groups as usize, &options, unfit)?;
+        let groups = self.add_groups(keyspace, options.groups as usize, &options, unsuitable)?;
         let slots = propose_slots(&groups).and_then(SlotTable::new);
         let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
 
@@ -89,15 +89,15 @@ impl ClusterMap {
         keyspace: KeyspaceId,
         count: usize,
         options: &KeyspaceOptions,
-        unfit: &Unfit,
+        unsuitable: &UnsuitableNodes,
     ) -> Result<Vec<GroupId>, MapError> {
         let replication_factor = options.replication_factor;
         let primary_zone = options.primary_zone.as_deref();
         let groups: Vec<GroupId> = (0..count as u64).map(|offset| self.next_group.advanced_by(offset)).collect();
 
         // Place all groups before changing the map. Each placement raises the loads that the next one sees.
-        let mut loads = self.loads(unfit);
-        let nodes = self.machines_without(&unfit.drained);
+        let mut loads = self.loads(unsuitable);
+        let nodes = self.machines_without(&unsuitable.drained);
         let too_few = || MapError::TooFewNodes { replication_factor, nodes };
         let mut placed = Vec::with_capacity(count);
         for group in &groups {
@@ -127,9 +127,14 @@ impl ClusterMap {
     }
 
     /// Returns the nodes that are drained, isolated, short of space, or not among the `live` ones.
-    pub fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>, survey: &NodeSurvey) -> Unfit {
+    pub fn unsuitable(
+        &self,
+        live: &BTreeSet<NodeId>,
+        drained: &BTreeSet<NodeId>,
+        survey: &NodeSurvey,
+    ) -> UnsuitableNodes {
         let is_dead = |node: &NodeId| !live.contains(node) || survey.isolated.contains(node);
-        Unfit {
+        UnsuitableNodes {
             dead: self.nodes.keys().copied().filter(is_dead).collect(),
             drained: drained.clone(),
             measured: survey.measured.clone(),
@@ -151,21 +156,21 @@ impl ClusterMap {
     }
 
     /// Returns the load of each node that may receive replicas.
-    fn loads(&self, unfit: &Unfit) -> BTreeMap<NodeId, Load> {
+    fn loads(&self, unsuitable: &UnsuitableNodes) -> BTreeMap<NodeId, Load> {
         let mut loads = BTreeMap::new();
         for (id, info) in &self.nodes {
-            if unfit.drained.contains(id) {
+            if unsuitable.drained.contains(id) {
                 continue;
             }
             let load = Load {
                 zone: info.zone.clone(),
                 machine: info.machine.clone(),
-                unfit: unfit.dead.contains(id),
+                unsuitable: unsuitable.dead.contains(id),
                 ..Load::default()
             };
             loads.insert(*id, load);
         }
-        Disks::reported(&unfit.measured).describe(&mut loads);
+        Disks::reported(&unsuitable.measured).describe(&mut loads);
 
         for group in self.groups.values() {
             count_replicas(&mut loads, &group.replicas);

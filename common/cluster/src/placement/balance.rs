@@ -3,13 +3,14 @@
 //! A relocation adds a learner on one node, and then removes the replica on another. Only the memory of the active
 //! placement node records it. If that node changes, the next one sees a surplus replica and removes it.
 //!
-//! Only **fit** nodes take part: those that are alive and not draining. `search` finds the best relocation.
+//! Only **suitable** nodes take part: those that are alive and not draining. `search` finds the best relocation.
 //! Among equally useful changes, the lowest group id wins, which is the purpose of `Reverse` in the rankings.
 
 mod search;
 
 use crate::placement::assessment::{Rebuild, living_members};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
+use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason};
 use crate::placement::turn::Turn;
 use crate::placement::weights::{Totals, Weights};
@@ -37,25 +38,31 @@ pub(crate) struct Balancer {
     /// The relocations in progress.
     pub(crate) relocations: BTreeMap<GroupId, Shift>,
     /// Live nodes that are not draining.
-    fit_nodes: BTreeSet<NodeId>,
+    suitable_nodes: BTreeSet<NodeId>,
     /// When the disk of each node was last overfull, if that is recent.
     last_overfull: BTreeMap<NodeId, Mono>,
-    /// Since when the cluster has been unbalanced, with the same fit nodes.
+    /// Since when the cluster has been unbalanced, with the same suitable nodes.
     unbalanced_since: Option<Mono>,
     /// Whether the last step found a useful relocation, or one was in progress.
     pub(crate) unbalanced: bool,
 }
 
 impl Balancer {
-    /// Records the measurements. Forgets relocations that are complete, stalled, not applied or on an unfit node.
-    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState, stalled: &BTreeSet<Rebuild>) {
-        self.weights.observe(now, cluster_state);
+    /// Records the measurements. Forgets relocations that are complete, stalled, not applied or on an unsuitable node.
+    pub(crate) fn observe(
+        &mut self,
+        now: Mono,
+        cluster_state: &ClusterState,
+        disks: &Disks,
+        stalled: &BTreeSet<Rebuild>,
+    ) {
+        self.weights.observe(now, cluster_state, disks);
 
         // A node that joins or fails restarts the wait of `rebalance_after`.
         let nodes = cluster_state.nodes.iter().filter(|(_, node)| node.alive && !node.draining);
-        let fit_nodes: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
-        if fit_nodes != self.fit_nodes {
-            self.fit_nodes = fit_nodes;
+        let suitable_nodes: BTreeSet<NodeId> = nodes.map(|(id, _)| *id).collect();
+        if suitable_nodes != self.suitable_nodes {
+            self.suitable_nodes = suitable_nodes;
             self.unbalanced_since = None;
         }
 
@@ -65,8 +72,8 @@ impl Balancer {
             cluster_state.groups.get(id).is_some_and(|group| {
                 let replicas = &group.configuration.replicas;
                 let running = replicas.contains(&shift.from) && replicas.contains(&shift.to);
-                let healthy =
-                    replicas.len() == group.wanted + 1 && replicas.iter().all(|node| self.fit_nodes.contains(node));
+                let healthy = replicas.len() == group.wanted + 1
+                    && replicas.iter().all(|node| self.suitable_nodes.contains(node));
                 let staying = replicas.iter().copied().filter(|node| *node != shift.from);
                 let on_distinct_machines = cluster_state.machines(staying) == group.wanted;
                 running && healthy && on_distinct_machines && cluster_state.settings.relocates()
@@ -117,11 +124,11 @@ impl Balancer {
         self.unbalanced_since = None;
     }
 
-    /// Whether a group has exactly its replicas, all in sync on fit nodes and on distinct machines, and a primary if it
-    /// needs one.
+    /// Whether a group has exactly its replicas, all in sync on suitable nodes and on distinct machines, and a primary
+    /// if it needs one.
     fn is_healthy(&self, cluster_state: &ClusterState, group: &GroupEntry) -> bool {
         let configuration = &group.configuration;
-        let is_working = |node: &NodeId| self.fit_nodes.contains(node) && configuration.is_in_sync(*node);
+        let is_working = |node: &NodeId| self.suitable_nodes.contains(node) && configuration.is_in_sync(*node);
         let is_complete = configuration.replicas.len() == group.wanted && configuration.replicas.iter().all(is_working);
         is_complete && !group.is_unfounded() && !cluster_state.lacks_machines(group)
     }
@@ -133,7 +140,7 @@ impl Balancer {
             return None;
         }
 
-        let mut totals = self.weights.totals_by_capacity(cluster_state, &self.fit_nodes);
+        let mut totals = self.weights.totals_by_capacity(cluster_state, &self.suitable_nodes);
         for (id, group) in &cluster_state.groups {
             let shift = self.relocations.get(id);
             let stays = |node: &&NodeId| shift.is_none_or(|shift| ![shift.from, shift.to].contains(node));
@@ -145,7 +152,7 @@ impl Balancer {
         // Relocations wait for each other, but not for the repair of another group, which may never end.
         let is_relocating = |node: &NodeId| self.relocations.values().any(|shift| shift.to == *node);
         let targets =
-            self.fit_nodes.iter().copied().filter(|node| !turn.receiving.contains(node) || is_relocating(node));
+            self.suitable_nodes.iter().copied().filter(|node| !turn.receiving.contains(node) || is_relocating(node));
         let targets = targets.filter(|node| !self.last_overfull.contains_key(node));
 
         let mut search = Search::new(turn, &totals, targets);
@@ -173,7 +180,7 @@ impl Balancer {
         // A primary that will return to its zone must not take a detour.
         let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
         living_members(cluster_state, group)
-            .filter(move |to| self.fit_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
+            .filter(move |to| self.suitable_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
     }
 
     /// Finds up to `count` transfers that most improve the balance of primaries. No transfer enters or leaves a

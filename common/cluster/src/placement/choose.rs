@@ -22,7 +22,7 @@ pub struct Load {
     /// The machine, if the node names one.
     pub machine: Option<String>,
     /// Whether the node is dead, draining or full. Such a node is chosen only if no other is available.
-    pub unfit: bool,
+    pub unsuitable: bool,
     /// Number of replicas on the node.
     pub replicas: usize,
     /// Number of groups whose primary is on this node. Includes new groups that list this node first, because the first
@@ -75,7 +75,7 @@ pub fn place(
     let first = (0..count).min_by_key(|position| {
         let load = &loads[&chosen[*position]];
         let is_outside_zone = primary_zone.is_some() && load.zone.as_deref() != primary_zone;
-        (load.unfit, is_outside_zone, load.primaries, *position)
+        (load.unsuitable, is_outside_zone, load.primaries, *position)
     })?;
     chosen.swap(0, first);
 
@@ -107,7 +107,7 @@ pub(crate) fn best_node(
     let best = candidates.min_by_key(|(node, load)| {
         // The tuple lists the preferences in their order. For each of them, lower is better.
         let crowding = neighbours.crowding(load);
-        (load.unfit, crowding, load.is_overfull, load.density(), load.primaries, rendezvous_hash(group, **node))
+        (load.unsuitable, crowding, load.is_overfull, load.density(), load.primaries, rendezvous_hash(group, **node))
     });
     best.map(|(node, _)| *node)
 }
@@ -227,7 +227,7 @@ mod tests {
         }
         assert_eq!((loads[&NodeId(2)].primaries, loads[&NodeId(7)].primaries), (10, 10));
         for node in [2, 7] {
-            loads.get_mut(&NodeId(node)).unwrap().unfit = true;
+            loads.get_mut(&NodeId(node)).unwrap().unsuitable = true;
         }
         let chosen = place(GroupId(21), 3, Some("z2"), &mut loads).unwrap();
         assert!(chosen.iter().all(|node| node.0 % 5 != 2), "{chosen:?}");
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn dead_and_draining_nodes_are_chosen_last() {
         let mut loads = nodes(4, 0);
-        loads.get_mut(&NodeId(2)).unwrap().unfit = true;
+        loads.get_mut(&NodeId(2)).unwrap().unsuitable = true;
         for group in 1..=8 {
             assert!(!place(GroupId(group), 3, None, &mut loads).unwrap().contains(&NodeId(2)));
         }
@@ -249,7 +249,7 @@ mod tests {
         let mut loads = nodes(12, 0);
         for (node, load) in &mut loads {
             load.machine = Some(format!("m{}", node.0 % 3));
-            load.unfit = node.0 % 3 == 1;
+            load.unsuitable = node.0 % 3 == 1;
         }
         for group in 1..=20 {
             let chosen = place(GroupId(group), 3, None, &mut loads).unwrap();

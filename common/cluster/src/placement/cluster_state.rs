@@ -393,7 +393,7 @@ impl ClusterState {
         let empty_load = |entry: &NodeEntry| Load {
             zone: entry.zone.clone(),
             machine: entry.machine.clone(),
-            unfit: !entry.alive || entry.draining,
+            unsuitable: !entry.alive || entry.draining,
             ..Load::default()
         };
         let mut loads: BTreeMap<NodeId, Load> = self.nodes.iter().map(|(id, entry)| (*id, empty_load(entry))).collect();

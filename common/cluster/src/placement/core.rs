@@ -13,6 +13,7 @@
 use crate::placement::assessment::{Rebuild, rebuilds_of};
 use crate::placement::balance::{Balancer, Shift};
 use crate::placement::cluster_state::ClusterState;
+use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, RebuildBlocked};
 use crate::placement::splits::Splitter;
 use crate::placement::stalls::Stalls;
@@ -130,13 +131,14 @@ impl Placement {
         self.observe_epochs(now, cluster_state);
         self.end_transfers(now, cluster_state);
         self.observe_rebuilds(now, cluster_state);
-        let stalled = self.stalls.observe(now, cluster_state);
-        self.balancer.observe(now, cluster_state, &stalled);
+        let disks = Disks::reported(&cluster_state.measured);
+        let stalled = self.stalls.observe(now, cluster_state, &disks);
+        self.balancer.observe(now, cluster_state, &disks, &stalled);
         self.splitter.observe(now, cluster_state);
 
         // A step changes each group at most once, so repairs come before balancing.
         let relocations = self.balancer.relocations.clone();
-        let mut turn = Turn::new(self.lost_nodes(now, cluster_state), stalled, relocations, cluster_state);
+        let mut turn = Turn::new(self.lost_nodes(now, cluster_state), stalled, relocations, cluster_state, disks);
         self.count_copies(now, &mut turn);
         turn.release(effects);
         turn.remove(effects);

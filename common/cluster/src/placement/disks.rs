@@ -111,23 +111,22 @@ impl<'a> Disks<'a> {
         Self { measured, by_id }
     }
 
-    /// The disks with the changes of replicas that their reports do not show yet.
-    pub(crate) fn expected(cluster_state: &'a ClusterState) -> Self {
-        let mut disks = Self::reported(&cluster_state.measured);
+    /// Adds the changes of replicas that the reports do not show yet.
+    pub(crate) fn with_pending_changes(mut self, cluster_state: &ClusterState) -> Self {
         for (id, group) in &cluster_state.groups {
             for node in &group.configuration.replicas {
-                disks.add_replica(*id, *node);
+                self.add_replica(*id, *node);
             }
         }
 
         for (node, report) in &cluster_state.measured.disks {
             for id in report.replicas.keys() {
                 if cluster_state.groups.get(id).is_some_and(|group| !group.configuration.replicas.contains(node)) {
-                    disks.remove_replica(*id, *node);
+                    self.remove_replica(*id, *node);
                 }
             }
         }
-        disks
+        self
     }
 
     pub(crate) fn of(&self, node: NodeId) -> Disk {
@@ -181,7 +180,7 @@ impl<'a> Disks<'a> {
             let disk = self.of(*node);
             load.capacity_bytes = counted[node];
             load.is_overfull = disk.is_overfull();
-            load.unfit |= disk.fit(0) == Fit::None;
+            load.unsuitable |= disk.fit(0) == Fit::None;
         }
     }
 }

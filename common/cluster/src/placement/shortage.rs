@@ -25,13 +25,14 @@ impl DiskShortage {
     }
 
     pub(crate) fn of(cluster_state: &ClusterState) -> Self {
-        let mut trial = Trial { cluster_state, loads: cluster_state.loads(), disks: Disks::expected(cluster_state) };
+        let disks = Disks::reported(&cluster_state.measured).with_pending_changes(cluster_state);
+        let mut trial = Trial { cluster_state, loads: cluster_state.loads(), disks };
         let groups = cluster_state.groups.iter().filter(|(id, group)| trial.lacks_room_for_repair(**id, group));
         let groups_without_room = groups.map(|(id, _)| *id).collect();
 
         trial.relieve_overfull_disks();
         let is_overfull = |node: &NodeId| trial.loads[node].replicas > 0 && trial.disks.of(*node).is_overfull();
-        let overfull_nodes = trial.fit_nodes().filter(is_overfull).collect();
+        let overfull_nodes = trial.suitable_nodes().filter(is_overfull).collect();
         Self { overfull_nodes, groups_without_room }
     }
 }
@@ -44,8 +45,8 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    fn fit_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.loads.iter().filter(|(_, load)| !load.unfit).map(|(node, _)| *node)
+    fn suitable_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.loads.iter().filter(|(_, load)| !load.unsuitable).map(|(node, _)| *node)
     }
 
     fn lacks_room_for_repair(&self, id: GroupId, group: &GroupEntry) -> bool {
@@ -53,7 +54,7 @@ impl Trial<'_> {
             .filter(|node| self.disks.fit_of_learner(id, *node) == Fit::None)
             .collect();
         let mut staying = group.configuration.replicas.clone();
-        staying.retain(|node| self.loads.get(node).is_some_and(|load| !load.unfit) && !stuck.contains(node));
+        staying.retain(|node| self.loads.get(node).is_some_and(|load| !load.unsuitable) && !stuck.contains(node));
         if staying.len() >= group.wanted {
             return false;
         }
@@ -61,7 +62,7 @@ impl Trial<'_> {
         let neighbours = Neighbours::new(None, &self.loads, &staying);
         let bytes = self.cluster_state.measured.bytes_of(id);
         let is_candidate = |node: &NodeId| !group.involves(*node) && !neighbours.share_machine_with(&self.loads[node]);
-        let mut candidates = self.fit_nodes().filter(is_candidate).peekable();
+        let mut candidates = self.suitable_nodes().filter(is_candidate).peekable();
         let has_node = candidates.peek().is_some() || !stuck.is_empty();
         has_node && candidates.all(|node| self.disks.of(node).fit(bytes) < Fit::Ample)
     }
@@ -69,7 +70,7 @@ impl Trial<'_> {
     /// Moves replicas off each overfull disk, until it is no longer overfull or no other disk takes one.
     fn relieve_overfull_disks(&mut self) {
         let mut targets: Vec<NodeId> =
-            self.fit_nodes().filter(|node| self.disks.of(*node).stays_below_limit(0)).collect();
+            self.suitable_nodes().filter(|node| self.disks.of(*node).stays_below_limit(0)).collect();
         for (id, group) in &self.cluster_state.groups {
             let mut replicas = group.configuration.replicas.clone();
             for from in &group.configuration.replicas {

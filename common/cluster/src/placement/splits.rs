@@ -98,7 +98,9 @@ impl Splitter {
     fn observe_decisions(&mut self, now: Mono, cluster_state: &ClusterState) {
         let stale_until = now + APPLIED_WITHIN + 2 * cluster_state.settings.survey_interval();
         for (id, group) in &cluster_state.groups {
-            if let Some(parent) = group.parent.filter(|_| !self.histories.contains_key(id)) {
+            if let Some(parent) = group.parent
+                && !self.histories.contains_key(id)
+            {
                 self.histories.extend([parent, *id].map(|half| (half, History { stale_until, ..History::default() })));
             }
         }
@@ -113,7 +115,10 @@ impl Splitter {
             let overloaded_since = history.overloaded_since.unwrap_or(now);
             history.overloaded_since = (excess == Some(SplitReason::Load)).then_some(overloaded_since);
             let has_lasted = history.overloaded_since.is_none_or(|since| now.since(since) >= LOAD_LASTS_FOR);
-            if let Some(reason) = excess.filter(|_| has_lasted && now >= history.stale_until) {
+            if let Some(reason) = excess
+                && has_lasted
+                && now >= history.stale_until
+            {
                 outgrown.push((reason, id));
             }
         }

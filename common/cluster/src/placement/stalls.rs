@@ -28,8 +28,7 @@ pub(crate) struct Stalls(BTreeMap<Rebuild, Progress>);
 
 impl Stalls {
     /// Records the progress of the learners, and returns the stalled ones.
-    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<Rebuild> {
-        let disks = Disks::reported(&cluster_state.measured);
+    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState, disks: &Disks) -> BTreeSet<Rebuild> {
         let before = std::mem::take(&mut self.0);
         for (id, group) in &cluster_state.groups {
             for node in learners(cluster_state, group).filter(|node| disks.fit_of_learner(*id, *node) < Fit::Ample) {

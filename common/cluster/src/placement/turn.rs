@@ -61,6 +61,7 @@ impl<'a> Turn<'a> {
         stalled: BTreeSet<Rebuild>,
         relocations: BTreeMap<GroupId, Shift>,
         cluster_state: &'a ClusterState,
+        reported: Disks<'a>,
     ) -> Self {
         let nodes = cluster_state.nodes.keys().copied();
         let leaving = nodes.filter(|node| lost.contains(node) || cluster_state.is_draining(*node));
@@ -71,7 +72,7 @@ impl<'a> Turn<'a> {
             receiving.extend(learners(cluster_state, group).filter(is_active));
         }
 
-        let mut disks = Disks::expected(cluster_state);
+        let mut disks = reported.with_pending_changes(cluster_state);
         for shift in relocations.values() {
             disks.remove_replica(shift.group, shift.from);
         }

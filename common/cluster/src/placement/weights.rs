@@ -113,7 +113,7 @@ struct RelativeUsage {
 
 impl Weights {
     /// Records the current measurements. At the end of a period, its lowest measurements become the new weights.
-    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState) {
+    pub(crate) fn observe(&mut self, now: Mono, cluster_state: &ClusterState, disks: &Disks) {
         if !cluster_state.settings.relocates() {
             *self = Self::default();
             return;
@@ -124,7 +124,7 @@ impl Weights {
         for (id, group) in &cluster_state.groups {
             let is_new =
                 self.period_start.is_some() && !self.lowest.contains_key(id) && !self.sustained.contains_key(id);
-            if let Some(parent) = group.parent.filter(|_| is_new) {
+            if is_new && let Some(parent) = group.parent {
                 self.divide(now, parent, *id);
             }
 
@@ -147,7 +147,7 @@ impl Weights {
             lowest.rate.bytes = lowest.rate.bytes.min(usage.rate.bytes);
         }
 
-        self.observe_disks(now, cluster_state);
+        self.observe_disks(now, cluster_state, disks);
         let period_start = *self.period_start.get_or_insert(now);
         if now.since(period_start) >= cluster_state.settings.rebalance_after {
             self.period_start = Some(now);
@@ -155,9 +155,8 @@ impl Weights {
         }
     }
 
-    fn observe_disks(&mut self, now: Mono, cluster_state: &ClusterState) {
-        let disks = Disks::reported(&cluster_state.measured);
-        self.overheads.observe(now, cluster_state, &disks);
+    fn observe_disks(&mut self, now: Mono, cluster_state: &ClusterState, disks: &Disks) {
+        self.overheads.observe(now, cluster_state, disks);
         self.capacities.retain(|node, _| cluster_state.measured.disks.contains_key(node));
         for &node in cluster_state.measured.disks.keys() {
             let bytes = disks.of(node).gross_capacity_per_node();

@@ -3,7 +3,7 @@
 use super::KINDS;
 use super::world::World;
 use crate::keyspace::KeyspaceOptions;
-use crate::map::{ClusterId, ClusterMap, NodeInfo, Unfit};
+use crate::map::{ClusterId, ClusterMap, NodeInfo, UnsuitableNodes};
 use crate::placement::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, assess};
 use fastrand::Rng;
 use fulcrum_types::{GroupId, Mode, NodeId};
@@ -289,14 +289,17 @@ fn a_disk_that_was_just_overfull_gets_no_replica_back() {
 #[test]
 fn a_new_keyspace_avoids_full_disks_and_spares_small_ones() {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-    let mut unfit = Unfit::default();
+    let mut unsuitable = UnsuitableNodes::default();
     for (node, spare_bytes) in (1..).map(NodeId).zip([0, GIB / 4, GIB, 100 * GIB]) {
         map.set_node(node, NodeInfo::new(format!("{node}:1")));
-        unfit.measured.disks.insert(node, DiskReport { id: node.to_string(), spare_bytes, ..DiskReport::default() });
+        unsuitable
+            .measured
+            .disks
+            .insert(node, DiskReport { id: node.to_string(), spare_bytes, ..DiskReport::default() });
     }
 
     let options = KeyspaceOptions { groups: 9, ..KeyspaceOptions::of(Mode::Sync, 1) };
-    map.add_keyspace_beside("new", options, &unfit).unwrap();
+    map.add_keyspace_beside("new", options, &unsuitable).unwrap();
     assert_eq!([1, 2, 3, 4].map(|node| map.groups_on(NodeId(node)).count()), [0, 1, 4, 4]);
 }
 

@@ -37,11 +37,11 @@ fn run_apart(world: &mut World, seconds: u64) {
                     "{group}: {before:?}"
                 );
             }
-            let fit = |nodes: &[NodeId]| {
+            let suitable = |nodes: &[NodeId]| {
                 before
                     .machines(nodes.iter().copied().filter(|node| before.is_alive(*node) && !before.is_draining(*node)))
             };
-            assert!(reason != Reason::Rebuild || fit(&replicas) > fit(old), "{group}: {before:?}");
+            assert!(reason != Reason::Rebuild || suitable(&replicas) > suitable(old), "{group}: {before:?}");
         }
     }
 }
