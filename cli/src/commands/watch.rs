@@ -36,7 +36,7 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     };
     // The search for a hint must neither delay the watch nor end it.
     let hint = async {
-        let prefix = args.prefix.as_deref().filter(|_| !args.hex_key);
+        let prefix = if args.hex_key { None } else { args.prefix.as_deref() };
         suggest_tuple(context, &keyspace, prefix, &ReadArgs::default()).await;
         std::future::pending().await
     };

@@ -104,9 +104,9 @@ impl Snapshot {
         }
 
         // A missing key has no version. It is at most as new as the last delete that can explain it.
-        let latest = |delete: &Operation| {
-            let version = delete.written_version().filter(|_| delete.position().is_none_or(survived));
-            version.unwrap_or(Index(u64::MAX))
+        let latest = |delete: &Operation| match delete.written_version() {
+            Some(version) if delete.position().is_none_or(survived) => version,
+            _ => Index(u64::MAX),
         };
         let shown = read.version().or_else(|| sources.map(latest).max());
         let of_group = self.reads.values().filter(|other| other.group == read.group);

@@ -107,7 +107,8 @@ impl EventLoop {
 
     /// Fills `inbox_batch` once the inbox has work, or commit notices are due.
     async fn await_work(&mut self, inbox_batch: &mut InboxBatch, mut timer: Pin<&mut Sleep>) {
-        let (inbox, clock) = (&self.inbox, &self.clock);
+        let inbox = &self.inbox;
+        let clock = &self.clock;
         let mut take = pin!(inbox.take(inbox_batch, || clock.now().mono));
         if let Some(due) = self.commit_notices_due.take() {
             timer.as_mut().reset(Instant::now() + due.since(clock.now().mono));

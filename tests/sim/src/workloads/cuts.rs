@@ -76,10 +76,13 @@ impl Cuts {
     pub(crate) fn new(plan: &Plan) -> Self {
         let mut routers = Vec::new();
         for (feature, count) in [(Feature::Backups, 1), (Feature::Snapshots, 2)] {
+            if !plan.has(feature) {
+                continue;
+            }
             let mut rng = feature.rng(plan.seed);
             let takes_snapshots = feature == Feature::Snapshots;
             let router = |_| Router { takes_snapshots, rng: rng.fork(), attempt: 0, competing: None, phase: None };
-            routers.extend((0..count).filter(|_| plan.has(feature)).map(router));
+            routers.extend((0..count).map(router));
         }
         Self { routers, last_id: 0, seen: Vec::new() }
     }
