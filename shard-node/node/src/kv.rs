@@ -12,6 +12,7 @@
 //!
 //! **Parts.** `replica` holds the log and the state machine. Each kind of waiting work has a type with private state:
 //! `Writes`, `Reads`, `Watches`, `Cuts` and the transaction tasks. The service passes requests and events between them.
+//! A job that needs several of them has a type that borrows only these ([`parts`]). Only the service runs the core.
 //!
 //! **Transactions.** Prepared writes, locks and decisions are replicated state. The primary keeps in memory what needs
 //! no replication: requests that wait for locks (`lock_queue`), reads that wait for decisions (`intent_reads`),
@@ -19,6 +20,7 @@
 //! (`unresolved`).
 
 mod admission;
+mod applier;
 mod apply;
 mod calls;
 mod cuts;
@@ -31,6 +33,7 @@ mod late_forks;
 mod lock_queue;
 mod lock_turns;
 mod lock_waits;
+mod parts;
 mod pending_reads;
 mod read_table;
 mod reads;
@@ -57,38 +60,33 @@ pub(crate) use replica::scan_bounds;
 pub(crate) use watches::{BackfillMessage, MissingEntries};
 
 use crate::context::NodeContext;
-use crate::event::RequestId;
+use crate::event::{CallId, RequestId};
 use crate::kv::state_machine::StateMachine;
 use crate::log::{LogEvent, ReplicaFault, ReplicatedLog};
+use applier::{Applier, has_entries_to_apply, is_backlogged};
+use calls::CallPurpose;
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Input, Message, RETAIN_BYTES};
-use fulcrum_storage::{BatchId, Fetch, Fullness};
-use fulcrum_types::{Mono, NodeId, Now, RequestError, TransactionId};
+use fulcrum_storage::{BatchId, Fullness};
+use fulcrum_types::{Answered, NodeId, Now, RequestError, TransactionId};
+use late_forks::{check_late_fork, detect_late_fork};
 use read_table::Reads;
 use replica::LocalReplica;
 use scrub::Scrub;
+use splits::SplitTimers;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
+use upgrade::UpgradeProposer;
 use watches::{Backfill, Watched, Watches};
 use write_table::{Acknowledgement, Writes};
 
 /// Serves the keys of one replica of a group with a log.
 pub(crate) struct KeyValueService {
     replica: LocalReplica,
-
-    /// The earliest times at which the primary proposes the steps of a split again.
-    next_seal: Mono,
-    next_settle: Mono,
-    /// The earliest time at which the primary proposes an upgrade again.
-    next_upgrade: Mono,
-    /// The work of the entries that were applied in this iteration of the event loop.
-    apply_work: usize,
-    /// Loads the records of the next entry in the background. `None` during the replay at the start, which waits for
-    /// the disk instead.
-    apply_fetch: Option<Fetch>,
+    applier: Applier,
 
     writes: Writes,
     reads: Reads,
@@ -96,6 +94,8 @@ pub(crate) struct KeyValueService {
     watched: Watched,
     backfill: Backfill,
     expiry: ExpiryTicker,
+    split_timers: SplitTimers,
+    upgrades: UpgradeProposer,
     /// The pins that backups and snapshots read.
     cuts: Cuts,
     transactions: TransactionTasks,
@@ -131,17 +131,15 @@ impl KeyValueService {
         Self {
             transactions: TransactionTasks::new(log.id()),
             replica: LocalReplica::new(keyspace, log, machine),
-            next_seal: Mono::default(),
-            next_settle: Mono::default(),
-            next_upgrade: Mono::default(),
-            apply_work: 0,
-            apply_fetch: None,
+            applier: Applier::default(),
             writes: Writes::default(),
             reads: Reads::default(),
             watches: Watches::default(),
             watched: Watched::default(),
             backfill: Backfill::default(),
             expiry: ExpiryTicker::default(),
+            split_timers: SplitTimers::default(),
+            upgrades: UpgradeProposer::default(),
             cuts: Cuts::default(),
             hot_slots: HotSlots::default(),
             scrub: Scrub::default(),
@@ -153,16 +151,16 @@ impl KeyValueService {
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.cuts.recover(&mut node.io.store, self.replica.id, now.mono);
         self.scrub.postpone(node, now.mono);
-        self.restore_retention(node, now.mono);
+        self.change_history().restore_retention(node, now.mono);
         self.control(node, now, Input::Tick { disk_healthy: true })?;
 
         // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
-        while self.has_entries_to_apply() {
-            self.apply_work = 0;
+        while has_entries_to_apply(&self.replica.log) {
+            self.applier.begin_iteration();
             self.run_core(node, now)?;
         }
-        self.detect_late_fork();
-        self.apply_fetch = Some(Fetch::default());
+        detect_late_fork(&mut self.replica);
+        self.applier.end_replay();
         Ok(())
     }
 
@@ -177,19 +175,21 @@ impl KeyValueService {
         // Release what has expired.
         self.end_overdue_polls(node, now)?;
         self.cuts.tick(&mut node.io.store, now.mono);
-        self.queue_after_pause(now.mono);
+        self.write_path().queue_after_pause(now.mono);
         self.replica.log.clear_leftovers(&mut node.io);
         Ok(())
     }
 
     /// Runs the tasks that can propose commands.
     fn run_background_tasks(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
-        self.tick_transactions(node, now);
-        self.settle(node, now.mono);
-        self.tick_upgrade(node, now.mono);
+        self.transaction_driver().tick(node, now);
+        self.split_steps().settle(node, now.mono);
+        self.upgrades.tick(&self.replica, &mut self.writes, node, now.mono);
         // On a node with many groups, turns are so far apart that they would look like jumps, and prolong leases.
-        if self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas) {
-            self.tick_expiry(node, now)?;
+        let has_turn =
+            self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas);
+        if has_turn && self.expiry.tick(&mut self.replica, &self.writes, now.mono) {
+            self.run_core(node, now)?;
         }
         Ok(())
     }
@@ -221,11 +221,11 @@ impl KeyValueService {
         from: NodeId,
         mut message: Message,
     ) -> Result<(), ReplicaFault> {
-        self.check_late_fork(&message)?;
+        check_late_fork(&self.replica, &message)?;
         let has_entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
-        if self.replica.log.awaits_repair() && self.is_backlogged(node) {
+        if self.replica.log.awaits_repair() && is_backlogged(&self.replica.log, node) {
             self.replica.log.strip_entries(&mut message);
-        } else if has_entries && self.awaits_records() && self.is_backlogged(node) {
+        } else if has_entries && self.applier.awaits_records() && is_backlogged(&self.replica.log, node) {
             // The primary sends the entries again.
             return Ok(());
         }
@@ -259,6 +259,28 @@ impl KeyValueService {
         Ok(())
     }
 
+    /// Handles the result of a call.
+    pub(crate) fn answered(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        call: CallId,
+        result: Result<Answered, RequestError>,
+    ) -> Result<(), ReplicaFault> {
+        match self.transactions.calls.finish(call) {
+            Some(CallPurpose::Decide(id)) => {
+                self.transactions.in_doubt.on_decision(&self.replica, now.mono, id, result)
+            }
+            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(node, to, &ids, &result),
+            Some(CallPurpose::LookUp(id)) => {
+                self.intent_reads().on_lookup(node, call, id, result);
+                self.run_core(node, now)?;
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
     /// Answers the reads that were evaluated so far, if their lease still holds.
     pub(crate) fn release(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.release_reads(node, now)?;
@@ -273,26 +295,49 @@ impl KeyValueService {
             self.run_core(node, now)?;
         }
         self.replica.log.end_iteration();
-        self.apply_work = 0;
+        self.applier.begin_iteration();
 
         // Answer what is ready, and start what has arrived.
         self.release_reads(node, now)?;
-        self.release_writes(node, now);
+        self.write_path().release_writes(node, now);
         self.propose(node, now)?;
         self.poll_watches(node, now)?;
         self.transactions.pending_reads.close_lookups();
 
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
         self.reads.begin_iteration();
-        self.evaluate_due(node)?;
+        self.read_path().evaluate_due(node)?;
         Ok(self.has_work(node))
+    }
+
+    /// Answers the evaluated reads whose permits are still valid at `now`. Reads with an expired permit request a new
+    /// one.
+    fn release_reads(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        if !self.reads.has_evaluated() {
+            return Ok(());
+        }
+        while let Some(evaluated) = self.reads.pop_evaluated() {
+            self.read_path().release_read(node, now, evaluated);
+        }
+        self.run_core(node, now)
+    }
+
+    /// Proposes the queued commands.
+    fn propose(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
+        self.lock_waits().count_blocked_writers(now.mono);
+        self.transactions.queue_commands(&self.replica, &mut self.writes, node);
+        if !self.writes.is_queued() {
+            return Ok(());
+        }
+        self.replica.log.propose(self.writes.take_proposals());
+        self.run_core(node, now)
     }
 
     /// Whether the next iteration can make progress without a new event.
     fn has_work(&self, node: &NodeContext) -> bool {
         let applied = self.replica.applied().index;
         self.reads.has_evaluated()
-            || (self.has_entries_to_apply() && !self.awaits_records())
+            || (has_entries_to_apply(&self.replica.log) && !self.applier.awaits_records())
             || self.replica.log.has_due_transfer(&node.io)
             || self.reads.has_due(applied)
             || self.writes.is_queued()
@@ -302,7 +347,7 @@ impl KeyValueService {
     /// Steps the core until it has nothing left to do, and handles the events of the log.
     fn run_core(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         loop {
-            let may_apply = self.may_apply(node);
+            let may_apply = self.applier.may_apply(&self.replica.log, node);
             match self.replica.log.next_event(&mut node.io, now, may_apply)? {
                 Some(event) => self.on_event(node, now, event)?,
                 None => return Ok(()),
@@ -313,20 +358,22 @@ impl KeyValueService {
     fn on_event(&mut self, node: &mut NodeContext, now: Now, event: LogEvent) -> Result<(), ReplicaFault> {
         match event {
             LogEvent::Ordered { id, position } => self.writes.note_ordered(RequestId(id.0), position),
-            LogEvent::Rejected { id, reason } => self.proposal_rejected(node, now, RequestId(id.0), &reason),
+            LogEvent::Rejected { id, reason } => {
+                self.write_path().proposal_rejected(node, now, RequestId(id.0), &reason)
+            }
             LogEvent::Committed => self.apply(node, now)?,
             LogEvent::Acknowledged { through, by, has_waited, recheck_before } => {
                 let by = sorted_nodes(by);
-                self.acknowledge(node, now, through, &Acknowledgement { by, has_waited, recheck_before });
+                self.write_path().acknowledge(node, now, through, &Acknowledgement { by, has_waited, recheck_before });
             }
             LogEvent::AcknowledgedAlone { at, by } => {
                 let acknowledgement =
                     Acknowledgement { has_waited: by.len() > 1, by: sorted_nodes(by), recheck_before: None };
-                self.acknowledge_alone(node, now.mono, &at, &acknowledgement);
+                self.write_path().acknowledge_alone(node, now.mono, &at, &acknowledgement);
             }
-            LogEvent::Abandoned { through, reason } => self.abandon(node, through, reason),
-            LogEvent::Read { id, answer } => self.on_permit(node, RequestId(id.0), answer)?,
-            LogEvent::Truncated { from } => self.lose_writes(node, from),
+            LogEvent::Abandoned { through, reason } => self.write_path().abandon(node, through, reason),
+            LogEvent::Read { id, answer } => self.read_path().on_permit(node, RequestId(id.0), answer)?,
+            LogEvent::Truncated { from } => self.write_path().lose_writes(node, from),
             LogEvent::StateReplaced { snapshot } => self.state_replaced(node, snapshot)?,
         }
         Ok(())
@@ -340,7 +387,7 @@ impl KeyValueService {
             self.watched.repeat_notice();
         }
         if (status.role, status.epoch) != (before.role, before.epoch) {
-            self.role_changed(node, now);
+            self.transaction_driver().role_changed(node, now);
         }
         self.replica.log.report_progress(&mut node.io, now, &before);
     }

@@ -6,12 +6,13 @@ use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
 use super::replica::ServedRequest;
 use super::state_machine::{Command, encode_writes};
+use super::transactions::knows_decision;
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_types::{
     Answer, Answered, CutAnswer, CutOperation, CutRead, CutStep, GroupRequest, Level, Mono, Now, Operation, Query,
-    ReadRequest, RequestError, WriteRequest,
+    ReadRequest, RequestError, TransactionOperation, WriteRequest,
 };
 
 /// The id, arrival time and deadline of a request.
@@ -119,6 +120,26 @@ impl KeyValueService {
         self.start_new_read(node, arrival, read)
     }
 
+    /// Checks and starts a transaction request.
+    fn admit_transaction(
+        &mut self,
+        node: &mut NodeContext,
+        arrival: &Arrival,
+        operation: TransactionOperation,
+    ) -> Result<(), ReplicaFault> {
+        let mut read = match self.transaction_admission().admit(node, arrival, operation) {
+            Ok(Some(read)) => read,
+            Ok(None) => return Ok(()),
+            Err(error) => return arrival.reject(node, error),
+        };
+
+        // A decision never changes, so any replica that knows it may report it.
+        if knows_decision(&self.replica, node, &read)? {
+            read.level = Level::Eventual;
+        }
+        self.start_new_read(node, arrival, read)
+    }
+
     /// Proposes a step of a consistent cut.
     fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) -> Result<(), ReplicaFault> {
         let now = arrival.now.mono;
@@ -155,16 +176,27 @@ impl KeyValueService {
     }
 
     /// Starts a read. Registers the deadline only if the read has to wait. Most reads are evaluated immediately.
-    pub(super) fn start_new_read(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        read: Read,
-    ) -> Result<(), ReplicaFault> {
+    fn start_new_read(&mut self, node: &mut NodeContext, arrival: &Arrival, read: Read) -> Result<(), ReplicaFault> {
         self.start_read(node, arrival.now, arrival.id, read)?;
         if self.reads.is_waiting(arrival.id) {
             node.requests.insert(arrival.id, self.replica.id, arrival.deadline);
         }
         Ok(())
+    }
+
+    /// Starts a read and asks the core for a permit. The core often answers at once.
+    pub(super) fn start_read(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        read: Read,
+    ) -> Result<(), ReplicaFault> {
+        if let Err(error) = self.replica.check_level(&read) {
+            node.reply(id, Err(error));
+            return Ok(());
+        }
+        self.reads.ask_permit(&mut self.replica.log, id, read);
+        self.run_core(node, now)
     }
 }

@@ -1,10 +1,4 @@
 //! Applies committed entries and delivers their outcomes to the waiting requests.
-//!
-//! Applying must not stall the event loop, which all groups of the node share. A replica therefore pauses in two cases,
-//! and continues in a later iteration:
-//!
-//! - It has reached its limit of work. Work is counted as in the store: 1 for a small record, and 1 for each KiB.
-//! - The records of the next entry are not in memory. A [`Fetch`] loads them in the background.
 
 use super::KeyValueService;
 use super::state_machine::{ApplyError, ApplyOutcome, Limits, StateMachine};
@@ -12,15 +6,8 @@ use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::log::ReplicaFault;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_storage::{Fetch, Generation, StorageError};
-use fulcrum_types::{Entry, GroupId, Index, LogPosition, Now, RequestError};
-
-/// A replica stops applying entries after this much work in one iteration of the event loop. A small write counts 2 to
-/// 4. After a slow disk or a restart, one commit can cover hundreds of thousands of writes.
-const WORK_PER_ITERATION: usize = 8_192;
-/// A replica ignores that limit while its unapplied entries have more bytes than this. Its acknowledgements then wait,
-/// which slows the primary down.
-const BACKLOG_BYTES: usize = 32 * 1024 * 1024;
+use fulcrum_storage::{Generation, StorageError};
+use fulcrum_types::{Entry, GroupId, Index, LogPosition, Now, RequestError, SlotSet};
 
 impl From<ApplyError> for ReplicaFault {
     fn from(error: ApplyError) -> Self {
@@ -66,30 +53,13 @@ fn limits(keyspace: &Keyspace, group: GroupId) -> Limits {
 }
 
 impl KeyValueService {
-    /// Whether the replica may apply another entry in this iteration of the event loop.
-    pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
-        let has_budget = node.allows_work(self.apply_work, WORK_PER_ITERATION);
-        let is_far_behind = self.replica.log.unapplied_bytes() > BACKLOG_BYTES;
-        (has_budget || is_far_behind) && !self.awaits_records() && !self.replica.log.awaits_repair()
-    }
-
-    pub(super) fn has_entries_to_apply(&self) -> bool {
-        self.replica.log.has_committed() && !self.replica.log.awaits_repair()
-    }
-
-    /// Whether the next entry waits for the disk.
-    pub(super) fn awaits_records(&self) -> bool {
-        self.apply_fetch.as_ref().is_some_and(Fetch::is_pending)
-    }
-
-    /// Whether a replica that cannot apply its entries must drop further ones to bound its memory. That holds if the
-    /// node has many unapplied bytes, and this replica has more than its share of them.
-    pub(super) fn is_backlogged(&self, node: &NodeContext) -> bool {
-        let own_bytes = self.replica.log.unapplied_bytes();
-        let limit = node.settings.staged_bytes_max / 2;
-        let is_backlog_long = own_bytes.max(node.io.logs.unapplied_bytes) > limit;
-        let exceeds_share = own_bytes > limit / node.io.logs.behind.max(1);
-        is_backlog_long && exceeds_share
+    /// Returns whether the replica has the keys of `slots`, and stages its state if so.
+    pub(crate) fn prepare_late_fork(&mut self, node: &mut NodeContext, slots: &SlotSet) -> bool {
+        let has_keys = self.late_fork_source().has_keys(slots);
+        if has_keys {
+            self.replica.machine.stage_applied(&mut node.io.store);
+        }
+        has_keys
     }
 
     /// Loads the first records of an incoming snapshot into memory, by opening its state machine once.
@@ -109,7 +79,7 @@ impl KeyValueService {
         let through = self.replica.applied().index;
         self.replica.log.note_applied(&mut node.io, through);
         node.observe(Observation::Applied { group: self.replica.id, through, entries });
-        self.evaluate_due(node)
+        self.read_path().evaluate_due(node)
     }
 
     /// Returns the number of applied entries.
@@ -118,24 +88,17 @@ impl KeyValueService {
         // Reset the store's counter, so that earlier reads do not count as work of these entries.
         node.io.store.take_work();
 
-        while self.may_apply(node)
+        while self.applier.may_apply(&self.replica.log, node)
             && let Some(entry) = self.replica.log.next_committed()
         {
-            // Each entry counts at least 1 and its writes, even if the cache has served all its reads.
-            let outcome = self.replica.machine.apply_step(&mut node.io.store, &entry, self.apply_fetch.as_mut())?;
-            let writes = outcome.as_ref().map_or(0, ApplyOutcome::writes);
-            let work = 1 + node.io.store.take_work().max(writes);
-            self.apply_work += work;
-            node.work += work;
-
             // Without an outcome, the entry needs another step or waits for the disk.
-            let Some(outcome) = outcome else {
+            let Some(outcome) = self.applier.step(&mut self.replica.machine, node, &entry)? else {
                 self.replica.log.put_back(entry);
                 continue;
             };
 
             self.on_entry_applied(node, now, &entry, outcome);
-            self.scrub_applied_entry(node);
+            self.scrubber().on_entry_applied(node);
             entries += 1;
         }
         Ok(entries)
@@ -146,15 +109,15 @@ impl KeyValueService {
         match &outcome {
             ApplyOutcome::Cut(answer) => {
                 self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer);
-                self.apply_retention(node, now.mono);
-                self.queue_after_pause(now.mono);
+                self.change_history().apply_retention(node, now.mono);
+                self.write_path().queue_after_pause(now.mono);
             }
-            ApplyOutcome::Sealed { child } => self.fork(node, now.mono, *child),
+            ApplyOutcome::Sealed { child } => self.split_steps().fork(node, now.mono, *child),
             _ => {}
         }
-        self.deliver_outcome(node, now, entry, outcome);
+        self.write_path().deliver_outcome(node, now, entry, outcome);
         for event in self.replica.machine.take_events() {
-            self.on_transaction_event(node, now, event);
+            self.transaction_driver().on_event(node, now, event);
         }
     }
 
@@ -167,11 +130,11 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         // The waiting writes can no longer be matched with their entries. Without any state, reads fail too.
         let group = self.replica.id;
-        self.lose_writes(node, Index::ZERO);
+        self.write_path().lose_writes(node, Index::ZERO);
         match snapshot {
             Some(position) => node.observe(Observation::SnapshotInstalled { group, position }),
             None => {
-                self.refuse_reads(node, &RequestError::NotPrimary { hint: None });
+                self.read_path().refuse_reads(node, &RequestError::NotPrimary { hint: None });
                 let reason = "a failover removed entries that this replica had applied".to_owned();
                 node.observe(Observation::Rebuilding { group, reason });
             }
@@ -180,7 +143,7 @@ impl KeyValueService {
         self.backfill.restart();
         let generation = self.replica.log.generation();
         self.replica.machine = open_machine(node, group, generation, self.replica.keyspace())?;
-        self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint: None });
-        self.evaluate_due(node)
+        self.transaction_driver().drop_tasks(node, &RequestError::NotPrimary { hint: None });
+        self.read_path().evaluate_due(node)
     }
 }

@@ -3,7 +3,6 @@
 use super::KeyValueService;
 use crate::context::NodeContext;
 use crate::log::{ReplicaFault, StateHealth};
-use fulcrum_storage::Fetch;
 use fulcrum_types::{Now, RequestError};
 
 impl KeyValueService {
@@ -28,7 +27,7 @@ impl KeyValueService {
         self.replica.log.set_state_health(StateHealth::Halted(reason));
 
         // The fault may have ended the replay at the start, or interrupted the effects of a step.
-        self.apply_fetch = Some(Fetch::default());
+        self.applier.end_replay();
         self.run_core(node, now)?;
         self.refresh_status(node, now);
         Ok(())

@@ -16,12 +16,12 @@
 //! **Out of scope.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to
 //! clients, and the next entry removes them.
 
-use super::KeyValueService;
-use crate::context::NodeContext;
-use crate::log::ReplicaFault;
+use super::replica::LocalReplica;
+use super::write_table::Writes;
 use crate::timers::EXPIRY_CHECK_EVERY;
 use fulcrum_storage::Applied;
-use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
+use fulcrum_types::{GroupId, Index, Mono, ReplicatedTime};
+use std::time::Duration;
 
 /// How many groups of a node are checked in one tick.
 const GROUPS_PER_TICK: usize = 16;
@@ -30,6 +30,17 @@ const GROUPS_PER_TICK: usize = 16;
 pub(super) fn has_turn(tick: u64, group: GroupId, groups: usize) -> bool {
     let turns = groups.div_ceil(GROUPS_PER_TICK).max(1) as u64;
     tick.wrapping_add(group.number()).is_multiple_of(turns)
+}
+
+/// Whether this replica is the primary, and must propose an entry for an expiry within this time.
+pub(super) fn must_expire_within(replica: &LocalReplica, now: Mono, within: Duration) -> bool {
+    if !replica.log.is_primary() {
+        return false;
+    }
+    let Some(due) = replica.machine.next_due() else { return false };
+
+    let time = replica.log.replicated_time(now).unwrap_or(due);
+    Duration::from_millis(due.0.saturating_sub(time.0)) <= within
 }
 
 /// Schedules the primary's next check for due expiries.
@@ -47,30 +58,27 @@ impl ExpiryTicker {
         let has_backlog = applied.position.index > self.checked_index && due <= applied.time;
         now >= self.next_check || has_backlog
     }
-}
 
-impl KeyValueService {
-    /// Asks the core to advance replicated time, if an expiry is due and no write is queued.
-    pub(super) fn tick_expiry(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        if !self.replica.log.is_primary() {
-            return Ok(());
+    /// Asks the core to advance replicated time, if an expiry is due and no write is queued. Returns whether it has.
+    pub(super) fn tick(&mut self, replica: &mut LocalReplica, writes: &Writes, now: Mono) -> bool {
+        if !replica.log.is_primary() {
+            return false;
         }
-        let Some(due) = self.replica.machine.next_due() else {
-            return Ok(());
+        let Some(due) = replica.machine.next_due() else {
+            return false;
         };
 
-        if !self.expiry.wants_check(now.mono, self.replica.machine.applied(), due) {
-            return Ok(());
+        if !self.wants_check(now, replica.machine.applied(), due) {
+            return false;
         }
-        self.expiry =
-            ExpiryTicker { next_check: now.mono + EXPIRY_CHECK_EVERY, checked_index: self.replica.applied().index };
+        *self = Self { next_check: now + EXPIRY_CHECK_EVERY, checked_index: replica.applied().index };
 
         // A queued write will advance the time by itself.
-        if self.writes.is_queued() {
-            return Ok(());
+        if writes.is_queued() {
+            return false;
         }
-        self.replica.log.expiry_tick(due);
-        self.run_core(node, now)
+        replica.log.expiry_tick(due);
+        true
     }
 }
 

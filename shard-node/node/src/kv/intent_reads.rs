@@ -24,22 +24,36 @@
 //! **Coalesced reads** do not wait. They fail immediately with `Locked`, so that one intent does not delay all keys.
 //! The router retries each get separately.
 
-use super::KeyValueService;
 use super::in_doubt::verdict_of;
 use super::pending_reads::PendingRead;
-use super::read_table::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, TransactionRead};
-use super::replica::INTENTS_PER_SCAN;
+use super::read_table::{EvaluatedRead, FoundIntent, IntentTarget, Read, ReadKind, Reads, TransactionRead};
+use super::replica::{INTENTS_PER_SCAN, LocalReplica};
+use super::transaction_tasks::TransactionTasks;
 use crate::context::NodeContext;
 use crate::event::{CallId, RequestId};
-use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_types::{
-    AbortCause, Answer, Answered, Now, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId,
-    TransactionState, Verdict, VersionedValue,
+    AbortCause, Answer, Answered, Query, RequestError, ScanQuery, TransactionAnswer, TransactionId, TransactionState,
+    Verdict, VersionedValue,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-impl KeyValueService {
+/// Completes reads with the decisions of the intents that they have found.
+pub(super) struct IntentReads<'a> {
+    replica: &'a mut LocalReplica,
+    reads: &'a mut Reads,
+    transactions: &'a mut TransactionTasks,
+}
+
+impl<'a> IntentReads<'a> {
+    pub(super) fn new(
+        replica: &'a mut LocalReplica,
+        reads: &'a mut Reads,
+        transactions: &'a mut TransactionTasks,
+    ) -> Self {
+        Self { replica, reads, transactions }
+    }
+
     /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
     /// read until the home groups answer, and returns `None`.
     pub(super) fn await_decisions(
@@ -57,15 +71,14 @@ impl KeyValueService {
         None
     }
 
-    /// Handles the home group's answer to a lookup, or the failure of that call.
+    /// Handles the home group's answer to a lookup, or the failure of that call. The caller must then run the core.
     pub(super) fn on_lookup(
         &mut self,
         node: &mut NodeContext,
-        now: Now,
         call: CallId,
         transaction: TransactionId,
         result: Result<Answered, RequestError>,
-    ) -> Result<(), ReplicaFault> {
+    ) {
         // The answer serves all reads that have waited for this call. Without a verdict, the transaction is undecided.
         let reads = self.transactions.pending_reads.finish_lookup(call);
         let state = match result {
@@ -82,16 +95,16 @@ impl KeyValueService {
             Some(TransactionState::Promised { .. }) | None => {
                 for id in reads {
                     if let Some(read) = self.transactions.pending_reads.on_failure(node, id, transaction) {
-                        self.ask_permit(id, read);
+                        self.reads.ask_permit(&mut self.replica.log, id, read);
                     }
                 }
-                return self.run_core(node, now);
+                return;
             }
         };
 
         // A primary also resolves the transaction, so that later reads need no lookup.
         if let Some(verdict) = verdict {
-            self.transactions.in_doubt.queue_verdict(&self.replica, transaction, verdict);
+            self.transactions.in_doubt.queue_verdict(self.replica, transaction, verdict);
         }
         for id in reads {
             let Some(pending) = self.transactions.pending_reads.on_answer(id, transaction, verdict) else { continue };
@@ -99,7 +112,6 @@ impl KeyValueService {
                 self.reads.push_evaluated(complete);
             }
         }
-        self.run_core(node, now)
     }
 
     /// Replaces the old values in an answer by committed intents. Returns `None` if the read must be evaluated again.
@@ -129,7 +141,7 @@ impl KeyValueService {
     fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut committed: BTreeSet<TransactionId>) {
         committed.retain(|transaction| self.replica.transactions().find_prepared(*transaction).is_some());
         if committed.is_empty() {
-            self.ask_permit(id, read);
+            self.reads.ask_permit(&mut self.replica.log, id, read);
         } else {
             self.transactions.pending_reads.await_resolution(id, read, committed);
         }

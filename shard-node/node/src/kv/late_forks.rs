@@ -8,8 +8,9 @@
 //! - Its last position then no longer identifies its history. It therefore takes a snapshot from its primary, and does
 //!   not continue its log.
 
+use super::open_machine;
+use super::replica::LocalReplica;
 use super::state_machine::{Applied, Command, StateMachine};
-use super::{KeyValueService, open_machine};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use fulcrum_replication::ordered::Body;
@@ -17,19 +18,24 @@ use fulcrum_replication::{HardState, LogChange, Message};
 use fulcrum_storage::{Generation, GroupStore, LogBase, StorageError, Store};
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, Payload, SlotSet};
 
-impl KeyValueService {
-    /// Returns whether the replica has the keys of `slots`, and stages its state if so.
-    pub(crate) fn prepare_late_fork(&mut self, node: &mut NodeContext, slots: &SlotSet) -> bool {
+/// A replica as the ancestor from which a late fork takes its state.
+pub(crate) struct LateForkSource<'a> {
+    replica: &'a LocalReplica,
+}
+
+impl<'a> LateForkSource<'a> {
+    pub(super) fn new(replica: &'a LocalReplica) -> Self {
+        Self { replica }
+    }
+
+    /// Whether the replica has the keys of `slots`.
+    pub(super) fn has_keys(&self, slots: &SlotSet) -> bool {
         let owns_slots = self.replica.machine.ownership().owned_slots().is_none_or(|owned| slots.is_subset(&owned));
-        let has_keys = owns_slots && self.log().history().last() > Index::ZERO && !self.log().is_halted();
-        if has_keys {
-            self.replica.machine.stage_applied(&mut node.io.store);
-        }
-        has_keys
+        owns_slots && self.replica.log.history().last() > Index::ZERO && !self.replica.log.is_halted()
     }
 
     /// Gives a late fork the entries that follow its state, which had the position `forked` in this replica.
-    pub(crate) fn extend_late_fork(
+    pub(crate) fn extend(
         &self,
         node: &mut NodeContext,
         child: GroupId,
@@ -55,7 +61,7 @@ impl KeyValueService {
     }
 
     fn tail_after(&self, node: &NodeContext, position: LogPosition) -> Result<Vec<Entry>, StorageError> {
-        let log = self.log();
+        let log = &self.replica.log;
         let last = log.history().last();
         if !log.history().holds(position) || !(log.kept_after()..last).contains(&position.index) {
             return Ok(Vec::new());
@@ -67,34 +73,34 @@ impl KeyValueService {
     fn has_sealed(&self, fork: &StateMachine) -> bool {
         fork.ownership().is_fork() && fork.ownership().seal().is_some_and(|seal| seal.child > self.replica.id)
     }
+}
 
-    /// Marks the log of a child that has no entry of its own yet.
-    pub(super) fn detect_late_fork(&mut self) {
-        let history = self.log().history();
-        let seal_epoch = self.replica.keyspace().scaling.seal_epochs.get(&self.replica.id);
-        if seal_epoch.is_some_and(|sealed| history.epoch_of(history.last()) <= *sealed) {
-            self.replica.log.mark_late_fork();
-        }
+/// Marks the log of a child that has no entry of its own yet.
+pub(super) fn detect_late_fork(replica: &mut LocalReplica) {
+    let history = replica.log.history();
+    let seal_epoch = replica.keyspace().scaling.seal_epochs.get(&replica.id);
+    if seal_epoch.is_some_and(|sealed| history.epoch_of(history.last()) <= *sealed) {
+        replica.log.mark_late_fork();
+    }
+}
+
+/// Fails if the primary would continue the log of a late fork. The core replaces a longer or much shorter one.
+pub(super) fn check_late_fork(replica: &LocalReplica, message: &Message) -> Result<(), ReplicaFault> {
+    let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
+    if !replica.log.is_late_fork() || message.header.epoch < replica.log.last_status().epoch {
+        return Ok(());
     }
 
-    /// Fails if the primary would continue the log of a late fork. The core replaces a longer or much shorter one.
-    pub(super) fn check_late_fork(&self, message: &Message) -> Result<(), ReplicaFault> {
-        let Body::Append { previous, entries, heartbeat, .. } = &message.body else { return Ok(()) };
-        if !self.log().is_late_fork() || message.header.epoch < self.log().last_status().epoch {
-            return Ok(());
-        }
-
-        // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
-        // The seal of an ancestor proves nothing, because a group in between can have started by force.
-        let has_own_seal = self.replica.machine.ownership().seal().is_some_and(|seal| seal.child == self.replica.id);
-        let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
-        let last = self.replica.applied();
-        let continues = *previous == last || entries.iter().any(|entry| entry.position == last);
-        if is_proven || !continues || last.index == Index::ZERO {
-            return Ok(());
-        }
-        Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
+    // Without a forced start, the primary has begun at the seal. A state with that seal has the same history.
+    // The seal of an ancestor proves nothing, because a group in between can have started by force.
+    let has_own_seal = replica.machine.ownership().seal().is_some_and(|seal| seal.child == replica.id);
+    let is_proven = has_own_seal && heartbeat.forced == Epoch::ZERO;
+    let last = replica.applied();
+    let continues = *previous == last || entries.iter().any(|entry| entry.position == last);
+    if is_proven || !continues || last.index == Index::ZERO {
+        return Ok(());
     }
+    Err(ReplicaFault::BadSnapshot("its late fork can differ from the history of the primary".into()))
 }
 
 /// Stores a hard state without a data id, for an empty log that follows `applied`. `starts` has the first index of each

@@ -5,7 +5,7 @@
 //!
 //! | stage | waits for | enters by | leaves by |
 //! | --- | --- | --- | --- |
-//! | new | its permit | [`Reads::await_permit`] | [`Reads::take`] |
+//! | new | its permit | [`Reads::ask_permit`] | [`Reads::take`] |
 //! | due | its index, and a budget of work | [`Reads::await_turn`] | [`Reads::take_due`] |
 //! | parked | the disk. It is then due again | [`Reads::await_turn`] | [`Reads::begin_iteration`] |
 //! | evaluated | a second check of the lease | [`Reads::push_evaluated`] | [`Reads::pop_evaluated`] |
@@ -15,9 +15,10 @@
 use super::state_machine::Intent;
 use crate::context::NodeContext;
 use crate::event::RequestId;
+use crate::log::ReplicatedLog;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_replication::ReadPermit;
+use fulcrum_replication::{ReadId, ReadPermit, ReadWanted};
 use fulcrum_storage::Fetch;
 use fulcrum_types::budget::Share;
 use fulcrum_types::{
@@ -195,10 +196,21 @@ impl Reads {
         self.waiting.get(id).is_some()
     }
 
-    /// Keeps a read until the core has answered its request for a permit.
-    pub(super) fn await_permit(&mut self, id: RequestId, mut read: Read) {
+    /// Asks the core for a permit. The caller must then call `run_core` to process the core's answer.
+    pub(super) fn ask_permit(&mut self, log: &mut ReplicatedLog, id: RequestId, mut read: Read) {
+        let wanted = match read.level {
+            // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
+            // valid lease may do that, even in `async`.
+            _ if matches!(read.kind, ReadKind::Outcome(..)) => ReadWanted::Linearizable,
+            Level::Linearizable => ReadWanted::Linearizable,
+            Level::Bounded(bound) => ReadWanted::Bounded(bound),
+            Level::Session => ReadWanted::Session(read.seen),
+            Level::Eventual => ReadWanted::Eventual,
+        };
+
         read.permit = None;
         self.waiting.insert(id, read);
+        log.ask_read(ReadId(id.0), wanted);
     }
 
     /// Removes a read that has waited for its permit.

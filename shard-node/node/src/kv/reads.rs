@@ -1,59 +1,46 @@
 //! The read path. The core permits a read, the state machine evaluates it at the permitted index, and the lease is
 //! checked again before the response.
 //!
-//! 1. `start_read` asks the replication core for a permit: the proof that this replica may serve the requested level.
+//! 1. [`Reads::ask_permit`] asks the core for a permit: the proof that this replica may serve the requested level.
 //! 2. `on_permit` evaluates the read, or queues it until the permit's index is applied.
-//! 3. `release_reads` checks the lease, waits for the decisions of any intents that the read has found, and answers.
+//! 3. `release_read` checks the lease, waits for the decisions of any intents that the read has found, and answers.
 //!
 //! **Lease.** The lease that permits a read can expire while the read is evaluated. Reads are therefore evaluated in
 //! `Node::handle` and answered in `Node::end_iteration`, which has a later clock reading. If the lease is still valid
 //! then, it was valid during the evaluation. Otherwise the read asks for a new permit, up to `read_tries` times in all.
 
-use super::KeyValueService;
-use super::read_table::{EvaluatedRead, PermittedRead, Read, ReadKind};
-use super::replica::{Evaluation, ReadResult, ServedRequest};
+use super::hot_slots::HotSlots;
+use super::intent_reads::IntentReads;
+use super::read_table::{EvaluatedRead, PermittedRead, Read, ReadKind, Reads};
+use super::replica::{Evaluation, LocalReplica, ReadResult, ServedRequest};
+use super::transaction_tasks::TransactionTasks;
 use crate::context::NodeContext;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
-use fulcrum_replication::{ReadAnswer, ReadError, ReadId, ReadPermit, ReadWanted};
+use fulcrum_replication::{ReadAnswer, ReadError, ReadPermit};
 use fulcrum_storage::BYTES_PER_WORK;
 use fulcrum_types::{Answer, Answered, Level, Mono, Now, Query, RequestError};
 use std::time::Duration;
 
-impl KeyValueService {
-    /// Starts a read and asks the core for a permit. The core often answers at once.
-    pub(super) fn start_read(
-        &mut self,
-        node: &mut NodeContext,
-        now: Now,
-        id: RequestId,
-        read: Read,
-    ) -> Result<(), ReplicaFault> {
-        if let Err(error) = self.replica.check_level(&read) {
-            node.reply(id, Err(error));
-            return Ok(());
-        }
-        self.ask_permit(id, read);
-        self.run_core(node, now)
+/// Evaluates the permitted reads of a replica, and answers them.
+pub(super) struct ReadPath<'a> {
+    replica: &'a mut LocalReplica,
+    reads: &'a mut Reads,
+    transactions: &'a mut TransactionTasks,
+    hot_slots: &'a mut HotSlots,
+}
+
+impl<'a> ReadPath<'a> {
+    pub(super) fn new(
+        replica: &'a mut LocalReplica,
+        reads: &'a mut Reads,
+        transactions: &'a mut TransactionTasks,
+        hot_slots: &'a mut HotSlots,
+    ) -> Self {
+        Self { replica, reads, transactions, hot_slots }
     }
 
-    /// Asks the core for a permit. The caller must then call `run_core` to process the core's answer.
-    pub(super) fn ask_permit(&mut self, id: RequestId, read: Read) {
-        let wanted = match read.level {
-            // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
-            // valid lease may do that, even in `async`.
-            _ if matches!(read.kind, ReadKind::Outcome(..)) => ReadWanted::Linearizable,
-            Level::Linearizable => ReadWanted::Linearizable,
-            Level::Bounded(bound) => ReadWanted::Bounded(bound),
-            Level::Session => ReadWanted::Session(read.seen),
-            Level::Eventual => ReadWanted::Eventual,
-        };
-
-        self.reads.await_permit(id, read);
-        self.replica.log.ask_read(ReadId(id.0), wanted);
-    }
-
-    /// Handles the answer of the core to [`KeyValueService::ask_permit`].
+    /// Handles the answer of the core to [`Reads::ask_permit`].
     pub(super) fn on_permit(
         &mut self,
         node: &mut NodeContext,
@@ -116,7 +103,7 @@ impl KeyValueService {
         // waiting for the disk.
         node.io.store.take_work();
         let mut fetch = std::mem::take(&mut read.fetch);
-        let attempt = fetch.attempt(|| self.replica.evaluate(node, &self.transactions, &read));
+        let attempt = fetch.attempt(|| self.replica.evaluate(node, self.transactions, &read));
         read.fetch = fetch;
         let store_work = node.io.store.take_work();
 
@@ -155,20 +142,8 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Answers the evaluated reads whose permits are still valid at `now`. Reads with an expired permit request a new
-    /// one.
-    pub(super) fn release_reads(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        if !self.reads.has_evaluated() {
-            return Ok(());
-        }
-        while let Some(evaluated) = self.reads.pop_evaluated() {
-            self.release_read(node, now, evaluated);
-        }
-        self.run_core(node, now)
-    }
-
     /// Answers one evaluated read, unless its lease has expired or it must wait for the decisions of intents.
-    fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
+    pub(super) fn release_read(&mut self, node: &mut NodeContext, now: Now, mut evaluated: EvaluatedRead) {
         // The permit proves nothing if its lease may have ended during the evaluation.
         let permit = &evaluated.permit;
         let has_lapsed = !evaluated.is_lease_checked && permit.recheck_before.is_some_and(|before| now.mono >= before);
@@ -183,7 +158,7 @@ impl KeyValueService {
                 // separately, so only the gets that encounter an intent wait.
                 return node.reply(evaluated.id, Err(RequestError::Locked { by: found.intent.id }));
             }
-            match self.await_decisions(node, evaluated) {
+            match IntentReads::new(self.replica, self.reads, self.transactions).await_decisions(node, evaluated) {
                 Some(decided) => evaluated = decided,
                 None => return,
             }
@@ -203,7 +178,7 @@ impl KeyValueService {
         }
 
         if let Ok(answer) = &answer {
-            self.hot_slots.meter(&self.replica, now.mono).count_read(&read.kind, answer);
+            self.hot_slots.meter(self.replica, now.mono).count_read(&read.kind, answer);
         }
         let result = answer.map(|answer| {
             let served =
@@ -219,7 +194,7 @@ impl KeyValueService {
         read.tries += 1;
         if read.tries < node.settings.read_tries {
             node.requests.insert(id, self.replica.id, read.deadline);
-            self.ask_permit(id, read);
+            self.reads.ask_permit(&mut self.replica.log, id, read);
         } else {
             self.reject_read(node, id, &read, reason);
         }

@@ -5,6 +5,7 @@
 
 mod evaluation;
 mod intents;
+mod readiness;
 mod receipts;
 mod request_checks;
 mod slot_checks;

@@ -16,7 +16,7 @@
 
 mod range_reader;
 
-use super::KeyValueService;
+use super::replica::LocalReplica;
 use crate::context::NodeContext;
 use crate::event::Observation;
 use bytes::Bytes;
@@ -142,10 +142,20 @@ impl Comparison {
     }
 }
 
-impl KeyValueService {
+/// Runs the [`Scrub`] on the state of a replica.
+pub(crate) struct Scrubber<'a> {
+    replica: &'a mut LocalReplica,
+    scrub: &'a mut Scrub,
+}
+
+impl<'a> Scrubber<'a> {
+    pub(super) fn new(replica: &'a mut LocalReplica, scrub: &'a mut Scrub) -> Self {
+        Self { replica, scrub }
+    }
+
     /// Begins the next range if this replica is the primary and the range is due. Returns whether the replica leads a
     /// comparison.
-    pub(crate) fn lead_scrub(&mut self, node: &mut NodeContext, now: Now) -> bool {
+    pub(crate) fn lead(&mut self, node: &mut NodeContext, now: Now) -> bool {
         if let Some(running) = &self.scrub.comparison {
             return running.primary == node.io.node;
         }
@@ -174,14 +184,14 @@ impl KeyValueService {
             node.notify_peer(*member, self.replica.id, Body::Scrub(range.clone()));
         }
         self.scrub.comparison = Some(Comparison { members, ..Comparison::new(node, now.mono, node.io.node, range) });
-        self.take_scrub_snapshot(node);
+        self.take_snapshot(node);
         true
     }
 
     /// Handles the primary's request for a checksum. It replaces an earlier request.
-    pub(crate) fn join_scrub(&mut self, node: &NodeContext, now: Mono, primary: NodeId, range: ScrubRange) {
+    pub(crate) fn join(&mut self, node: &NodeContext, now: Mono, primary: NodeId, range: ScrubRange) {
         self.scrub.comparison = Some(Comparison::new(node, now, primary, range));
-        self.take_scrub_snapshot(node);
+        self.take_snapshot(node);
     }
 
     /// Records the checksum of a member, unless it belongs to an earlier comparison.
@@ -195,24 +205,24 @@ impl KeyValueService {
     }
 
     /// Does a bounded part of the running comparison. Returns whether it needs further steps.
-    pub(crate) fn step_scrub(&mut self, node: &mut NodeContext, now: Mono) -> bool {
+    pub(crate) fn step(&mut self, node: &mut NodeContext, now: Mono) -> bool {
         // A snapshot from a peer can have replaced the awaited entry.
-        self.take_scrub_snapshot(node);
+        self.take_snapshot(node);
         self.scrub.step(node, now, self.replica.id);
         self.scrub.comparison.is_some()
     }
 
     /// Call it after each applied entry, because the next one changes the state again.
-    pub(super) fn scrub_applied_entry(&mut self, node: &mut NodeContext) {
+    pub(super) fn on_entry_applied(&mut self, node: &mut NodeContext) {
         if self.scrub.needs_snapshot(self.replica.applied().index) {
             // The state machine keeps some changes in memory until the last entry of a step.
             self.replica.machine.stage_applied(&mut node.io.store);
-            self.take_scrub_snapshot(node);
+            self.take_snapshot(node);
         }
     }
 
     /// Begins to read the range if the replica has reached its index. The applied state must be staged.
-    fn take_scrub_snapshot(&mut self, node: &NodeContext) {
+    fn take_snapshot(&mut self, node: &NodeContext) {
         // A halted state can hold a part of the next entry.
         let position = self.replica.applied();
         if self.scrub.needs_snapshot(position.index)

@@ -3,8 +3,9 @@
 //! The primary copies what its cluster map says about the group into the log, and `state_machine/ownership.rs` applies
 //! that. The same step settles a split, and corrects the slots after a forced start.
 
-use super::KeyValueService;
+use super::replica::LocalReplica;
 use super::state_machine::Command;
+use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::log::StateHealth;
 use fulcrum_storage::LogBase;
@@ -20,27 +21,52 @@ const STALENESS_MAX: Duration = Duration::from_millis(500);
 /// A lock of this age probably waits for a failed group. A seal would stop other transactions in vain.
 const OLD_LOCK_MS: u64 = 2_000;
 
-impl KeyValueService {
+impl LocalReplica {
     /// Whether this replica is an intact member that has caught up, and no old lock would delay the seal.
     pub(crate) fn may_split(&self, now: Now, plan: &SplitPlan) -> bool {
-        let log = &self.replica.log;
+        let log = &self.log;
         let status = log.status(now);
-        let staleness_max = STALENESS_MAX + 2 * self.replica.keyspace().options.timing.heartbeat;
+        let staleness_max = STALENESS_MAX + 2 * self.keyspace().options.timing.heartbeat;
         let has_caught_up = status.role != Role::Learner && status.staleness.is_some_and(|age| age <= staleness_max);
 
         let time = log.replicated_time(now.mono).unwrap_or_default();
-        let mut holders = self.replica.transactions().holders_in(&plan.slots);
+        let mut holders = self.transactions().holders_in(&plan.slots);
         let has_old_lock = holders.any(|holder| holder.at_ms.saturating_add(OLD_LOCK_MS) < time.0);
-        let is_settled = self.replica.machine.ownership().seal().is_none() && !self.replica.lacks_split();
+        let is_settled = self.machine.ownership().seal().is_none() && !self.lacks_split();
         has_caught_up && is_settled && !has_old_lock && *log.state_health() == StateHealth::Intact
+    }
+
+    /// Whether the state has a seal, or owns slots that the cluster map has taken away.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.machine.ownership().seal().is_some() || self.lacks_split()
+    }
+}
+
+/// The earliest times at which the primary proposes the steps of a split again.
+#[derive(Default)]
+pub(super) struct SplitTimers {
+    next_seal: Mono,
+    next_settle: Mono,
+}
+
+/// Seals, forks and settles the splits of a replica.
+pub(crate) struct SplitSteps<'a> {
+    replica: &'a mut LocalReplica,
+    writes: &'a mut Writes,
+    timers: &'a mut SplitTimers,
+}
+
+impl<'a> SplitSteps<'a> {
+    pub(super) fn new(replica: &'a mut LocalReplica, writes: &'a mut Writes, timers: &'a mut SplitTimers) -> Self {
+        Self { replica, writes, timers }
     }
 
     /// Proposes the seal. A repetition retries after locks, and tells the backups that the seal is committed.
     pub(crate) fn seal(&mut self, node: &mut NodeContext, now: Mono) {
-        if now >= self.next_seal
+        if now >= self.timers.next_seal
             && let Some(step) = self.step_from_map(node)
         {
-            self.next_seal = now + SEAL_EVERY;
+            self.timers.next_seal = now + SEAL_EVERY;
             self.writes.queue_own(node, &Command::Split(Box::new(SplitStep { seals: true, ..step })));
         }
     }
@@ -51,27 +77,26 @@ impl KeyValueService {
         let base = LogBase { position: self.replica.applied(), time: self.replica.machine.time() };
         let log = &self.replica.log;
         node.forks.begin(&mut node.io.store, log.storage(), child, base, log.history().starts());
-        self.next_seal = now;
+        self.timers.next_seal = now;
     }
 
     /// Proposes a step if the cluster map has ended a split that the state has not settled.
     pub(super) fn settle(&mut self, node: &mut NodeContext, now: Mono) {
         let log = &self.replica.log;
-        if !self.is_unsettled() || !log.is_primary() || !log.last_status().ready || now < self.next_settle {
+        if !self.replica.is_unsettled()
+            || !log.is_primary()
+            || !log.last_status().ready
+            || now < self.timers.next_settle
+        {
             return;
         }
         if node.forks.is_late_source(self.replica.id) {
             return;
         }
         if let Some(step) = self.step_from_map(node).filter(|step| self.replica.machine.ownership().is_behind(step)) {
-            self.next_settle = now + SETTLE_EVERY;
+            self.timers.next_settle = now + SETTLE_EVERY;
             self.writes.queue_own(node, &Command::Split(Box::new(step)));
         }
-    }
-
-    /// Whether the state has a seal, or owns slots that the cluster map has taken away.
-    pub(crate) fn is_unsettled(&self) -> bool {
-        self.replica.machine.ownership().seal().is_some() || self.replica.lacks_split()
     }
 
     /// Reads the node's map, because a retained replica keeps an older keyspace.

@@ -1,18 +1,15 @@
 //! What the service reports about its replica.
 
 use super::KeyValueService;
+use super::expiry_tick::must_expire_within;
 use super::state_machine::StateMachine;
 use crate::event::RequestId;
 use crate::group_status::{GroupStatus, ReplicaView, TransactionsStatus};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::{Idle, Status};
-use fulcrum_types::{DataId, LogPosition, Mono, NodeId, Now, ReplicatedTime, Role, VersionVector};
+use fulcrum_types::{DataId, LogPosition, Mono, NodeId, Now, ReplicatedTime, VersionVector};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// A backup is ready only if it has heard from its primary within this many grace periods. A limit of one period would
-/// make readiness flap under load.
-const SILENT_GRACE_PERIODS: u32 = 2;
 
 impl KeyValueService {
     /// The replica's part of the node's status.
@@ -33,7 +30,7 @@ impl KeyValueService {
             largest_slot: replica.machine.largest_slot(),
             has_foreign_keys: false,
             oldest_cut: self.cuts.oldest_written(),
-            history: self.history_status(now.mono),
+            history: self.watched.history_status(replica, &self.backfill, now.mono),
             traffic: self.hot_slots.traffic(now.mono),
             transactions: self.transactions_status(now.mono),
             cluster_version: Some(replica.machine.cluster_version()),
@@ -84,58 +81,10 @@ impl KeyValueService {
     pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
         let has_requests = !self.writes.is_empty() || !self.reads.is_empty() || self.watches.len() > 0;
         let has_open_work = !self.transactions.is_empty() || self.cuts.len() > 0 || self.replica.log.has_leftovers();
-        has_requests || has_open_work || self.is_unsettled() || self.must_expire_within(now, expiry_within)
-    }
-
-    /// Whether this replica is the primary, and must propose an entry for an expiry within this time.
-    fn must_expire_within(&self, now: Mono, within: Duration) -> bool {
-        if !self.replica.log.is_primary() {
-            return false;
-        }
-        let Some(due) = self.replica.machine.next_due() else { return false };
-
-        let time = self.replica.log.replicated_time(now).unwrap_or(due);
-        Duration::from_millis(due.0.saturating_sub(time.0)) <= within
-    }
-
-    /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
-    /// the reason.
-    pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
-        let status = self.replica.log.status(now);
-        self.check_unblocked(&status)
-            .and_then(|()| self.check_role(node, &status))
-            .map_err(|reason| format!("{}: {reason}", self.replica.id))
-    }
-
-    /// Checks that the replica waits for no repair, operator or other member.
-    fn check_unblocked(&self, status: &Status) -> Result<(), String> {
-        if self.replica.log.awaits_repair() {
-            return Err("the replica on this node is damaged, and waits for an intact copy".to_owned());
-        }
-        if status.needs_forced_start {
-            let advice = "an operator must run `fulcrum failover force`";
-            return Err(format!("no replica is known to have all of the group's data; {advice}"));
-        }
-        if let Some(member) = status.waits_for.first() {
-            return Err(format!("the restarted replica waits for {member}, which may hold writes that it lacks"));
-        }
-        Ok(())
-    }
-
-    /// Checks that a primary has taken over, or that a backup is in sync and has heard from its primary recently.
-    fn check_role(&self, node: NodeId, status: &Status) -> Result<(), String> {
-        if status.role == Role::Primary {
-            return if status.ready { Ok(()) } else { Err("this node is taking over as primary".to_owned()) };
-        }
-
-        let heard_within = self.replica.keyspace().options.timing.grace * SILENT_GRACE_PERIODS;
-        if status.staleness.is_none_or(|staleness| staleness > heard_within) {
-            return Err("no contact with the primary".to_owned());
-        }
-        if !status.configuration.is_in_sync(node) {
-            return Err("the replica on this node is not in sync yet".to_owned());
-        }
-        Ok(())
+        has_requests
+            || has_open_work
+            || self.replica.is_unsettled()
+            || must_expire_within(&self.replica, now, expiry_within)
     }
 
     // ---- accessors for the node ----
@@ -162,6 +111,21 @@ impl KeyValueService {
     /// The log position of an unanswered write or transaction step.
     pub(crate) fn ordered_at(&self, id: RequestId) -> Option<LogPosition> {
         self.writes.ordered_at(id)
+    }
+
+    /// For how much longer the group counts as watched.
+    pub(crate) fn watched_for(&self, now: Mono) -> Duration {
+        self.watched.remaining(now)
+    }
+
+    /// The peer from which this replica is copying history.
+    pub(crate) fn backfill_source(&self) -> Option<NodeId> {
+        self.backfill.source()
+    }
+
+    /// Whether a peer will probably send missing history.
+    pub(crate) fn expects_history(&self, now: Mono) -> bool {
+        self.backfill.expects_history(&self.replica, now)
     }
 
     /// Number of waiting watch polls.

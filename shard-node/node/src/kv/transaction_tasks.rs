@@ -5,20 +5,19 @@
 //! This module passes them their inputs: ticks, the events of applied entries, and the results of calls to other
 //! groups. A new primary rebuilds its tasks from the replicated state.
 
-use super::KeyValueService;
-use super::calls::{CallPurpose, GroupCalls};
+use super::calls::GroupCalls;
 use super::in_doubt::InDoubt;
 use super::lock_queue::LockQueue;
 use super::lock_waits::LockWaits;
 use super::pending_reads::PendingReads;
+use super::read_table::Reads;
 use super::replica::LocalReplica;
 use super::state_machine::{Command, TransactionEvent};
 use super::unresolved::UnresolvedCommits;
 use super::write_table::Writes;
 use crate::context::NodeContext;
-use crate::event::{CallId, Observation};
-use crate::log::ReplicaFault;
-use fulcrum_types::{Answered, GroupId, Now, RequestError};
+use crate::event::Observation;
+use fulcrum_types::{GroupId, Now, RequestError};
 
 /// The transaction tasks of a replica. Each of them keeps its own state.
 pub(crate) struct TransactionTasks {
@@ -45,6 +44,10 @@ impl TransactionTasks {
         }
     }
 
+    pub(super) fn lock_waits<'a>(&'a mut self, replica: &'a LocalReplica, writes: &'a mut Writes) -> LockWaits<'a> {
+        LockWaits::new(&mut self.lock_queue, &mut self.in_doubt.turns, replica, writes)
+    }
+
     /// Whether no task is running or waiting.
     pub(super) fn is_empty(&self) -> bool {
         self.lock_queue.is_empty()
@@ -65,45 +68,61 @@ impl TransactionTasks {
     }
 }
 
-impl KeyValueService {
-    pub(super) fn lock_waits(&mut self) -> LockWaits<'_> {
-        let TransactionTasks { lock_queue, in_doubt, .. } = &mut self.transactions;
-        LockWaits::new(lock_queue, &mut in_doubt.turns, &self.replica, &mut self.writes)
+/// Passes ticks, changes of role and applied entries to the [`TransactionTasks`].
+pub(super) struct TransactionDriver<'a> {
+    replica: &'a mut LocalReplica,
+    transactions: &'a mut TransactionTasks,
+    writes: &'a mut Writes,
+    reads: &'a mut Reads,
+}
+
+impl<'a> TransactionDriver<'a> {
+    pub(super) fn new(
+        replica: &'a mut LocalReplica,
+        transactions: &'a mut TransactionTasks,
+        writes: &'a mut Writes,
+        reads: &'a mut Reads,
+    ) -> Self {
+        Self { replica, transactions, writes, reads }
+    }
+
+    fn lock_waits(&mut self) -> LockWaits<'_> {
+        self.transactions.lock_waits(self.replica, self.writes)
     }
 
     /// Restarts the transaction tasks after a change of role or epoch.
     pub(super) fn role_changed(&mut self, node: &mut NodeContext, now: Now) {
         let hint = self.replica.log.hint(&node.io);
-        self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint });
+        self.drop_tasks(node, &RequestError::NotPrimary { hint });
 
         // A new primary takes over all open transactions of the replicated state. Those in a fork are its parent's.
         if self.replica.log.is_primary() && !self.replica.machine.ownership().is_fork() {
             for (id, _) in self.replica.transactions().prepared() {
-                self.transactions.in_doubt.track(&self.replica, &node.settings, now.mono, id);
+                self.transactions.in_doubt.track(self.replica, &node.settings, now.mono, id);
             }
             for (id, _) in self.replica.transactions().unresolved() {
-                self.transactions.unresolved.track(&self.replica, now.mono, id);
+                self.transactions.unresolved.track(self.replica, now.mono, id);
             }
         }
     }
 
     /// Ends the transaction tasks of a primary. Requests that wait for locks fail with `error`, because they were not
     /// applied.
-    pub(super) fn drop_transaction_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
+    pub(super) fn drop_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
         self.lock_waits().refuse_all(node, error);
         self.transactions.in_doubt = InDoubt::default();
         self.transactions.unresolved = UnresolvedCommits::default();
     }
 
     /// Runs the transaction tasks that are due: lock wait timeouts, lookup retries, in-doubt checks and commit resends.
-    pub(super) fn tick_transactions(&mut self, node: &mut NodeContext, now: Now) {
+    pub(super) fn tick(&mut self, node: &mut NodeContext, now: Now) {
         self.lock_waits().end_overdue(node, now);
 
         let TransactionTasks { pending_reads, in_doubt, unresolved, calls, .. } = &mut self.transactions;
         pending_reads.retry_lookups(calls, node);
         if self.replica.log.is_primary() {
-            in_doubt.tick(&self.replica, calls, node, now.mono);
-            unresolved.tick(&self.replica, calls, node, now.mono);
+            in_doubt.tick(self.replica, calls, node, now.mono);
+            unresolved.tick(self.replica, calls, node, now.mono);
         }
 
         #[cfg(debug_assertions)]
@@ -111,13 +130,13 @@ impl KeyValueService {
     }
 
     /// Passes an event of an applied entry to the tasks.
-    pub(super) fn on_transaction_event(&mut self, node: &mut NodeContext, now: Now, event: TransactionEvent) {
+    pub(super) fn on_event(&mut self, node: &mut NodeContext, now: Now, event: TransactionEvent) {
         let group = self.replica.id;
         let TransactionTasks { in_doubt, unresolved, .. } = &mut self.transactions;
 
         let observation = match event {
-            TransactionEvent::Prepared(id) => return in_doubt.track(&self.replica, &node.settings, now.mono, id),
-            TransactionEvent::Unresolved(id) => return unresolved.track(&self.replica, now.mono, id),
+            TransactionEvent::Prepared(id) => return in_doubt.track(self.replica, &node.settings, now.mono, id),
+            TransactionEvent::Unresolved(id) => return unresolved.track(self.replica, now.mono, id),
             TransactionEvent::Forgotten(id) => return unresolved.remove(id),
 
             TransactionEvent::Released { id, committed } => {
@@ -125,7 +144,7 @@ impl KeyValueService {
                 let on_its_own = in_doubt.on_resolved(now.mono, id);
                 self.lock_waits().wake(node, now, id);
                 for (request, read) in self.transactions.pending_reads.take_resolved(id) {
-                    self.ask_permit(request, read);
+                    self.reads.ask_permit(&mut self.replica.log, request, read);
                 }
                 Observation::TransactionResolved { group, took, committed, on_its_own }
             }
@@ -140,24 +159,5 @@ impl KeyValueService {
         if self.replica.log.is_primary() {
             node.observe(observation);
         }
-    }
-
-    /// Handles the result of a call.
-    pub(crate) fn answered(
-        &mut self,
-        node: &mut NodeContext,
-        now: Now,
-        call: CallId,
-        result: Result<Answered, RequestError>,
-    ) -> Result<(), ReplicaFault> {
-        match self.transactions.calls.finish(call) {
-            Some(CallPurpose::Decide(id)) => {
-                self.transactions.in_doubt.on_decision(&self.replica, now.mono, id, result)
-            }
-            Some(CallPurpose::Resolve { to, ids }) => self.transactions.unresolved.on_resolved(node, to, &ids, &result),
-            Some(CallPurpose::LookUp(id)) => return self.on_lookup(node, now, call, id, result),
-            None => {}
-        }
-        Ok(())
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! The response to a command is the outcome of applying it. `replica/transaction_checks.rs` has the checks.
 
-use super::KeyValueService;
 use super::admission::Arrival;
-use super::read_table::{ReadKind, TransactionRead};
-use super::replica::{ServedRequest, invalid};
+use super::hot_slots::HotSlots;
+use super::lock_waits::LockWaits;
+use super::read_table::{Read, ReadKind, TransactionRead};
+use super::replica::{LocalReplica, ServedRequest, invalid};
 use super::state_machine::Command;
+use super::transaction_tasks::TransactionTasks;
+use super::write_table::Writes;
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use fulcrum_cluster::limits::MAX_TRANSACTION_BYTES;
@@ -15,50 +18,66 @@ use fulcrum_types::{
     TransactionState,
 };
 
-impl KeyValueService {
-    /// Checks and starts a transaction request.
-    pub(super) fn admit_transaction(
+/// Turns the requests of transactions into commands and reads.
+pub(super) struct TransactionAdmission<'a> {
+    replica: &'a LocalReplica,
+    transactions: &'a mut TransactionTasks,
+    writes: &'a mut Writes,
+    hot_slots: &'a mut HotSlots,
+}
+
+impl<'a> TransactionAdmission<'a> {
+    pub(super) fn new(
+        replica: &'a LocalReplica,
+        transactions: &'a mut TransactionTasks,
+        writes: &'a mut Writes,
+        hot_slots: &'a mut HotSlots,
+    ) -> Self {
+        Self { replica, transactions, writes, hot_slots }
+    }
+
+    fn lock_waits(&mut self) -> LockWaits<'_> {
+        self.transactions.lock_waits(self.replica, self.writes)
+    }
+
+    /// Checks and starts a request. Returns a read that the caller must start, or an error that it must send.
+    pub(super) fn admit(
         &mut self,
         node: &mut NodeContext,
         arrival: &Arrival,
         operation: TransactionOperation,
-    ) -> Result<(), ReplicaFault> {
-        if let Err(error) = self.replica.check_transaction(node, arrival.now, &operation) {
-            return arrival.reject(node, error);
-        }
+    ) -> Result<Option<Read>, RequestError> {
+        self.replica.check_transaction(node, arrival.now, &operation)?;
 
         let now = arrival.now.mono;
         // Commands that end prepared transactions are exempt from `min_in_sync`, so that locks are always released.
         let ends_doubt = operation.ends_doubt();
         let command = match operation {
             TransactionOperation::Transact(request) => {
-                self.hot_slots.meter(&self.replica, now).count_part(&request.part);
+                self.hot_slots.meter(self.replica, now).count_part(&request.part);
                 Command::Transact { at: self.replica.as_participant(), request }
             }
             TransactionOperation::Prepare(request) => {
                 if self.transactions.in_doubt.is_out_of_turn(&node.settings, now, &request) {
-                    return arrival.reject(node, RequestError::Overloaded);
+                    return Err(RequestError::Overloaded);
                 }
-                self.hot_slots.meter(&self.replica, now).count_part(&request.part);
+                self.hot_slots.meter(self.replica, now).count_part(&request.part);
                 Command::Prepare { give_way: self.lock_waits().gives_way_to(now, &request), request }
             }
             TransactionOperation::Decide(decide) => Command::Decide(decide),
-            TransactionOperation::Resolve(resolutions) => match self.admit_resolve(node, resolutions) {
-                Ok(command) => command,
-                Err(error) => return arrival.reject(node, error),
-            },
+            TransactionOperation::Resolve(resolutions) => self.admit_resolve(node, resolutions)?,
             TransactionOperation::Forget(ids) => Command::Forget(ids),
 
             // These requests need no log entry.
             TransactionOperation::Heartbeat(ids) => {
                 self.heartbeat(node, arrival, &ids);
-                return Ok(());
+                return Ok(None);
             }
             TransactionOperation::LookUp(_)
             | TransactionOperation::LookUpBySlot { .. }
             | TransactionOperation::Read { .. }
             | TransactionOperation::Validate { .. }
-            | TransactionOperation::List { .. } => return self.start_transaction_read(node, arrival, operation),
+            | TransactionOperation::List { .. } => return read_of(arrival, operation).map(Some),
         };
 
         // A command that must queue behind a lock waits without a log entry. The others go into the next proposal.
@@ -68,7 +87,7 @@ impl KeyValueService {
             None if ends_doubt => self.writes.queue_ending_doubt(arrival.id, now, command.encode()),
             None => self.writes.queue(arrival.id, now, command.encode()),
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the command for these resolutions, and remembers their verdicts for reads. If they exceed one log entry,
@@ -89,43 +108,9 @@ impl KeyValueService {
         }
 
         for resolution in &resolutions {
-            self.transactions.in_doubt.remember_verdict(&self.replica, resolution.id, resolution.verdict);
+            self.transactions.in_doubt.remember_verdict(self.replica, resolution.id, resolution.verdict);
         }
         Ok(Command::Resolve(resolutions))
-    }
-
-    /// Starts a request that needs no log entry. It is a linearizable read, except for the lookup of a known decision.
-    fn start_transaction_read(
-        &mut self,
-        node: &mut NodeContext,
-        arrival: &Arrival,
-        operation: TransactionOperation,
-    ) -> Result<(), ReplicaFault> {
-        let seen = if let TransactionOperation::Read { seen, .. } = operation { seen } else { None };
-        let wanted = match operation {
-            TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
-                TransactionRead::Observe { begun_at_ms, keys, ranges }
-            }
-            TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
-                TransactionRead::Validate { begun_at_ms, reads, ranges }
-            }
-            TransactionOperation::LookUp(id) => TransactionRead::LookUp(id, None),
-            TransactionOperation::LookUpBySlot { id, home_slot } => TransactionRead::LookUp(id, Some(home_slot)),
-            TransactionOperation::List { limit } => TransactionRead::List { limit },
-            other => return arrival.reject(node, invalid(format!("internal error: {} is not a read", other.name()))),
-        };
-
-        // A decision never changes, so any replica that knows it may report it.
-        let mut level = Level::Linearizable;
-        if let TransactionRead::LookUp(id, _) = wanted
-            && let Some(TransactionState::Decided(_)) = self.replica.machine.state_of(&node.io.store, id)?
-        {
-            level = Level::Eventual;
-        }
-
-        let mut read = arrival.read(level, ReadKind::Transactional(wanted));
-        read.seen = seen;
-        self.start_new_read(node, arrival, read)
     }
 
     /// Records that the coordinator of these transactions is alive.
@@ -142,4 +127,31 @@ impl KeyValueService {
         let answer = Answer::Transaction(TransactionAnswer::Done);
         node.reply(arrival.id, Ok(Answered { answer, receipt }));
     }
+}
+
+/// Converts a request that needs no log entry to a linearizable read.
+fn read_of(arrival: &Arrival, operation: TransactionOperation) -> Result<Read, RequestError> {
+    let seen = if let TransactionOperation::Read { seen, .. } = operation { seen } else { None };
+    let wanted = match operation {
+        TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
+            TransactionRead::Observe { begun_at_ms, keys, ranges }
+        }
+        TransactionOperation::Validate { begun_at_ms, reads, ranges } => {
+            TransactionRead::Validate { begun_at_ms, reads, ranges }
+        }
+        TransactionOperation::LookUp(id) => TransactionRead::LookUp(id, None),
+        TransactionOperation::LookUpBySlot { id, home_slot } => TransactionRead::LookUp(id, Some(home_slot)),
+        TransactionOperation::List { limit } => TransactionRead::List { limit },
+        other => return Err(invalid(format!("internal error: {} is not a read", other.name()))),
+    };
+
+    let mut read = arrival.read(Level::Linearizable, ReadKind::Transactional(wanted));
+    read.seen = seen;
+    Ok(read)
+}
+
+/// Whether a read looks up a transaction whose decision this replica has applied.
+pub(super) fn knows_decision(replica: &LocalReplica, node: &NodeContext, read: &Read) -> Result<bool, ReplicaFault> {
+    let ReadKind::Transactional(TransactionRead::LookUp(id, _)) = read.kind else { return Ok(false) };
+    Ok(matches!(replica.machine.state_of(&node.io.store, id)?, Some(TransactionState::Decided(_))))
 }

@@ -3,7 +3,8 @@
 //! The primary compares the group's version with the cluster map at every tick. A new group, a new primary and a group
 //! that has lost the entry therefore need no special case. A primary with an old map only delays the upgrade.
 
-use super::KeyValueService;
+use super::replica::LocalReplica;
+use super::write_table::Writes;
 use crate::context::NodeContext;
 use fulcrum_types::{Command, Mono};
 use std::time::Duration;
@@ -11,18 +12,24 @@ use std::time::Duration;
 /// Time between two attempts.
 const PROPOSE_EVERY: Duration = Duration::from_secs(1);
 
-impl KeyValueService {
+/// Proposes the upgrades of a group.
+#[derive(Default)]
+pub(super) struct UpgradeProposer {
+    /// The earliest time of the next attempt.
+    next_upgrade: Mono,
+}
+
+impl UpgradeProposer {
     /// Proposes an upgrade if the cluster map has a newer version than the group.
-    pub(super) fn tick_upgrade(&mut self, node: &mut NodeContext, now: Mono) {
+    pub(super) fn tick(&mut self, replica: &LocalReplica, writes: &mut Writes, node: &mut NodeContext, now: Mono) {
         let Some(map) = &node.map else { return };
         let version = map.cluster_version;
-        let is_outdated = self.replica.machine.cluster_version() < version;
-        let may_propose =
-            self.replica.log.is_primary() && self.replica.log.last_status().ready && now >= self.next_upgrade;
+        let is_outdated = replica.machine.cluster_version() < version;
+        let may_propose = replica.log.is_primary() && replica.log.last_status().ready && now >= self.next_upgrade;
 
         if is_outdated && may_propose {
             self.next_upgrade = now + PROPOSE_EVERY;
-            self.writes.queue_own(node, &Command::Upgrade(version));
+            writes.queue_own(node, &Command::Upgrade(version));
         }
     }
 }

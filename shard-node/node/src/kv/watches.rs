@@ -26,9 +26,9 @@ mod polls;
 mod retention;
 pub(super) mod search;
 
-pub(crate) use backfill::{Backfill, BackfillMessage, MissingEntries};
+pub(crate) use backfill::{Backfill, BackfillMessage, HistoryTransfer, MissingEntries};
 pub(super) use polls::Watches;
-pub(super) use retention::Watched;
+pub(super) use retention::{ChangeHistory, Watched};
 
 use super::KeyValueService;
 use super::admission::Arrival;
@@ -51,7 +51,7 @@ impl KeyValueService {
             return arrival.reject(node, RequestError::Overloaded);
         }
         let Arrival { id, now, deadline } = *arrival;
-        self.note_poll(node, now.mono);
+        self.change_history().note_poll(node, now.mono);
         node.requests.insert(id, self.replica.id, deadline);
 
         // The first poll of a watch asks only for a cursor.

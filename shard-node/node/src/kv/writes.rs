@@ -7,27 +7,35 @@
 //! the core's acknowledgement. Responses to `async` writes therefore wait for `Node::end_iteration`, which checks the
 //! lease with a later clock reading.
 
-use super::KeyValueService;
-use super::replica::ServedRequest;
+use super::lock_waits::LockWaits;
+use super::replica::{LocalReplica, ServedRequest};
 use super::state_machine::{ApplyOutcome, ApplyRejection};
-use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite};
+use super::transaction_tasks::TransactionTasks;
+use super::write_table::{Acknowledgement, CompleteWrite, PendingWrite, Writes};
 use crate::context::NodeContext;
 use crate::event::RequestId;
-use crate::log::ReplicaFault;
 use crate::timers::PAUSE_MAX;
 use fulcrum_replication::ProposalError;
 use fulcrum_types::{Answer, Answered, Entry, Index, Mono, Now, Payload, RequestError};
 
-impl KeyValueService {
-    /// Proposes the queued commands.
-    pub(super) fn propose(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        self.lock_waits().count_blocked_writers(now.mono);
-        self.transactions.queue_commands(&self.replica, &mut self.writes, node);
-        if !self.writes.is_queued() {
-            return Ok(());
-        }
-        self.replica.log.propose(self.writes.take_proposals());
-        self.run_core(node, now)
+/// Follows the proposed writes of a replica, and answers them.
+pub(super) struct WritePath<'a> {
+    replica: &'a mut LocalReplica,
+    writes: &'a mut Writes,
+    transactions: &'a mut TransactionTasks,
+}
+
+impl<'a> WritePath<'a> {
+    pub(super) fn new(
+        replica: &'a mut LocalReplica,
+        writes: &'a mut Writes,
+        transactions: &'a mut TransactionTasks,
+    ) -> Self {
+        Self { replica, writes, transactions }
+    }
+
+    fn lock_waits(&mut self) -> LockWaits<'_> {
+        self.transactions.lock_waits(self.replica, self.writes)
     }
 
     /// Queues the commands that have met a pause, once it has ended. A deposed primary then rejects them.

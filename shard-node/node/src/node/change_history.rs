@@ -110,16 +110,18 @@ impl Node {
         let node = &mut self.context;
         match message {
             BackfillMessage::Watched { remaining_ms } => {
-                service.count_as_watched(node, now, Duration::from_millis(remaining_ms));
+                service.change_history().count_as_watched(node, now, Duration::from_millis(remaining_ms));
             }
-            BackfillMessage::Probe { last } => service.answer_probe(node, from, last),
-            BackfillMessage::ProbeReply { last, has_entry } => service.note_probe_reply(from, last, has_entry),
+            BackfillMessage::Probe { last } => service.history_transfer().answer_probe(node, from, last),
+            BackfillMessage::ProbeReply { last, has_entry } => {
+                service.history_transfer().note_probe_reply(from, last, has_entry)
+            }
             BackfillMessage::Request(_) if self.history.requests.len() >= WAITING_REQUESTS_MAX => {}
             BackfillMessage::Request(entries) => {
                 self.history.requests.push_back(PageRequest { from, group, entries, fetch: Fetch::default() });
             }
-            BackfillMessage::Page(page) => service.store_page(node, from, page),
-            BackfillMessage::Protected(snapshots) => service.note_snapshots(node, now, &snapshots),
+            BackfillMessage::Page(page) => service.history_transfer().store_page(node, from, page),
+            BackfillMessage::Protected(snapshots) => service.change_history().note_snapshots(node, now, &snapshots),
         }
     }
 
@@ -131,7 +133,7 @@ impl Node {
         if let Some(service) = service_mut(&mut self.replicas, child)
             && service.machine().ownership().is_fork()
         {
-            service.count_as_watched(&mut self.context, now, time);
+            service.change_history().count_as_watched(&mut self.context, now, time);
         }
     }
 
@@ -140,17 +142,17 @@ impl Node {
         let parent = self.service(child).and_then(|service| service.keyspace().scaling.parents.get(&child).copied());
         let Some(parent) = parent else { return };
         let Some(parent) = service_mut(&mut self.replicas, parent) else { return };
-        let snapshots = parent.recent_snapshots(now).clone();
+        let snapshots = parent.change_history().recent_snapshots(now).clone();
         let Some(service) = service_mut(&mut self.replicas, child) else { return };
         for (time, until) in snapshots {
-            service.protect_snapshot(time, until);
+            service.change_history().protect_snapshot(time, until);
         }
     }
 
     /// Gives up unreadable entries. Returns whether their replica needs no repair.
     pub(super) fn discard_history(&mut self, group: GroupId, entries: &RangeInclusive<Index>) -> bool {
         let Some(service) = service_mut(&mut self.replicas, group) else { return false };
-        let is_intact = service.discard_history(&mut self.context, entries);
+        let is_intact = service.change_history().discard(&mut self.context, entries);
         if is_intact {
             self.context.observe(Observation::HistoryDamaged { group });
         }
@@ -166,7 +168,7 @@ impl Node {
         let mut sizes = BinaryHeap::new();
         self.history.backfilling.clear();
         for service in self.replicas.values_mut().filter_map(HostedReplica::ordered_mut) {
-            service.tend_history(&mut self.context, now);
+            service.change_history().tend(&mut self.context, now);
             if service.log().storage().backlog_bytes() > 0 {
                 sizes.push(HistorySize::of(service));
             }
@@ -210,7 +212,7 @@ impl Node {
             }
             let Some(greatest) = sizes.pop() else { break };
             let Some(service) = service_mut(&mut self.replicas, greatest.group) else { continue };
-            if let Some(freed) = service.shorten_history(&mut self.context, now) {
+            if let Some(freed) = service.change_history().shorten(&mut self.context, now) {
                 self.context.io.store.want_space();
                 history_bytes -= freed;
                 sizes.push(HistorySize::of(service));
@@ -250,7 +252,7 @@ impl Node {
             if awaited.len() >= PAGES_MAX || awaited.contains_key(&group) {
                 continue;
             }
-            if let Some(source) = service.request_page(&mut self.context) {
+            if let Some(source) = service.history_transfer().request_page(&mut self.context) {
                 awaited.insert(group, (source, now + PAGE_TIMEOUT));
             }
         }
@@ -269,7 +271,7 @@ impl Node {
 
 impl PageRequest {
     /// Returns false if the request must wait for the disk.
-    fn answer(&mut self, service: &KeyValueService, node: &mut NodeContext) -> bool {
-        !self.fetch.is_pending() && service.send_page(node, self.from, self.entries, &mut self.fetch)
+    fn answer(&mut self, service: &mut KeyValueService, node: &mut NodeContext) -> bool {
+        !self.fetch.is_pending() && service.history_transfer().send_page(node, self.from, self.entries, &mut self.fetch)
     }
 }

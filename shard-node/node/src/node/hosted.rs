@@ -169,7 +169,7 @@ impl HostedReplica {
     /// Returns `Ok` if the replica is serving and has caught up. Otherwise returns the reason.
     pub(super) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
         match self {
-            Self::Ordered(service) => service.readiness(node, now),
+            Self::Ordered(service) => service.replica().readiness(node, now),
             Self::Leaderless(service) => service.readiness(),
         }
     }
@@ -192,7 +192,7 @@ impl HostedReplica {
     /// Whether the replica could seal and fork now, without a long pause for its clients.
     pub(super) fn may_split(&self, now: Now, plan: &SplitPlan) -> bool {
         match self {
-            Self::Ordered(service) => service.may_split(now, plan),
+            Self::Ordered(service) => service.replica().may_split(now, plan),
             Self::Leaderless(service) => service.may_split(),
         }
     }
@@ -208,7 +208,7 @@ impl HostedReplica {
     /// Begins or continues the seal of a split.
     pub(super) fn seal(&mut self, node: &mut NodeContext, now: Now, plan: SplitPlan) {
         match self {
-            Self::Ordered(service) => service.seal(node, now.mono),
+            Self::Ordered(service) => service.split_steps().seal(node, now.mono),
             Self::Leaderless(service) => service.seal(node, plan),
         }
     }

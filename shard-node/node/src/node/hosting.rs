@@ -114,7 +114,7 @@ impl Node {
         if let Some(replica) = self.replicas.get_mut(&id) {
             replica.set_keyspace(keyspace);
             if let Some(service) = replica.ordered_mut() {
-                service.apply_retention(&mut self.context, now.mono);
+                service.change_history().apply_retention(&mut self.context, now.mono);
             }
             return;
         }

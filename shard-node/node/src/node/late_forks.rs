@@ -234,7 +234,8 @@ impl Node {
         create_late_fork(store, child, applied, starts, seal_epoch);
 
         if let Some(service) = service
-            && let Err(fault) = service.extend_late_fork(&mut self.context, child, applied.position, seal_epoch)
+            && let Err(fault) =
+                service.late_fork_source().extend(&mut self.context, child, applied.position, seal_epoch)
         {
             let reason = format!("its late fork can lack the last writes of {ancestor}: {fault:?}");
             self.context.observe(Observation::SplitAbandoned { group: child, reason });

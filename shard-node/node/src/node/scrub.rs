@@ -33,7 +33,7 @@ impl Node {
 
         if let Some(group) = self.scrubs.running.pop_front()
             && let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group)
-            && service.step_scrub(&mut self.context, now.mono)
+            && service.scrubber().step(&mut self.context, now.mono)
         {
             self.scrubs.add(group);
         }
@@ -48,7 +48,7 @@ impl Node {
 
         // A replica that leads a comparison keeps the turn.
         if let HostedReplica::Ordered(service) = replica
-            && service.lead_scrub(&mut self.context, now)
+            && service.scrubber().lead(&mut self.context, now)
         {
             self.scrubs.turn = group;
             self.scrubs.add(group);
@@ -59,14 +59,14 @@ impl Node {
 
     pub(super) fn join_scrub(&mut self, now: Mono, group: GroupId, primary: NodeId, range: ScrubRange) {
         if let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group) {
-            service.join_scrub(&self.context, now, primary, range);
+            service.scrubber().join(&self.context, now, primary, range);
             self.scrubs.add(group);
         }
     }
 
     pub(super) fn note_checksum(&mut self, group: GroupId, from: NodeId, range: &ScrubRange, checksum: RangeChecksum) {
         if let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group) {
-            service.note_checksum(from, range, checksum);
+            service.scrubber().note_checksum(from, range, checksum);
         }
     }
 }

@@ -205,7 +205,7 @@ impl Node {
     /// Whether a replica with a log has yet to apply the end of a split. Intended for invariant checks.
     #[must_use]
     pub fn has_unsettled_split(&self) -> bool {
-        self.ordered().any(KeyValueService::is_unsettled)
+        self.ordered().any(|service| service.replica().is_unsettled())
     }
 
     /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.

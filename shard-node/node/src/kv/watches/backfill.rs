@@ -7,7 +7,6 @@
 //! an entry that a failover has removed from the receiver's log. Messages may be lost, repeated and reordered.
 
 use crate::context::NodeContext;
-use crate::kv::KeyValueService;
 use crate::kv::replica::LocalReplica;
 use fulcrum_replication::ordered::Body;
 use fulcrum_storage::{Fetch, HistoryPage};
@@ -87,6 +86,17 @@ impl Backfill {
         !self.is_finished && !self.lacks_space(now) && missing_entries(replica).is_some()
     }
 
+    /// The peer from which this replica is copying history.
+    pub(in crate::kv) fn source(&self) -> Option<NodeId> {
+        self.source
+    }
+
+    /// Whether this replica has a source, or has only begun to look for one. A dead peer thus counts only briefly.
+    pub(in crate::kv) fn expects_history(&self, replica: &LocalReplica, now: Mono) -> bool {
+        let is_searching = self.probe_pause < PROBE_PAUSE_MAX && self.is_unfinished(replica, now);
+        self.source.is_some() || is_searching
+    }
+
     /// Asks the peers for the next entry, if that is due.
     pub(super) fn find_source(&mut self, replica: &LocalReplica, node: &mut NodeContext, now: Mono) {
         let Some(MissingEntries { last, .. }) = missing_entries(replica) else { return self.restart() };
@@ -123,26 +133,20 @@ impl Backfill {
     }
 }
 
-impl KeyValueService {
-    pub(crate) fn backfill(&mut self) -> &mut Backfill {
-        &mut self.backfill
-    }
+/// Exchanges probes and pages of the change history with the peers of a replica.
+pub(crate) struct HistoryTransfer<'a> {
+    replica: &'a mut LocalReplica,
+    backfill: &'a mut Backfill,
+}
 
-    /// The peer from which this replica is copying history.
-    pub(crate) fn backfill_source(&self) -> Option<NodeId> {
-        self.backfill.source
-    }
-
-    /// Whether this replica has a source, or has only begun to look for one. A dead peer thus counts only briefly.
-    pub(crate) fn expects_history(&self, now: Mono) -> bool {
-        let backfill = &self.backfill;
-        let is_searching = backfill.probe_pause < PROBE_PAUSE_MAX && backfill.is_unfinished(&self.replica, now);
-        backfill.source.is_some() || is_searching
+impl<'a> HistoryTransfer<'a> {
+    pub(in crate::kv) fn new(replica: &'a mut LocalReplica, backfill: &'a mut Backfill) -> Self {
+        Self { replica, backfill }
     }
 
     pub(crate) fn answer_probe(&self, node: &mut NodeContext, to: NodeId, last: LogPosition) {
         // A denial can end the peer's backfill, so a replica that may soon have the entry waits for the next probe.
-        let has_entry = has_entry(&self.replica, last);
+        let has_entry = has_entry(self.replica, last);
         let may_get_entry = last.index > self.replica.applied().index || self.backfill.source.is_some();
         if has_entry || !may_get_entry {
             BackfillMessage::ProbeReply { last, has_entry }.send(node, to, self.replica.id);
@@ -150,7 +154,7 @@ impl KeyValueService {
     }
 
     pub(crate) fn note_probe_reply(&mut self, from: NodeId, last: LogPosition, has_entry: bool) {
-        if missing_entries(&self.replica).is_some_and(|missing| missing.last == last) {
+        if missing_entries(self.replica).is_some_and(|missing| missing.last == last) {
             self.backfill.note_reply(from, has_entry);
         }
     }
@@ -158,7 +162,7 @@ impl KeyValueService {
     /// Asks the source for the next page, and returns that source.
     pub(crate) fn request_page(&self, node: &mut NodeContext) -> Option<NodeId> {
         let source = self.backfill.source?;
-        BackfillMessage::Request(missing_entries(&self.replica)?).send(node, source, self.replica.id);
+        BackfillMessage::Request(missing_entries(self.replica)?).send(node, source, self.replica.id);
         Some(source)
     }
 
@@ -170,8 +174,8 @@ impl KeyValueService {
         MissingEntries { after, last }: MissingEntries,
         fetch: &mut Fetch,
     ) -> bool {
-        let read = || self.log().storage().read_page(&node.io.store, after, last.index, PAGE_BYTES);
-        let reply = match fetch.attempt(|| has_entry(&self.replica, last).then(read)) {
+        let read = || self.replica.log.storage().read_page(&node.io.store, after, last.index, PAGE_BYTES);
+        let reply = match fetch.attempt(|| has_entry(self.replica, last).then(read)) {
             None => return false,
             Some(Some(Ok(page))) => BackfillMessage::Page(page),
             // The store reports damage to the node by itself.
@@ -183,7 +187,7 @@ impl KeyValueService {
 
     /// Stores a page, unless it answers an earlier request.
     pub(crate) fn store_page(&mut self, node: &mut NodeContext, from: NodeId, page: HistoryPage) {
-        let Some(missing) = missing_entries(&self.replica) else { return };
+        let Some(missing) = missing_entries(self.replica) else { return };
         if page.entries.last().is_none_or(|newest| newest.entry.position != missing.last) {
             return;
         }

@@ -7,10 +7,11 @@
 //! that running watches and the readers of snapshots need. New replicas and children lack the pin of a snapshot, so
 //! they learn its time from their peers and their parent.
 
-use super::backfill::{BackfillMessage, peers};
+use super::backfill::{Backfill, BackfillMessage, peers};
 use crate::context::NodeContext;
 use crate::group_status::HistoryStatus;
-use crate::kv::KeyValueService;
+use crate::kv::cuts::Cuts;
+use crate::kv::replica::LocalReplica;
 use fulcrum_storage::Retention;
 use fulcrum_types::{Index, Mono, ReplicatedTime};
 use std::collections::BTreeMap;
@@ -43,6 +44,30 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
+    /// For how much longer the group counts as watched.
+    pub(in crate::kv) fn remaining(&self, now: Mono) -> Duration {
+        self.until.since(now)
+    }
+
+    pub(in crate::kv) fn history_status(
+        &self,
+        replica: &LocalReplica,
+        backfill: &Backfill,
+        now: Mono,
+    ) -> HistoryStatus {
+        let storage = replica.log.storage();
+        let age = |oldest: ReplicatedTime| Duration::from_millis(history_time(replica, now).0.saturating_sub(oldest.0));
+        let has_snapshots = !self.snapshots.is_empty();
+        HistoryStatus {
+            is_kept: storage.is_watched() || has_snapshots || replica.keyspace().options.has_history(),
+            kept_after: storage.kept_after(),
+            bytes: storage.backlog_bytes(),
+            age: storage.oldest_time().map(age),
+            is_backfilling: backfill.is_unfinished(replica, now),
+            lacks_space: backfill.lacks_space(now),
+        }
+    }
+
     /// Makes the next notice due. A member with a new disk copies no history before it.
     pub(in crate::kv) fn repeat_notice(&mut self) {
         self.owes_notice = true;
@@ -50,13 +75,32 @@ impl Watched {
     }
 }
 
-impl KeyValueService {
+/// Sets the limits of a replica's change history, and tells the peers what they must keep.
+pub(crate) struct ChangeHistory<'a> {
+    replica: &'a mut LocalReplica,
+    watched: &'a mut Watched,
+    backfill: &'a mut Backfill,
+    cuts: &'a Cuts,
+}
+
+impl<'a> ChangeHistory<'a> {
+    pub(in crate::kv) fn new(
+        replica: &'a mut LocalReplica,
+        watched: &'a mut Watched,
+        backfill: &'a mut Backfill,
+        cuts: &'a Cuts,
+    ) -> Self {
+        Self { replica, watched, backfill, cuts }
+    }
+
     /// Sets the limits of an opened replica, before its core can compact the log.
     pub(in crate::kv) fn restore_retention(&mut self, node: &mut NodeContext, now: Mono) {
-        if self.log().storage().is_watched() {
+        if self.replica.log.storage().is_watched() {
             self.watched.until = now + node.settings.watched_for;
         }
-        if self.keyspace().scaling.parents.contains_key(&self.replica.id) && self.log().storage().backlog_bytes() > 0 {
+        if self.replica.keyspace().scaling.parents.contains_key(&self.replica.id)
+            && self.replica.log.storage().backlog_bytes() > 0
+        {
             self.watched.awaits_parent_until = now + PROTECT_FOR;
         }
         self.apply_retention(node, now);
@@ -68,31 +112,26 @@ impl KeyValueService {
         self.notify_watched(node, now);
     }
 
-    /// For how much longer the group counts as watched.
-    pub(crate) fn watched_for(&self, now: Mono) -> Duration {
-        self.watched.until.since(now)
-    }
-
     /// Makes the group count as watched for at least this time.
     pub(crate) fn count_as_watched(&mut self, node: &mut NodeContext, now: Mono, time: Duration) {
         self.watched.until = self.watched.until.max(now + time.min(node.settings.watched_for));
-        if !self.log().storage().is_watched() {
+        if !self.replica.log.storage().is_watched() {
             self.apply_retention(node, now);
         }
     }
 
     /// Runs the timers of the history. It does not need an active replica.
-    pub(crate) fn tend_history(&mut self, node: &mut NodeContext, now: Mono) {
+    pub(crate) fn tend(&mut self, node: &mut NodeContext, now: Mono) {
         self.apply_retention(node, now);
         self.notify_watched(node, now);
         self.notify_snapshots(node, now);
-        self.backfill.find_source(&self.replica, node, now);
+        self.backfill.find_source(self.replica, node, now);
     }
 
     /// Passes the present limits to the storage, which deletes the entries beyond them.
     pub(crate) fn apply_retention(&mut self, node: &mut NodeContext, now: Mono) {
         let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
-        let options = &self.keyspace().options;
+        let options = &self.replica.keyspace().options;
         let is_watched = now < self.watched.until;
         let mut retention = Retention {
             keyspace_bytes: u64::MAX,
@@ -110,7 +149,7 @@ impl KeyValueService {
             retention.keyspace_bytes = options.history_bytes;
         }
         if !options.history.is_zero() {
-            retention.since.0 = self.history_time(now).0.saturating_sub(options.history.as_millis() as u64);
+            retention.since.0 = history_time(self.replica, now).0.saturating_sub(options.history.as_millis() as u64);
         }
 
         let storage = self.replica.log.backlog_storage();
@@ -150,27 +189,22 @@ impl KeyValueService {
         if now < self.watched.awaits_parent_until {
             return Some(ReplicatedTime(0));
         }
-        let is_polled = self.watched_for(now) > node.settings.watched_for.saturating_sub(PROTECT_FOR);
+        let is_polled = self.watched.remaining(now) > node.settings.watched_for.saturating_sub(PROTECT_FOR);
         if !is_polled {
             return oldest_snapshot;
         }
 
-        let oldest_token = ReplicatedTime(self.history_time(now).0.saturating_sub(TOKEN_AGE_MS));
+        let oldest_token = ReplicatedTime(history_time(self.replica, now).0.saturating_sub(TOKEN_AGE_MS));
         Some(oldest_snapshot.map_or(oldest_token, |snapshot| snapshot.min(oldest_token)))
-    }
-
-    /// The time by which changes age. It advances without writes.
-    fn history_time(&self, now: Mono) -> ReplicatedTime {
-        self.log().replicated_time(now).unwrap_or(self.replica.machine.time())
     }
 
     /// Whether the group has an extra replica. Placement keeps the one that leaves until the others keep history too.
     fn is_replacing(&self, node: &NodeContext) -> bool {
-        peers(node, self.replica.id).count() >= self.keyspace().options.replication_factor as usize
+        peers(node, self.replica.id).count() >= self.replica.keyspace().options.replication_factor as usize
     }
 
     fn notify_watched(&mut self, node: &mut NodeContext, now: Mono) {
-        let remaining = self.watched_for(now);
+        let remaining = self.watched.remaining(now);
         if remaining.is_zero() {
             return;
         }
@@ -181,7 +215,7 @@ impl KeyValueService {
         let is_due = self.watched.notified.is_none_or(|(at, index)| {
             now.since(at) >= if index != applied || is_replacing { NOTIFY_BUSY_EVERY } else { NOTIFY_IDLE_EVERY }
         });
-        if !is_due || !(self.watched.owes_notice || self.log().is_primary() || is_replacing) {
+        if !is_due || !(self.watched.owes_notice || self.replica.log.is_primary() || is_replacing) {
             return;
         }
 
@@ -211,7 +245,7 @@ impl KeyValueService {
             notice.send(node, peer, group);
         }
 
-        for (&child, _) in self.keyspace().scaling.parents.iter().filter(|(_, parent)| **parent == group) {
+        for (&child, _) in self.replica.keyspace().scaling.parents.iter().filter(|(_, parent)| **parent == group) {
             for peer in Vec::from_iter(peers(node, child).filter(|peer| !own_peers.contains(peer))) {
                 notice.send(node, peer, child);
             }
@@ -219,29 +253,20 @@ impl KeyValueService {
     }
 
     /// Gives up the oldest part of the history for its disk space. Returns its size.
-    pub(crate) fn shorten_history(&mut self, node: &mut NodeContext, now: Mono) -> Option<u64> {
+    pub(crate) fn shorten(&mut self, node: &mut NodeContext, now: Mono) -> Option<u64> {
         let bytes = self.replica.log.backlog_storage().shorten_backlog(&mut node.io.store)?;
         self.backfill.pause_for_space(now);
         Some(bytes)
     }
 
     /// Gives up unreadable entries, which a backfill then replaces. Returns whether the replica is intact without them.
-    pub(crate) fn discard_history(&mut self, node: &mut NodeContext, entries: &RangeInclusive<Index>) -> bool {
+    pub(crate) fn discard(&mut self, node: &mut NodeContext, entries: &RangeInclusive<Index>) -> bool {
         self.backfill.restart();
         self.replica.log.backlog_storage().discard_entries(&mut node.io.store, entries)
     }
+}
 
-    pub(in crate::kv) fn history_status(&self, now: Mono) -> HistoryStatus {
-        let storage = self.log().storage();
-        let age = |oldest: ReplicatedTime| Duration::from_millis(self.history_time(now).0.saturating_sub(oldest.0));
-        let has_snapshots = !self.watched.snapshots.is_empty();
-        HistoryStatus {
-            is_kept: storage.is_watched() || has_snapshots || self.keyspace().options.has_history(),
-            kept_after: storage.kept_after(),
-            bytes: storage.backlog_bytes(),
-            age: storage.oldest_time().map(age),
-            is_backfilling: self.backfill.is_unfinished(&self.replica, now),
-            lacks_space: self.backfill.lacks_space(now),
-        }
-    }
+/// The time by which changes age. It advances without writes.
+fn history_time(replica: &LocalReplica, now: Mono) -> ReplicatedTime {
+    replica.log.replicated_time(now).unwrap_or(replica.machine.time())
 }
