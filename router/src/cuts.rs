@@ -9,10 +9,11 @@
 mod keyspace;
 mod snapshots;
 
-pub(crate) use keyspace::{names_snapshot, owner_at, owners_at, request_at, snapshot_of};
+pub(crate) use keyspace::{decode_with_map, names_snapshot, owner_at, owners_at, request_at, snapshot_of};
 pub(crate) use snapshots::Snapshots;
 
-use crate::kv::{GROUP_BYTES, charge_call, unexpected_answer};
+use crate::calls::{GROUP_BYTES, charge_call};
+use crate::replies::unexpected_answer;
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;

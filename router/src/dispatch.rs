@@ -8,10 +8,10 @@
 //! 4. [`proof`] checks that the receipt of the response proves the requested guarantees.
 
 pub(crate) mod key_issuer;
-pub(crate) mod proof;
 
 mod admission;
 mod levels;
+mod proof;
 mod released;
 mod requester;
 
@@ -21,11 +21,12 @@ use crate::metrics::{CompletedRequest, Metrics};
 use crate::staleness::Sampler;
 use admission::{Admission, Permit};
 use fulcrum_api::wire::shard::Reply;
+use fulcrum_cluster::Keyspace;
 use fulcrum_routing::levels::ReadHistory;
 use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::telemetry::in_trace;
-use fulcrum_types::{Answered, Mono, RequestError, TraceContext};
+use fulcrum_types::{Answered, MapVersion, Mono, RequestError, TraceContext};
 use key_issuer::KeyIssuer;
 use parking_lot::Mutex;
 use proof::Violation;
@@ -166,6 +167,17 @@ impl Dispatch {
         let mut attempts = Attempts::new(request.group, request.kind, 0);
         let reply = self.groups.run(request, &mut attempts, started).await?;
         self.check_receipt(request, reply)
+    }
+
+    /// Returns the keyspace with this name in the current view.
+    pub(crate) fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+        find_keyspace(&self.table.view(), name).cloned()
+    }
+
+    /// Waits until the router's cluster map has at least version `seen`, the newest version that the session has seen.
+    /// An older map can lack a keyspace that the session has used.
+    pub(crate) async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
+        self.table.catch_up_briefly(seen, until).await
     }
 
     /// Whether more than half of the allowed requests are in flight.

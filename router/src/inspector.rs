@@ -120,7 +120,7 @@ impl Inspector for RouterInspector {
         after: Option<Bytes>,
     ) -> Result<v1::ScanPage, RequestError> {
         // If the keyspace is missing, the scan reports that, after it has checked the caller's rights.
-        if let (Some(key), Ok(keyspace)) = (after, self.kv.keyspace(&request.keyspace)) {
+        if let (Some(key), Ok(keyspace)) = (after, self.admin.dispatch.keyspace(&request.keyspace)) {
             request.resume_token = crate::kv::scan::resume_token::after(keyspace.id, &key);
         }
         let kv = self.kv.clone();

@@ -1,7 +1,7 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
-use crate::dispatch::proof::ViolationReason;
 use crate::usage::Usage;
+use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable};

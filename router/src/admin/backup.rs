@@ -25,8 +25,8 @@ mod reader;
 pub(crate) use metadata::follow_verified;
 
 use crate::admin::{invalid, store_error};
+use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{Cutter, groups_of, owners_at};
-use crate::kv::{GROUP_BYTES, charge_call};
 use crate::timers::CUT_STEP_TIMEOUT;
 use fulcrum_api::wire::backup::cut_from_wire;
 use fulcrum_api::wire::{Malformed, status, v1};
@@ -287,4 +287,4 @@ impl BackupService {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -7,7 +7,7 @@ use super::cluster_status::status_response;
 use super::drops::DropError;
 use super::placement::placement_status;
 use super::{AdminService, in_time, invalid, store_error, visible};
-use crate::kv::deadline_of;
+use crate::calls::deadline_of;
 use fulcrum_api::wire::{map, status, v1};
 use fulcrum_cluster::keyspace::KeyspaceSpec;
 use fulcrum_metadata::MetadataError;

@@ -4,8 +4,8 @@
 //! The groups come from the cluster map, so a forged token cannot reach another keyspace. That map must be at least
 //! as new as the token.
 
-use crate::dispatch::RoutedRequest;
-use crate::kv::charge_call;
+use crate::calls::charge_call;
+use crate::dispatch::{Dispatch, RoutedRequest};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::RequestKind;
@@ -35,6 +35,22 @@ fn decode_charged(encoded: &[u8]) -> Result<SnapshotToken, RequestError> {
     // The reads in flight hold a second copy.
     charge_call(2 * bytes)?;
     Ok(token)
+}
+
+/// Decodes a token, and waits for its cluster map. The token of many groups is large, so no waiting call holds it.
+pub(crate) async fn decode_with_map(
+    dispatch: &Dispatch,
+    encoded: &[u8],
+    until: Instant,
+) -> Result<SnapshotToken, RequestError> {
+    let token = SnapshotToken::decode(encoded)?;
+    let map_version = token.map_version;
+    if dispatch.table.is_current(map_version) {
+        return Ok(token);
+    }
+    drop(token);
+    dispatch.catch_up(map_version, until).await?;
+    SnapshotToken::decode(encoded)
 }
 
 /// Returns the group that owned the slots of `group` at the cut.

@@ -4,11 +4,12 @@
 //! If a group splits meanwhile, the router divides its part again. All parts have the same idempotency key, and
 //! groups recognise a retry slot by slot.
 
+use crate::calls::{read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
-use crate::kv::{KvService, read_map_version, session_map_version, snapshot_gets, unexpected_answer, write_outcomes};
+use crate::kv::snapshot_gets;
+use crate::replies::{read_items, write_outcomes};
 use bytes::Bytes;
-use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
@@ -88,19 +89,19 @@ async fn run_parts(
 
 /// Serves `Kv.BatchGet`.
 pub(crate) async fn get(
-    service: &KvService,
+    dispatch: &Arc<Dispatch>,
     request: v1::BatchGetRequest,
     until: Instant,
     trace: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
     validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
     if names_snapshot(request.options.as_ref()) {
-        return snapshot_gets::batch_get(service, request, until, trace).await;
+        return snapshot_gets::batch_get(dispatch, request, until, trace).await;
     }
 
     // The routing table must be at least as new as the map that the client's session has seen.
-    service.catch_up(read_map_version(request.options.as_ref()), until).await?;
-    let keyspace = service.keyspace(&request.keyspace)?;
+    dispatch.catch_up(read_map_version(request.options.as_ref()), until).await?;
+    let keyspace = dispatch.keyspace(&request.keyspace)?;
     let consistency = ReadConsistency::decode(&keyspace, request.options)?;
 
     // Each group gets one read of its keys.
@@ -127,28 +128,13 @@ pub(crate) async fn get(
     let on_result = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
         collector.add(&positions, result.and_then(|answered| read_items(answered, positions.len())));
     };
-    run_parts(&service.dispatch, &keyspace, &request.keys, trace, create_request, on_result).await;
+    run_parts(dispatch, &keyspace, &request.keys, trace, create_request, on_result).await;
     Ok(collector.finish())
-}
-
-/// Converts the response of one group, which was asked for `expected` keys.
-pub(super) fn read_items(
-    answered: Answered,
-    expected: usize,
-) -> Result<(Vec<v1::batch_get_response::Item>, v1::Receipt), RequestError> {
-    let values = KeyValues::of_answer(answered.answer).map_err(|other| unexpected_answer(&other))?;
-    if values.len() > expected {
-        let reason = format!("the shard-node returned {} values for {expected} keys", values.len());
-        return Err(RequestError::Unknown { reason });
-    }
-
-    let items = values.into_iter().map(KeyValues::into_item).collect();
-    Ok((items, answered.receipt.into()))
 }
 
 /// Serves `Kv.BatchWrite`.
 pub(crate) async fn write(
-    service: &KvService,
+    dispatch: &Arc<Dispatch>,
     request: v1::BatchWriteRequest,
     until: Instant,
     trace: Option<TraceContext>,
@@ -157,8 +143,8 @@ pub(crate) async fn write(
     // Check the whole batch first, so that no group applies a part of an invalid one.
     let ops = request.writes.into_iter().map(TryInto::try_into).collect::<Result<Vec<WriteOp>, _>>()?;
     validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
-    service.catch_up(session_map_version(request.session.as_ref()), until).await?;
-    let keyspace = service.keyspace(&request.keyspace)?;
+    dispatch.catch_up(session_map_version(request.session.as_ref()), until).await?;
+    let keyspace = dispatch.keyspace(&request.keyspace)?;
     keyspace.check_batch(&ops, request.write_quorum)?;
     let session = request.session.map(|token| Arc::new(SessionToken::from(token)));
 
@@ -167,7 +153,7 @@ pub(crate) async fn write(
     let idempotency: IdempotencyKey = match request.idempotency {
         Some(key) => key.try_into()?,
         None => {
-            key_guard = service.dispatch.key_issuer.next();
+            key_guard = dispatch.key_issuer.next();
             key_guard.key
         }
     };
@@ -201,7 +187,7 @@ pub(crate) async fn write(
         };
 
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
-    run_parts(&service.dispatch, &keyspace, &keys, trace, create_request, on_result).await;
+    run_parts(dispatch, &keyspace, &keys, trace, create_request, on_result).await;
     receipts.sort_by_key(|receipt| receipt.group);
     Ok(v1::BatchWriteResponse { items, receipts })
 }

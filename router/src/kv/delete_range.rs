@@ -9,15 +9,19 @@
 //! If a part of a batch fails, the router reports the other deletes with the token of the previous page, and then the
 //! error. A resumed call reads that page again, and no longer finds the deleted keys.
 
+use crate::calls::session_map_version;
+use crate::dispatch::Dispatch;
+use crate::kv::batch;
 use crate::kv::scan::Scan;
-use crate::kv::{KvService, batch, session_map_version};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
+use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
 use futures::FutureExt;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -30,7 +34,8 @@ type ProgressSender = mpsc::Sender<Result<v1::DeleteRangeProgress, Status>>;
 
 /// A range delete in progress.
 pub(crate) struct RangeDelete {
-    service: KvService,
+    dispatch: Arc<Dispatch>,
+    lifecycle: Lifecycle,
     scan: Scan,
     keyspace: String,
     session: Option<v1::SessionToken>,
@@ -43,7 +48,8 @@ pub(crate) struct RangeDelete {
 impl RangeDelete {
     /// Checks the request. Deletes nothing yet.
     pub(crate) async fn new(
-        service: &KvService,
+        dispatch: &Arc<Dispatch>,
+        lifecycle: Lifecycle,
         request: v1::DeleteRangeRequest,
         page_time: Duration,
     ) -> Result<Self, RequestError> {
@@ -56,8 +62,8 @@ impl RangeDelete {
         }
 
         // The scan must see every acknowledged write. Each of its pages fits into one batch.
-        service.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
-        let options = Some(complete_read(&service.keyspace(&keyspace)?.options));
+        dispatch.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
+        let options = Some(complete_read(&dispatch.keyspace(&keyspace)?.options));
         let keys = v1::ScanRequest {
             keyspace: keyspace.clone(),
             start,
@@ -68,8 +74,8 @@ impl RangeDelete {
             keys_only: true,
             ..v1::ScanRequest::default()
         };
-        let scan = Scan::new(service.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
-        Ok(Self { service: service.clone(), scan, keyspace, session, page_time, pages: 0 })
+        let scan = Scan::new(dispatch.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
+        Ok(Self { dispatch: dispatch.clone(), lifecycle, scan, keyspace, session, page_time, pages: 0 })
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
@@ -94,7 +100,7 @@ impl RangeDelete {
     ) -> Result<v1::DeleteRangeProgress, RequestError> {
         loop {
             // A router stops between two pages, so that the client has the exact counts.
-            if self.service.lifecycle.stopped().now_or_never().is_some() {
+            if self.lifecycle.stopped().now_or_never().is_some() {
                 return Err(RequestError::Stopped { reason: "the router is stopping".into() });
             }
 
@@ -107,10 +113,10 @@ impl RangeDelete {
 
             let mut written = v1::BatchWriteResponse::default();
             if !page.rows.is_empty() {
-                written = batch::write(&self.service, self.batch_of_deletes(page.rows), until, trace).await?;
+                written = batch::write(&self.dispatch, self.batch_of_deletes(page.rows), until, trace).await?;
             }
             let (mut progress, error) = summarise(written);
-            self.service.dispatch.metrics.range_deleted(&self.keyspace, progress.deleted);
+            self.dispatch.metrics.range_deleted(&self.keyspace, progress.deleted);
 
             // A resumed call reads this page again, and counts its skipped keys then.
             if let Some(error) = error {

@@ -13,10 +13,11 @@
 //!
 //! A client needs no entry if the lock is free and no other client waits.
 
-pub(crate) mod queues;
+mod queues;
 
-use crate::dispatch::RoutedRequest;
-use crate::kv::{KvService, charge_call, unexpected_answer, write_outcomes};
+use crate::calls::charge_call;
+use crate::dispatch::{Dispatch, RoutedRequest};
+use crate::replies::{unexpected_answer, write_outcomes};
 use crate::timers::{LOCK_POLL_TIMEOUT, LOCK_POLL_WAIT, LOCK_RENEW_AFTER, LOCK_TURN};
 use bytes::Bytes;
 use fulcrum_advice::UsedFeature;
@@ -25,13 +26,14 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
 use fulcrum_routing::{RequestKind, into_answer};
+use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
     Answer, ChangesQuery, Condition, Cursor, Feature, KeyRange, Level, Mutation, Operation, Query, ReadRequest,
     Receipt, RequestError, ScanQuery, Selection, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use futures::FutureExt;
-use queues::QueueId;
+use queues::{LockQueues, QueueId};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,54 +50,69 @@ const ROW_BYTES: u32 = 64;
 /// Memory of a waiting client's task.
 const WAITER_BYTES: usize = 4 * 1024;
 
-/// Adds a client to the queue of a lock. Returns the stream for its wake-up.
-pub(crate) fn open(
-    service: &KvService,
-    request: v1::AwaitLockRequest,
-    peer: Option<SocketAddr>,
-) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
-    let keyspace = keyspace_with_locks(service, &request.keyspace)?;
-    validate_key(&request.key)?;
-    charge_call(WAITER_BYTES + request.key.len())?;
+/// The clients that wait for locks at this router.
+pub(super) struct Locks {
+    dispatch: Arc<Dispatch>,
+    /// Time limit of each read or write of a queue.
+    default_deadline: Duration,
+    lifecycle: Lifecycle,
+    queues: LockQueues,
+}
 
-    // From here on, dropping the waiter removes it from the queue.
-    let prefix = lock_queue::prefix_of(&request.key, keyspace.options.partitioning());
-    let (responses, stream) = mpsc::channel(1);
-    let entry_key = [&prefix[..], &service.locks.router_id.to_be_bytes()].concat().into();
-    let queue = QueueId { keyspace: keyspace.id, prefix };
-    let head = service.locks.join(&queue, peer);
-    service.dispatch.metrics.lock_waiters.inc();
-    service.dispatch.metrics.usage().feature(&keyspace, UsedFeature::Locks);
-    let waiter = Waiter {
-        service: service.clone(),
-        keyspace,
-        // A slice would keep the whole request in memory.
-        key: Bytes::copy_from_slice(&request.key),
-        queue,
-        peer,
-        entry_key,
-        entry: None,
-        may_have_entry: false,
-        responses,
-    };
-
-    // A client that is alone may find the lock free. The limit applies to it only if it must wait.
-    if !service.locks.has_one_waiter(&waiter.queue) {
-        waiter.check_limit()?;
+impl Locks {
+    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, lifecycle: Lifecycle) -> Arc<Self> {
+        Arc::new(Self { dispatch, default_deadline, lifecycle, queues: LockQueues::new() })
     }
-    Account::current().spawn(waiter.run(head));
-    Ok(ReceiverStream::new(stream))
+
+    /// Adds a client to the queue of a lock. Returns the stream for its wake-up.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        request: v1::AwaitLockRequest,
+        peer: Option<SocketAddr>,
+    ) -> Result<ReceiverStream<Result<v1::AwaitLockResponse, Status>>, RequestError> {
+        let keyspace = self.keyspace(&request.keyspace)?;
+        validate_key(&request.key)?;
+        charge_call(WAITER_BYTES + request.key.len())?;
+
+        // From here on, dropping the waiter removes it from the queue.
+        let prefix = lock_queue::prefix_of(&request.key, keyspace.options.partitioning());
+        let (responses, stream) = mpsc::channel(1);
+        let entry_key = [&prefix[..], &self.queues.router_id.to_be_bytes()].concat().into();
+        let queue = QueueId { keyspace: keyspace.id, prefix };
+        let head = self.queues.join(&queue, peer);
+        self.dispatch.metrics.lock_waiters.inc();
+        self.dispatch.metrics.usage().feature(&keyspace, UsedFeature::Locks);
+        let waiter = Waiter {
+            locks: self.clone(),
+            keyspace,
+            // A slice would keep the whole request in memory.
+            key: Bytes::copy_from_slice(&request.key),
+            queue,
+            peer,
+            entry_key,
+            entry: None,
+            may_have_entry: false,
+            responses,
+        };
+
+        // A client that is alone may find the lock free. The limit applies to it only if it must wait.
+        if !self.queues.has_one_waiter(&waiter.queue) {
+            waiter.check_limit()?;
+        }
+        Account::current().spawn(waiter.run(head));
+        Ok(ReceiverStream::new(stream))
+    }
+
+    fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+        let keyspace = self.dispatch.keyspace(name)?;
+        match keyspace.options.mode {
+            mode if mode.is_strict() => Ok(keyspace),
+            mode => Err(RequestError::NotInMode { feature: Feature::Renewals, mode }),
+        }
+    }
 }
 
 /// Returns the keyspace if its mode supports locks.
-fn keyspace_with_locks(service: &KvService, name: &str) -> Result<Arc<Keyspace>, RequestError> {
-    let keyspace = service.keyspace(name)?;
-    match keyspace.options.mode {
-        mode if mode.is_strict() => Ok(keyspace),
-        mode => Err(RequestError::NotInMode { feature: Feature::Renewals, mode }),
-    }
-}
-
 /// This router's place in the queue that the group stores.
 #[derive(Clone, Copy)]
 struct QueueEntry {
@@ -106,7 +123,7 @@ struct QueueEntry {
 
 /// One waiting client.
 struct Waiter {
-    service: KvService,
+    locks: Arc<Locks>,
     /// The lock's keyspace, as of the last read of the queue.
     keyspace: Arc<Keyspace>,
     /// The key of the lock.
@@ -124,8 +141,8 @@ struct Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.service.locks.leave(&self.queue, self.peer);
-        self.service.dispatch.metrics.lock_waiters.dec();
+        self.locks.queues.leave(&self.queue, self.peer);
+        self.locks.dispatch.metrics.lock_waiters.dec();
     }
 }
 
@@ -158,13 +175,13 @@ impl Waiter {
     async fn stream_ended(&self) {
         tokio::select! {
             () = self.responses.closed() => {}
-            () = self.service.lifecycle.stopped() => {}
+            () = self.locks.lifecycle.stopped() => {}
         }
     }
 
     /// Fails if too many clients wait in this keyspace or on this connection.
     fn check_limit(&self) -> Result<(), RequestError> {
-        if self.service.locks.is_overfull(&self.queue, self.peer) {
+        if self.locks.queues.is_overfull(&self.queue, self.peer) {
             return Err(RequestError::Overloaded);
         }
         Ok(())
@@ -174,10 +191,10 @@ impl Waiter {
     ///
     /// The end of the stream cancels no write. A cancelled put could overtake the delete, and block the queue.
     async fn await_free_lock(&mut self) -> Result<Option<Receipt>, RequestError> {
-        let mut is_alone = self.service.locks.has_one_waiter(&self.queue);
+        let mut is_alone = self.locks.queues.has_one_waiter(&self.queue);
         while self.stream_ended().now_or_never().is_none() {
-            let map_version = self.service.dispatch.table.view().map.version();
-            self.keyspace = keyspace_with_locks(&self.service, &self.keyspace.name)?;
+            let map_version = self.locks.dispatch.table.view().map.version();
+            self.keyspace = self.locks.keyspace(&self.keyspace.name)?;
             if self.keyspace.id != self.queue.keyspace {
                 // The keyspace was created again. The client's next call joins the queue of the new one.
                 return Ok(None);
@@ -189,7 +206,7 @@ impl Waiter {
                 Ok(None) => {}
                 // The lock's group has split. The next check goes to the child.
                 Err(RequestError::WrongGroup { .. })
-                    if self.service.dispatch.table.view().map.version() > map_version => {}
+                    if self.locks.dispatch.table.view().map.version() > map_version => {}
                 result => return result,
             }
         }
@@ -272,7 +289,7 @@ impl Waiter {
             poll.group = receipt.group;
             poll.until = now + LOCK_POLL_TIMEOUT;
             let reply = tokio::select! {
-                reply = self.service.dispatch.run_uncounted(&poll, now) => reply,
+                reply = self.locks.dispatch.run_uncounted(&poll, now) => reply,
                 () = self.stream_ended() => break,
             };
 
@@ -295,7 +312,7 @@ impl Waiter {
             return;
         }
 
-        let metrics = &self.service.dispatch.metrics;
+        let metrics = &self.locks.dispatch.metrics;
         metrics.lock_turns_total.inc();
         if tokio::time::timeout(LOCK_TURN, self.stream_ended()).await.is_err() {
             metrics.lock_turns_expired_total.inc();
@@ -308,7 +325,7 @@ impl Waiter {
         let mut read = ReadRequest::new(Level::Linearizable, Query::Scan(scan));
         read.slots = Some(Box::new(std::iter::once(self.keyspace.slot_of(&self.key)).collect()));
 
-        let answered = self.service.dispatch.ask(self.read_request(read), None).await?;
+        let answered = self.locks.dispatch.ask(self.read_request(read), None).await?;
         match answered.answer {
             Answer::Rows { rows, .. } => Ok((rows, answered.receipt)),
             other => Err(unexpected_answer(&other)),
@@ -319,7 +336,7 @@ impl Waiter {
     async fn write_entry(&self, condition: Condition, mutation: Mutation) -> Result<Option<Version>, RequestError> {
         let op = WriteOp { condition, ..WriteOp::new(self.entry_key.clone(), mutation) };
         let request = self.request_to_owner(Operation::Write(vec![WriteRequest::new(None, vec![op])]));
-        let (outcomes, _) = write_outcomes(self.service.dispatch.ask(request, None).await?)?;
+        let (outcomes, _) = write_outcomes(self.locks.dispatch.ask(request, None).await?)?;
         match outcomes[..] {
             [WriteOutcome::Applied { version, .. }] => Ok(Some(version)),
             _ => Ok(None),
@@ -335,7 +352,7 @@ impl Waiter {
 
     fn request_to_owner(&self, operation: Operation) -> RoutedRequest {
         let group = self.keyspace.group_of(&self.key);
-        let until = Instant::now() + self.service.default_deadline;
+        let until = Instant::now() + self.locks.default_deadline;
         RoutedRequest { name: "await_lock", ..RoutedRequest::write(self.keyspace.clone(), group, operation, until) }
     }
 }

@@ -1,12 +1,11 @@
 //! The public key-value API: decodes requests, finds the group, sends the request and encodes the response.
 
+use crate::calls::{deadline_of, read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
 use crate::kv::delete_range::RangeDelete;
-use crate::kv::{
-    KvService, batch, deadline_of, locks, pipeline, read_map_version, scan, session_map_version, snapshot_gets,
-    unexpected_answer, unexpected_reply, watch,
-};
+use crate::kv::{KvService, batch, pipeline, scan, snapshot_gets};
+use crate::replies::{unexpected_answer, unexpected_reply};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -63,7 +62,7 @@ impl KvService {
         answer: fn(Reply) -> Result<T, RequestError>,
     ) -> Result<Response<T>, Status> {
         let answered = async {
-            self.catch_up(seen, until).await?;
+            self.dispatch.catch_up(seen, until).await?;
             let request = route(&self.dispatch.table.view())?;
             let kind = request.kind;
             let answered = self.dispatch.run(request, span.context()).await.and_then(answer);
@@ -91,7 +90,7 @@ impl v1::kv_server::Kv for KvService {
         let until = self.unary_deadline(&request);
         let request = permitted(request)?;
         if names_snapshot(request.options.as_ref()) {
-            let result = snapshot_gets::get(self, request, until, span.context()).await;
+            let result = snapshot_gets::get(&self.dispatch, request, until, span.context()).await;
             return end(span, result);
         }
         let seen = read_map_version(request.options.as_ref());
@@ -116,7 +115,7 @@ impl v1::kv_server::Kv for KvService {
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
         let until = self.unary_deadline(&request);
-        let result = batch::get(self, permitted(request)?, until, span.context()).await;
+        let result = batch::get(&self.dispatch, permitted(request)?, until, span.context()).await;
         end(span, result)
     }
 
@@ -126,7 +125,7 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BatchWrite", &request);
         let until = self.unary_deadline(&request);
-        let result = batch::write(self, permitted(request)?, until, span.context()).await;
+        let result = batch::write(&self.dispatch, permitted(request)?, until, span.context()).await;
         end(span, result)
     }
 
@@ -135,15 +134,15 @@ impl v1::kv_server::Kv for KvService {
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = deadline_of(&request, self.default_deadline);
-        let has_deadline = timeout::asked(&request).is_some();
-        let scan = match scan::Scan::new(self.clone(), permitted(request)?) {
+        let page_time = timeout::asked(&request).is_none().then_some(self.default_deadline);
+        let scan = match scan::Scan::new(self.dispatch.clone(), permitted(request)?) {
             Ok(scan) => scan,
             Err(error) => return end(span, Err(error)),
         };
 
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         let context = span.context();
-        Account::current().spawn(scan.run(until, has_deadline, span, pages));
+        Account::current().spawn(scan.run(until, page_time, span, pages));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 
@@ -156,10 +155,11 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
         // A range can have any size, so the time limit applies to each page.
         let page_time = self.unary_deadline(&request).saturating_duration_since(Instant::now());
-        let delete = match RangeDelete::new(self, permitted(request)?, page_time).await {
-            Ok(delete) => delete,
-            Err(error) => return end(span, Err(error)),
-        };
+        let delete =
+            match RangeDelete::new(&self.dispatch, self.lifecycle.clone(), permitted(request)?, page_time).await {
+                Ok(delete) => delete,
+                Err(error) => return end(span, Err(error)),
+            };
 
         let (progress, stream) = mpsc::channel(PAGES_AHEAD);
         let context = span.context();
@@ -174,7 +174,7 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Watch", &request);
         let ends = timeout::asked(&request).map(|time| Instant::now() + time);
         let messages = StreamMessages::of(&request);
-        let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
+        let opened = self.watches.open(permitted(request)?, ends, span.context()).await;
         end(span, opened.map(|changes| messages.responses(changes)))
     }
 
@@ -186,7 +186,7 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<Self::AwaitLockStream>, Status> {
         let span = begin_for("fulcrum.v1.Kv/AwaitLock", &request);
         let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.peer);
-        end(span, locks::open(self, permitted(request)?, peer))
+        end(span, self.locks.open(permitted(request)?, peer))
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
@@ -199,7 +199,8 @@ impl v1::kv_server::Kv for KvService {
         let (answers, stream) = mpsc::channel(MESSAGES_AHEAD);
         let messages = StreamMessages::of(&request);
         let requests = messages.requests(request.into_inner());
-        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
+        let pipeline = pipeline::Pipeline::new(self.dispatch.clone(), self.default_deadline, caller);
+        Account::current().spawn(pipeline::serve(pipeline, self.lifecycle.clone(), requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }
 

@@ -14,12 +14,13 @@ mod coalesce;
 mod outbox;
 mod submission;
 
-use super::KvService;
+use crate::dispatch::Dispatch;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::{status, trace, v1};
 use fulcrum_cluster::limits;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::Needs;
+use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::Batches;
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::RequestError;
@@ -27,6 +28,7 @@ use futures::StreamExt;
 use outbox::Outbox;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 use submission::Submission;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -39,8 +41,10 @@ const IN_FLIGHT_MAX: usize = 4096;
 const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
 
 /// What the task of a stream shares with its operations in flight.
-struct Pipeline {
-    service: KvService,
+pub(super) struct Pipeline {
+    dispatch: Arc<Dispatch>,
+    /// Deadline of operations that specify none.
+    default_deadline: Duration,
     caller: Caller,
     outbox: Outbox,
     /// Cancelled when the stream has ended. Responses are no longer needed then.
@@ -48,15 +52,14 @@ struct Pipeline {
 }
 
 /// Serves one pipeline until it ends.
-pub(crate) async fn serve(
-    service: KvService,
-    caller: Caller,
+pub(super) async fn serve(
+    pipeline: Arc<Pipeline>,
+    lifecycle: Lifecycle,
     mut requests: Batches<v1::PipelineOp>,
     answers: mpsc::Sender<Result<PipelineResponse, Status>>,
 ) {
-    let pipeline = Pipeline::new(service, caller);
     let _end_on_return = pipeline.ended.clone().drop_guard();
-    let mut stopped = pin!(pipeline.service.lifecycle.stopped());
+    let mut stopped = pin!(lifecycle.stopped());
     let mut in_flight = 0;
     let mut is_open = true;
     let mut is_stopping = false;
@@ -95,12 +98,12 @@ pub(crate) async fn serve(
 }
 
 impl Pipeline {
-    fn new(service: KvService, caller: Caller) -> Arc<Self> {
-        Arc::new(Self { service, caller, outbox: Outbox::new(), ended: CancellationToken::new() })
+    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, caller: Caller) -> Arc<Self> {
+        Arc::new(Self { dispatch, default_deadline, caller, outbox: Outbox::new(), ended: CancellationToken::new() })
     }
 
     fn in_flight_max(&self) -> usize {
-        if self.service.dispatch.is_crowded() { IN_FLIGHT_MAX_IF_CROWDED } else { IN_FLIGHT_MAX }
+        if self.dispatch.is_crowded() { IN_FLIGHT_MAX_IF_CROWDED } else { IN_FLIGHT_MAX }
     }
 
     /// Submits or rejects each operation of a message, and returns their number. Each of them gets one response.
@@ -110,7 +113,7 @@ impl Pipeline {
             return Err(too_many(count));
         }
 
-        let view = self.service.dispatch.table.view();
+        let view = self.dispatch.table.view();
         let mut submission = Submission::new(self, &view);
         for operation in message.items() {
             let operation = operation?;
@@ -144,4 +147,4 @@ fn too_many(ops: usize) -> RequestError {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -14,9 +14,10 @@
 mod merge;
 pub(crate) mod resume_token;
 
+use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{owner_at, owners_at, request_at, snapshot_of};
-use crate::dispatch::{RoutedRequest, validate_bound};
-use crate::kv::{GROUP_BYTES, KvService, charge_call, unexpected_answer};
+use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
+use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
@@ -33,6 +34,7 @@ use merge::{Merge, Page, Read, Row, rank};
 use std::collections::BTreeMap;
 use std::iter::once;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -74,7 +76,7 @@ impl PageContent {
 
 /// A scan in progress.
 pub(crate) struct Scan {
-    service: KvService,
+    dispatch: Arc<Dispatch>,
     keyspace: Arc<Keyspace>,
     consistency: ReadConsistency,
     snapshot: Option<SnapshotToken>,
@@ -96,9 +98,9 @@ pub(crate) struct Scan {
 
 impl Scan {
     /// Checks the request, and charges the memory of the scan to the current call. Reads nothing yet.
-    pub(crate) fn new(service: KvService, mut request: v1::ScanRequest) -> Result<Self, RequestError> {
+    pub(crate) fn new(dispatch: Arc<Dispatch>, mut request: v1::ScanRequest) -> Result<Self, RequestError> {
         let content = PageContent::of(&request);
-        let keyspace = service.keyspace(&request.keyspace)?;
+        let keyspace = dispatch.keyspace(&request.keyspace)?;
         let snapshot = snapshot_of(&mut request.options)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         if !request.end.is_empty() && request.start > request.end {
@@ -122,7 +124,7 @@ impl Scan {
         charge_call(groups * GROUP_BYTES + rows * DECODED_ROW_BYTES)?;
 
         Ok(Self {
-            service,
+            dispatch,
             keyspace,
             consistency,
             snapshot,
@@ -143,17 +145,18 @@ impl Scan {
         Self { page_rows, ..self }
     }
 
-    /// Sends all pages. The span ends with the scan. Unless the client has set a deadline, each page gets the
-    /// default one.
-    pub(crate) async fn run(mut self, mut until: Instant, has_deadline: bool, span: Span, pages: PageSender) {
+    /// Sends all pages. The span ends with the scan. With a `page_time`, each further page gets a new deadline.
+    pub(crate) async fn run(mut self, mut until: Instant, page_time: Option<Duration>, span: Span, pages: PageSender) {
         let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
-        if let Err(error) = self.service.catch_up(seen, until).await {
+        if let Err(error) = self.dispatch.catch_up(seen, until).await {
             return send_last_page(span, 0, Err(error), &pages).await;
         }
 
         for pages_sent in 0.. {
-            if pages_sent > 0 && !has_deadline {
-                until = Instant::now() + self.service.default_deadline;
+            if pages_sent > 0
+                && let Some(page_time) = page_time
+            {
+                until = Instant::now() + page_time;
             }
             match self.next_page(until, span.context()).await {
                 Ok(page) if !self.merge.is_finished() => {
@@ -220,11 +223,11 @@ impl Scan {
         self.rounds += 1;
 
         if let Some(snapshot) = &self.snapshot {
-            self.service.catch_up(snapshot.map_version, until).await?;
+            self.dispatch.catch_up(snapshot.map_version, until).await?;
         }
 
         // All reads of a round use one map, so that each slot is read from exactly one group.
-        let map = self.service.dispatch.table.view().map.clone();
+        let map = self.dispatch.table.view().map.clone();
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         if self.assigned_map != Some(map.version()) {
@@ -233,7 +236,7 @@ impl Scan {
         }
 
         // Send the reads that the merge needs next.
-        let dispatch = &self.service.dispatch;
+        let dispatch = &self.dispatch;
         let mut responses = FuturesUnordered::new();
         for read in self.merge.plan() {
             let request = self.read_request(keyspace.clone(), &read, until);
@@ -353,10 +356,11 @@ mod tests {
 
     #[tokio::test]
     async fn scans_are_rejected_when_their_state_in_the_groups_fills_the_pool() {
-        let (pools, service) = (Pools::new(1 << 20), crate::kv::pipeline::tests::service().await);
+        let pools = Pools::new(1 << 20);
+        let (dispatch, _) = crate::dispatch::tests::dispatch(9);
         let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
         let request = v1::ScanRequest { keyspace: "k".into(), ..Default::default() };
-        let start = |_| Scan::new(service.clone(), request.clone()).err();
+        let start = |_| Scan::new(dispatch.clone(), request.clone()).err();
         let errors = account.enter(|| [(); 5].map(start));
         assert_eq!(errors, [None, None, None, None, Some(RequestError::Overloaded)]);
         assert_eq!(pools.used(), 0, "the charges end with the call");

@@ -30,13 +30,13 @@ mod start;
 mod subscription;
 mod task;
 
-use crate::dispatch::{RoutedRequest, validate_bound};
-use crate::kv::KvService;
+use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
 use crate::timers::WATCH_GROUP_TIMEOUT;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_key};
 use fulcrum_routing::RequestKind;
+use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::metrics::cause;
 use fulcrum_server::pools::{Account, Charge};
 use fulcrum_types::{Change, Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext};
@@ -44,6 +44,7 @@ use futures::{Stream, StreamExt};
 use limiter::StepLimiter;
 use output::{QueuedMessage, WatchOutput};
 use std::sync::Arc;
+use std::time::Duration;
 use subscription::{Memberships, Subscriptions};
 use task::WatchTask;
 use tokio::sync::{mpsc, oneshot};
@@ -57,8 +58,11 @@ const MESSAGES_AHEAD: usize = 4;
 const GROUPS_PER_PERMIT: usize = 16;
 
 /// What the watches of a router share.
-#[derive(Default)]
-pub(crate) struct Watches {
+pub(super) struct Watches {
+    dispatch: Arc<Dispatch>,
+    /// Time limit for finding the start of a watch.
+    default_deadline: Duration,
+    lifecycle: Lifecycle,
     subscriptions: Arc<Subscriptions>,
     starts: start::SharedStarts,
     /// Determines how often watches report their progress.
@@ -71,65 +75,81 @@ pub(crate) struct Watches {
     reservations: StepLimiter,
 }
 
-/// Opens a watch. Determines the start position of each group, then follows the groups until the client disconnects,
-/// `ends_at` is reached or an error occurs.
-pub(crate) async fn open(
-    service: &KvService,
-    mut request: v1::WatchRequest,
-    ends_at: Option<Instant>,
-    trace: Option<TraceContext>,
-) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
-    let until = Instant::now() + service.default_deadline;
-    let from = start::requested_token(service, &mut request, until).await?;
+impl Watches {
+    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration, lifecycle: Lifecycle) -> Arc<Self> {
+        Arc::new(Self {
+            dispatch,
+            default_deadline,
+            lifecycle,
+            subscriptions: Arc::default(),
+            starts: start::SharedStarts::default(),
+            watched_groups: progress::WatchedGroups::default(),
+            openings: StepLimiter::default(),
+            reads: StepLimiter::default(),
+            reservations: StepLimiter::default(),
+        })
+    }
 
-    let keyspace = keyspace_with_log(service, &request.keyspace)?;
-    let selection = decode_selection(request.keys)?;
-    let is_resumed = from.is_some();
+    /// Opens a watch. Determines the start position of each group, then follows the groups until the client
+    /// disconnects, `ends_at` is reached or an error occurs.
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        mut request: v1::WatchRequest,
+        ends_at: Option<Instant>,
+        trace: Option<TraceContext>,
+    ) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
+        let until = Instant::now() + self.default_deadline;
+        let from = start::requested_token(&self.dispatch, &mut request, until).await?;
 
-    // A resumed watch holds a position in every group from the start.
-    let group_count = start::owners(&keyspace, &selection).len();
-    let active = if is_resumed { group_count } else { 0 };
-    let included = from.as_ref().map_or(0, |token| token.included.len()) * task::INCLUDED_TRANSACTION_BYTES;
-    let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included)?;
+        let keyspace = keyspace_with_log(&self.dispatch, &request.keyspace)?;
+        let selection = decode_selection(request.keys)?;
+        let is_resumed = from.is_some();
 
-    // Find the position at which the watch starts in each group.
-    let mut opening = None;
-    let mut token = match from {
-        Some(token) => start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?,
-        None => {
-            let new = start::NewWatch {
-                service,
-                keyspace: &keyspace,
-                selection: &selection,
-                include_current: request.include_current,
-                trace,
-            };
-            let token = async {
-                opening = service.watches.openings.begin(keyspace.id, group_count / GROUPS_PER_PERMIT).await;
-                Box::pin(new.token(group_count)).await
-            };
-            tokio::time::timeout(WATCH_GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
-        }
-    };
-    // The token of a watch within one partition key names its slot, so that the watch follows only that slot.
-    token.slot = keyspace.slot_of_range(&selection.range());
+        // A resumed watch holds a position in every group from the start.
+        let group_count = start::owners(&keyspace, &selection).len();
+        let active = if is_resumed { group_count } else { 0 };
+        let included = from.as_ref().map_or(0, |token| token.included.len()) * task::INCLUDED_TRANSACTION_BYTES;
+        let memory = Account::current().admit_watch(task::memory_for(group_count, active) + included)?;
 
-    let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
-    let watch = Watch {
-        service: service.clone(),
-        keyspace,
-        memberships: Memberships::new(&selection, group_count),
-        selection,
-        is_resumed,
-        output: WatchOutput::new(responses, token),
-    };
-    Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
-    Ok(ReceiverStream::new(stream).map(|message| message.response))
+        // Find the position at which the watch starts in each group.
+        let mut opening = None;
+        let mut token = match from {
+            Some(token) => start::resumed(token, &self.dispatch.table.view().map, &keyspace, &selection)?,
+            None => {
+                let new = start::NewWatch {
+                    watches: self,
+                    keyspace: &keyspace,
+                    selection: &selection,
+                    include_current: request.include_current,
+                    trace,
+                };
+                let token = async {
+                    opening = self.openings.begin(keyspace.id, group_count / GROUPS_PER_PERMIT).await;
+                    Box::pin(new.token(group_count)).await
+                };
+                tokio::time::timeout(WATCH_GROUP_TIMEOUT, token).await.map_err(|_| RequestError::Overloaded)??
+            }
+        };
+        // The token of a watch within one partition key names its slot, so that the watch follows only that slot.
+        token.slot = keyspace.slot_of_range(&selection.range());
+
+        let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
+        let watch = Watch {
+            watches: self.clone(),
+            keyspace,
+            memberships: Memberships::new(&selection, group_count),
+            selection,
+            is_resumed,
+            output: WatchOutput::new(responses, token),
+        };
+        Account::current().spawn(Box::pin(Arc::new(watch).run(ends_at, memory, opening)));
+        Ok(ReceiverStream::new(stream).map(|message| message.response))
+    }
 }
 
 /// Returns the keyspace if its groups have logs that a watch can follow.
-fn keyspace_with_log(service: &KvService, name: &str) -> Result<Arc<Keyspace>, RequestError> {
-    let keyspace = service.keyspace(name)?;
+fn keyspace_with_log(dispatch: &Dispatch, name: &str) -> Result<Arc<Keyspace>, RequestError> {
+    let keyspace = dispatch.keyspace(name)?;
     if !keyspace.options.mode.is_ordered() {
         return Err(RequestError::NotInMode { feature: Feature::Watches, mode: keyspace.options.mode });
     }
@@ -160,7 +180,7 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: I
 
 /// What the task of one watch shares with its steps.
 struct Watch {
-    service: KvService,
+    watches: Arc<Watches>,
     keyspace: Arc<Keyspace>,
     selection: Selection,
     /// Whether the watch continues from a token. Its client can then hold current values that the token does not show.
@@ -172,7 +192,7 @@ struct Watch {
 impl Watch {
     /// Runs the watch to its end, and reports the cause to the metrics and to the client.
     async fn run(self: Arc<Self>, ends_at: Option<Instant>, memory: Charge, opening: Option<oneshot::Sender<()>>) {
-        let metrics = self.service.dispatch.metrics.clone();
+        let metrics = self.watches.dispatch.metrics.clone();
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
 

@@ -1,7 +1,7 @@
 //! Streams the rows of one group at a cut.
 
 use super::{CutPageSender, READ_TIMEOUT, to_status};
-use crate::kv::unexpected_answer;
+use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_routing::GroupClient;

@@ -180,10 +180,6 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
     (service, groups)
 }
 
-pub(crate) async fn cutter() -> Cutter {
-    service(None).await.0.cutter()
-}
-
 #[tokio::test]
 async fn a_keyspace_that_the_router_does_not_know_yet_is_backed_up() {
     let (service, _) = service(None).await;

@@ -32,7 +32,7 @@ fn scopes_of(id: &QueueId, peer: Option<SocketAddr>) -> impl Iterator<Item = Lim
 }
 
 /// The clients that wait at this router, by lock.
-pub(crate) struct LockQueues {
+pub(super) struct LockQueues {
     /// Ends the keys of this router's entries.
     pub(super) router_id: u64,
     queues: Mutex<HashMap<QueueId, LocalQueue>>,
@@ -48,8 +48,8 @@ struct LocalQueue {
 }
 
 impl LockQueues {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { router_id: random_u64(), queues: Mutex::default(), waiters: Mutex::default() })
+    pub(super) fn new() -> Self {
+        Self { router_id: random_u64(), queues: Mutex::default(), waiters: Mutex::default() }
     }
 
     /// Adds a client. Returns the mutex of the queue's head.

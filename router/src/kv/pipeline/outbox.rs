@@ -3,7 +3,7 @@
 //! Shard-nodes encode the responses to gets and writes for the client, so the outbox only copies their bytes.
 
 use super::coalesce::Recipient;
-use crate::kv::unexpected_reply;
+use crate::replies::unexpected_reply;
 use bytes::Bytes;
 use fulcrum_api::wire::batch::{BatchBuilder, PassthroughKind, PipelineResponse};
 use fulcrum_api::wire::shard::Reply;

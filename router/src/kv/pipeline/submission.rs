@@ -9,11 +9,12 @@
 
 use super::Pipeline;
 use super::coalesce::{CoalescedRequest, Coalescer, split};
+use crate::calls::{read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::scan::Scan;
-use crate::kv::{batch, read_map_version, session_map_version, snapshot_gets};
+use crate::kv::{batch, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::PassthroughKind;
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -40,7 +41,7 @@ pub(super) struct Submission<'a> {
 
 impl<'a> Submission<'a> {
     pub(super) fn new(pipeline: &'a Arc<Pipeline>, view: &'a RoutingView) -> Self {
-        let coalescer = Coalescer::new(&pipeline.service.dispatch.key_issuer);
+        let coalescer = Coalescer::new(&pipeline.dispatch.key_issuer);
         Self { pipeline, view, now: Instant::now(), coalescer }
     }
 
@@ -89,7 +90,7 @@ impl<'a> Submission<'a> {
     /// Returns the deadline of an operation. A `deadline_ms` of 0 selects the default.
     fn deadline(&self, deadline_ms: u32) -> Instant {
         if deadline_ms == 0 {
-            return self.now + self.pipeline.service.default_deadline;
+            return self.now + self.pipeline.default_deadline;
         }
         let asked = Duration::from_millis(round_deadline(deadline_ms).into());
         self.now + timeout::in_time(asked).min(timeout::LONGEST_DEADLINE)
@@ -126,7 +127,7 @@ impl<'a> Submission<'a> {
         }
 
         let pipeline = self.pipeline.clone();
-        self.pipeline.service.dispatch.submit(self.view, self.now, request, None, move |request, result| {
+        self.pipeline.dispatch.submit(self.view, self.now, request, None, move |request, result| {
             let to_resend = if request.must_split(&result) {
                 (0..recipients.len()).collect()
             } else {
@@ -134,7 +135,7 @@ impl<'a> Submission<'a> {
             };
 
             if !to_resend.is_empty() {
-                let view = pipeline.service.dispatch.table.view();
+                let view = pipeline.dispatch.table.view();
                 Submission::new(&pipeline, &view).resend(split(request, recipients), &to_resend, key_guards);
             }
         });
@@ -158,7 +159,7 @@ impl<'a> Submission<'a> {
     fn send_sequentially(&self, writes: Vec<CoalescedRequest>) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {
-            let dispatch = &pipeline.service.dispatch;
+            let dispatch = &pipeline.dispatch;
             for mut write in writes {
                 let recipient = write.recipients.remove(0);
                 write.request.session = recipient.session.map(Arc::new);
@@ -174,11 +175,11 @@ impl<'a> Submission<'a> {
     fn send_with_newer_map(&self, id: u64, op: Op, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {
-            let catch_up = pipeline.service.catch_up(required_map_version(&op), until);
+            let catch_up = pipeline.dispatch.catch_up(required_map_version(&op), until);
             match pipeline.ended.run_until_cancelled(catch_up).await {
                 None => {}
                 Some(Ok(())) => {
-                    let view = pipeline.service.dispatch.table.view();
+                    let view = pipeline.dispatch.table.view();
                     Submission::new(&pipeline, &view).send_alone(id, op, until, span);
                 }
                 Some(Err(error)) => respond(&pipeline, id, span, Err(error)),
@@ -211,7 +212,7 @@ impl<'a> Submission<'a> {
     /// flight until the request has completed. It is `()` if there are none yet.
     fn send_request(&self, id: u64, request: RoutedRequest, span: Span, key_guards: impl Send + 'static) {
         let pipeline = self.pipeline.clone();
-        self.pipeline.service.dispatch.submit(self.view, self.now, request, span.context(), move |request, result| {
+        self.pipeline.dispatch.submit(self.view, self.now, request, span.context(), move |request, result| {
             drop(key_guards);
             span.end(result.as_ref().err());
             pipeline.outbox.deliver(id, response_kind(&request), result);
@@ -221,7 +222,7 @@ impl<'a> Submission<'a> {
     fn spawn_snapshot_get(&self, id: u64, request: v1::GetRequest, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         let trace = span.context();
-        let work = async move { snapshot_gets::get(&pipeline.service, request, until, trace).await.map(Answer::Get) };
+        let work = async move { snapshot_gets::get(&pipeline.dispatch, request, until, trace).await.map(Answer::Get) };
         self.spawn(id, span, work);
     }
 
@@ -229,14 +230,14 @@ impl<'a> Submission<'a> {
     fn spawn_batch_get(&self, id: u64, request: v1::BatchGetRequest, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         let trace = span.context();
-        let work = async move { batch::get(&pipeline.service, request, until, trace).await.map(Answer::BatchGet) };
+        let work = async move { batch::get(&pipeline.dispatch, request, until, trace).await.map(Answer::BatchGet) };
         Account::current().for_nested_call().enter(|| self.spawn(id, span, work));
     }
 
     fn spawn_batch_write(&self, id: u64, request: v1::BatchWriteRequest, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         let trace = span.context();
-        let work = async move { batch::write(&pipeline.service, request, until, trace).await.map(Answer::BatchWrite) };
+        let work = async move { batch::write(&pipeline.dispatch, request, until, trace).await.map(Answer::BatchWrite) };
         self.spawn(id, span, work);
     }
 
@@ -244,7 +245,7 @@ impl<'a> Submission<'a> {
     /// while it waits for others.
     fn spawn_first_page(&self, id: u64, request: v1::ScanRequest, until: Instant, span: Span) {
         let trace = span.context();
-        Account::current().for_nested_call().enter(|| match Scan::new(self.pipeline.service.clone(), request) {
+        Account::current().for_nested_call().enter(|| match Scan::new(self.pipeline.dispatch.clone(), request) {
             Ok(mut scan) => self.spawn(id, span, async move { scan.next_page(until, trace).await.map(Answer::Scan) }),
             Err(error) => respond(self.pipeline, id, span, Err(error)),
         });

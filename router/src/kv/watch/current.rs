@@ -21,7 +21,7 @@
 
 use super::follow::{GroupWatcher, SplitEntry};
 use super::poll::{Origin, WatchPage};
-use crate::kv::unexpected_answer;
+use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_types::range::successor;

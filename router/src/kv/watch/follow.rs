@@ -74,9 +74,7 @@ impl Watch {
         let account = Account::current();
         match account.try_reserve_response(bytes) {
             Some(charge) => Ok(charge),
-            None => {
-                self.service.watches.reservations.run(self.keyspace.id, 1, || account.reserve_response(bytes)).await
-            }
+            None => self.watches.reservations.run(self.keyspace.id, 1, || account.reserve_response(bytes)).await,
         }
     }
 }
@@ -161,7 +159,7 @@ impl<'a> GroupWatcher<'a> {
 
         if page.split.is_some() {
             // A router that resumes the token must know the child, at least from its plan.
-            let newest = page.origin.map_version.max(self.watch.service.dispatch.table.view().map.version());
+            let newest = page.origin.map_version.max(self.watch.watches.dispatch.table.view().map.version());
             let token = &mut self.watch.output.token();
             token.map_version = token.map_version.max(newest);
         }
@@ -185,14 +183,14 @@ impl<'a> GroupWatcher<'a> {
     /// Returns the changes after the cursor.
     pub(super) async fn poll(&self, wait: Duration) -> Result<WatchPage, RequestError> {
         // Many watches need the memory more than the speed, and so does a watch that holds a page of current values.
-        let has_memory = self.position.loading.is_empty() && !self.watch.service.watches.watched_groups.are_many();
+        let has_memory = self.position.loading.is_empty() && !self.watch.watches.watched_groups.are_many();
         let max_bytes = if has_memory { CATCH_UP_PAGE_BYTES } else { WATCH_PAGE_BYTES };
         self.reader().poll(self.watch.selection.clone(), max_bytes, wait).await
     }
 
     pub(super) fn reader(&self) -> GroupReader<'a> {
-        let Watch { service, keyspace, .. } = self.watch;
-        GroupReader { dispatch: &service.dispatch, keyspace, group: self.group, cursor: self.position.cursor }
+        let Watch { watches, keyspace, .. } = self.watch;
+        GroupReader { dispatch: &watches.dispatch, keyspace, group: self.group, cursor: self.position.cursor }
     }
 
     /// Sends a message to the client. Blocks while the client has not read earlier messages, which limits the speed of
@@ -220,7 +218,7 @@ impl<'a> GroupWatcher<'a> {
     fn message(&self, current: Vec<v1::scan_page::Row>, mut changes: Vec<Change>, origin: Origin) -> v1::WatchResponse {
         let count = current.len() + changes.len();
         if count > 0 {
-            self.watch.service.dispatch.metrics.watch_sent(&self.watch.keyspace.name, count);
+            self.watch.watches.dispatch.metrics.watch_sent(&self.watch.keyspace.name, count);
         }
         for last in changes.chunk_by_mut(|a, b| a.position == b.position).filter_map(|entry| entry.last_mut()) {
             last.ends_entry = true;

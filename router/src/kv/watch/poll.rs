@@ -9,7 +9,7 @@
 
 use super::request;
 use crate::dispatch::Dispatch;
-use crate::kv::unexpected_answer;
+use crate::replies::unexpected_answer;
 use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_REPLICA_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;

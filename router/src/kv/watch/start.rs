@@ -6,8 +6,9 @@
 
 use super::poll::FRESH;
 use super::{Watches, request};
-use crate::cuts::owners_at;
-use crate::kv::{KvService, unexpected_answer};
+use crate::cuts::{decode_with_map, owners_at};
+use crate::dispatch::Dispatch;
+use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
@@ -16,7 +17,7 @@ use fulcrum_routing::other_history;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
     Answer, ChangesQuery, Cursor, GroupId, KeyspaceId, Level, MapVersion, Query, ReadRequest, RequestError, Selection,
-    SlotSet, SnapshotToken, TraceContext, WatchPosition,
+    SlotSet, TraceContext, WatchPosition,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -41,7 +42,7 @@ pub(super) fn owners(keyspace: &Keyspace, selection: &Selection) -> BTreeSet<Gro
 
 /// Takes the token at which a request starts, if it names a token or a snapshot.
 pub(super) async fn requested_token(
-    service: &KvService,
+    dispatch: &Dispatch,
     request: &mut v1::WatchRequest,
     until: Instant,
 ) -> Result<Option<WatchToken>, RequestError> {
@@ -50,9 +51,8 @@ pub(super) async fn requested_token(
         (None, false, _) => return Ok(None),
         (Some(token), false, false) => token.into(),
         (None, true, false) => {
-            let snapshot = SnapshotToken::decode(&request.after_snapshot)?;
-            service.catch_up(snapshot.map_version, until).await?;
-            let keyspace = service.keyspace(&request.keyspace)?;
+            let snapshot = decode_with_map(dispatch, &request.after_snapshot, until).await?;
+            let keyspace = dispatch.keyspace(&request.keyspace)?;
             WatchToken::after(&snapshot, owners_at(&snapshot, &keyspace)?.into_keys())
         }
         _ => {
@@ -60,20 +60,20 @@ pub(super) async fn requested_token(
             return Err(RequestError::Invalid { reason });
         }
     };
-    await_groups(service, &token, until).await?;
+    await_groups(dispatch, &token, until).await?;
     Ok(Some(token))
 }
 
 /// Waits until the router's map has the groups of a token. A watch can pass a split before any map that it sees has the
 /// decision, so the token's map version only covers the plan.
-async fn await_groups(service: &KvService, token: &WatchToken, until: Instant) -> Result<(), RequestError> {
-    service.catch_up(token.map_version, until).await?;
+async fn await_groups(dispatch: &Dispatch, token: &WatchToken, until: Instant) -> Result<(), RequestError> {
+    dispatch.catch_up(token.map_version, until).await?;
     loop {
-        let map = service.dispatch.table.view().map.clone();
+        let map = dispatch.table.view().map.clone();
         if !map.split_plans().any(|(_, plan)| token.groups.contains_key(&plan.child)) {
             return Ok(());
         }
-        service.catch_up(MapVersion(map.version().0 + 1), until).await?;
+        dispatch.catch_up(MapVersion(map.version().0 + 1), until).await?;
     }
 }
 
@@ -202,7 +202,7 @@ impl SharedStarts {
 
 /// A request for the token of a new watch.
 pub(super) struct NewWatch<'a> {
-    pub(super) service: &'a KvService,
+    pub(super) watches: &'a Watches,
     pub(super) keyspace: &'a Keyspace,
     pub(super) selection: &'a Selection,
     pub(super) include_current: bool,
@@ -213,7 +213,7 @@ impl NewWatch<'_> {
     /// Returns the token of a watch that follows so many groups.
     pub(super) async fn token(self, groups: usize) -> Result<WatchToken, RequestError> {
         let keyspace = self.keyspace.id;
-        let Watches { reads, starts, .. } = &*self.service.watches;
+        let Watches { reads, starts, .. } = self.watches;
         // Watches of several groups select all slots, so they can share the reads. A watch of one group reads alone.
         let starts = if groups > 1 {
             // Shared reads must not wait for the memory of one client.
@@ -240,8 +240,8 @@ impl NewWatch<'_> {
     /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
     /// that was acknowledged before this call. If a group has split meanwhile, only its two halves are asked again.
     async fn read_positions(&self) -> StartResult {
-        let until = Instant::now() + self.service.default_deadline;
-        let table = &self.service.dispatch.table;
+        let until = Instant::now() + self.watches.default_deadline;
+        let table = &self.watches.dispatch.table;
         let mut missing = selected_slots(self.keyspace, self.selection);
         let mut starts = Vec::new();
         while !missing.is_empty() {
@@ -278,7 +278,7 @@ impl NewWatch<'_> {
         read.slots = Some(Box::new(slots));
 
         let request = request(keyspace, group, read, until);
-        let answered = self.service.dispatch.ask(request, self.trace).await?;
+        let answered = self.watches.dispatch.ask(request, self.trace).await?;
         let Answer::Changes { reached, .. } = answered.answer else {
             return Err(unexpected_answer(&answered.answer));
         };

@@ -123,7 +123,7 @@ impl Subscriptions {
                 let Some(start) = start else { return };
                 let fan_out = Mutex::new(FanOut::new(id, start));
                 let new = entry.insert(Arc::new(Subscription { id, fan_out, watch_joined: Notify::new() }));
-                tokio::spawn(self.clone().run(new.clone(), watch.service.dispatch.clone(), watch.keyspace.clone()));
+                tokio::spawn(self.clone().run(new.clone(), watch.watches.dispatch.clone(), watch.keyspace.clone()));
                 new.clone()
             }
         };

@@ -143,7 +143,7 @@ impl WatchTask {
                     report_at = next_report(interval, self.counted_groups);
                 }
                 // The client resumes on another router. With a new token, that router has little log to search.
-                () = self.watch.service.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
+                () = self.watch.watches.lifecycle.stopped() => return Box::pin(self.report_progress()).await.map(drop),
             }
         }
     }
@@ -181,7 +181,7 @@ impl WatchTask {
     fn set_counted_groups(&mut self, groups: usize) {
         let change = groups as i64 - self.counted_groups as i64;
         self.counted_groups = groups;
-        self.watch.service.watches.watched_groups.add(change);
+        self.watch.watches.watched_groups.add(change);
     }
 
     /// Whether idle groups may become active. If the pool of watches is full, the watch finishes its steps first.
@@ -215,7 +215,7 @@ impl WatchTask {
             && token.groups.get(&group).is_some_and(|position| position.loading.is_empty())
         {
             let id = SubscriptionId { group, is_bulk: active.is_bulk };
-            self.watch.service.watches.subscriptions.join(id, &self.watch, start);
+            self.watch.watches.subscriptions.join(id, &self.watch, start);
         }
     }
 
@@ -264,7 +264,7 @@ impl WatchTask {
     /// Reports the position in each group, and returns the interval between reports. A router with many watches
     /// reports one group, and then the whole token if other groups have advanced.
     async fn report_progress(&mut self) -> Result<Duration, RequestError> {
-        let interval = self.watch.service.watches.watched_groups.progress_interval();
+        let interval = self.watch.watches.watched_groups.progress_interval();
         let has_many_watches = interval > PROGRESS_MIN;
 
         // Visit the idle groups first, and then the active ones.
@@ -339,7 +339,7 @@ async fn run_step(watch: Arc<Watch>, group: GroupId, after: Cursor) -> Result<St
         watcher.position.cursor = after;
         watcher.step().await
     };
-    watch.service.watches.reads.run(watch.keyspace.id, 1, step).await
+    watch.watches.reads.run(watch.keyspace.id, 1, step).await
 }
 
 impl GroupWatcher<'_> {
