@@ -14,7 +14,7 @@ pub(crate) use snapshots::Snapshots;
 
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::replies::unexpected_answer;
-use crate::timers::CUT_STEP_TIMEOUT;
+use crate::timers::{CUT_PAUSE_MAX, CUT_STEP_TIMEOUT};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_routing::{GroupCall, GroupClient, RoutingTable};
@@ -84,6 +84,8 @@ impl Cutter {
         keyspaces: &BTreeSet<KeyspaceId>,
         pause: CutPause,
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
+        debug_assert!(pause.duration <= CUT_PAUSE_MAX, "a long pause would make transactions fail");
+        debug_assert!(!pause.readers.is_empty(), "a cut without readers pins nothing");
         let id = pause.id;
         let (mut attempt, requests) = CutAttempt::new(pause, groups_of(&map, keyspaces));
         let send = |(at, operation)| self.ask(at, operation, CUT_STEP_TIMEOUT);
@@ -92,12 +94,14 @@ impl Cutter {
         while let Some((at, answer)) = in_flight.next().await {
             let mut progress = attempt.answered(at, answer);
             if let Some(ended) = progress.ended {
+                debug_assert!(ended.is_err() || in_flight.is_empty(), "a cut is complete before a group has resumed");
                 self.send_without_waiting(progress.requests);
                 return ended.map(|cut| (cut, map)).map_err(CutFailure::Attempt);
             }
 
             // Only the metadata store knows whether a sealed child has begun to serve.
             if attempt.is_paused() && attempt.has_split(|at| mapped_slots(&map, at)) {
+                debug_assert!(in_flight.is_empty(), "all groups count as paused while a step is in flight");
                 let Some(newest) = self.stored_map().await else {
                     self.send_without_waiting(attempt.abandon());
                     return Err(CutFailure::NoMap);
@@ -112,6 +116,7 @@ impl Cutter {
         }
 
         // A backup of only leaderless keyspaces has no group to pause.
+        debug_assert!(groups_of(&map, keyspaces).is_empty(), "an attempt has neither a result nor a step in flight");
         Ok((Cut { id, ..Cut::default() }, map))
     }
 
@@ -149,6 +154,10 @@ impl Cutter {
     /// Sends steps that end pauses or pins. If one is lost, they expire.
     fn send_without_waiting(&self, requests: impl IntoIterator<Item = (Participant, CutOperation)>) {
         for (to, operation) in requests {
+            debug_assert!(
+                matches!(operation, CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. })),
+                "only the end of a pause or pin may be lost"
+            );
             let call = GroupCall { to, operation: Operation::Cut(operation), deadline: PIN_STEP_TIMEOUT, trace: None };
             self.groups.clone().submit(call, Box::new(|_| {}));
         }

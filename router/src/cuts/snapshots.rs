@@ -140,6 +140,7 @@ impl Snapshots {
                 home = None;
             }
             let waiters = self.queues.lock().get_mut(&keyspaces).map(std::mem::take).unwrap_or_default();
+            debug_assert!((1..=READERS_MAX).contains(&waiters.len()), "a queue has lost its readers, or is overfull");
             let readers: Vec<CutId> = waiters.iter().map(|(reader, _)| *reader).collect();
             let result = async { self.cut(&keyspaces, turn?, readers).await }.await;
 
@@ -164,6 +165,7 @@ impl Snapshots {
     /// Returns whether a client still waits. Otherwise removes the queue.
     fn keeps_queue(&self, keyspaces: &Keyspaces) -> bool {
         let mut queues = self.queues.lock();
+        debug_assert!(queues.contains_key(keyspaces), "only its own task removes a queue");
         let is_needed = queues.get(keyspaces).is_some_and(|queue| queue.iter().any(|(_, waiter)| !waiter.is_closed()));
         if !is_needed {
             queues.remove(keyspaces);
@@ -232,6 +234,7 @@ impl Snapshots {
     async fn send_releases(self: Arc<Self>) {
         sleep(SNAPSHOT_INTERVAL).await;
         let ended = std::mem::take(&mut *self.ended.lock());
+        debug_assert!(!ended.is_empty(), "only one task sends the releases");
         let releases = ended.into_iter().map(|(at, readers)| (at, CutOperation::Step(CutStep::Release { readers })));
         self.cutter.send_without_waiting(releases);
     }
