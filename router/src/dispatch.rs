@@ -195,7 +195,7 @@ impl Dispatch {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let attempts = Attempts::new(request.group, request.kind, rotation)
             .of_doubt(request.in_doubt)
-            .awaiting_all_replicas(request.awaits_all_replicas);
+            .with_replica_wait(request.replica_wait);
         if request.is_coalesced() { attempts.coalesced() } else { attempts }
     }
 

@@ -119,6 +119,7 @@ impl Metrics {
     /// Applies a newer cluster map.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         self.map_version.set(gauge(map.version().0));
+        self.usage.follow(map);
         // Removes the series of removed nodes. The next refresh restores the others.
         self.round_trip_seconds.reset();
     }

@@ -11,6 +11,7 @@ use fulcrum_types::{Condition, KeyspaceId, Level, Mode, Mutation, Operation, Wri
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -177,9 +178,17 @@ fn feature_of(write: &WriteOp) -> Option<UsedFeature> {
 #[derive(Default)]
 pub(crate) struct Usage {
     keyspaces: Mutex<HashMap<KeyspaceId, KeyspaceUsage>>,
+    /// Set while the cluster has fewer than two zones. It gets no advice, so requests skip the lock.
+    is_off: AtomicBool,
 }
 
 impl Usage {
+    /// Applies a newer cluster map.
+    pub(crate) fn follow(&self, map: &ClusterMap) {
+        let zones: BTreeSet<_> = map.nodes().values().filter_map(|node| node.zone.as_deref()).collect();
+        self.is_off.store(zones.len() < 2, Ordering::Relaxed);
+    }
+
     /// Records a successful request. `took` is `None` if its latency is that of another level.
     pub(crate) fn request(&self, request: &RoutedRequest, took: Option<Duration>) {
         self.update(&request.keyspace, |usage| usage.add(request, took));
@@ -219,6 +228,9 @@ impl Usage {
     }
 
     fn update(&self, keyspace: &Keyspace, change: impl FnOnce(&mut KeyspaceUsage)) {
+        if self.is_off.load(Ordering::Relaxed) {
+            return;
+        }
         let mut keyspaces = self.keyspaces.lock();
         let usage = keyspaces.entry(keyspace.id).or_insert_with(|| KeyspaceUsage::new(keyspace));
         // Only `expire` knows which of two settings is the current one.

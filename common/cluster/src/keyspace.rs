@@ -23,7 +23,9 @@ use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE, MAX_TXN_OPS};
 use crate::partitioning::{Partitioning, slot_of, slot_of_range};
 use crate::slot_table::SlotTable;
 use fulcrum_types::codec::millis;
-use fulcrum_types::{Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, Mode, SLOTS, Slot};
+use fulcrum_types::{
+    Conflicts, Fsync, GroupId, KeyRange, KeyspaceId, Level, LogPosition, Mode, SLOTS, SessionToken, Slot,
+};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use std::time::Duration;
@@ -519,6 +521,12 @@ impl Keyspace {
     #[must_use]
     pub fn slot_of_range(&self, range: &KeyRange) -> Option<Slot> {
         slot_of_range(range, self.options.partitioning())
+    }
+
+    /// Returns the [position](Scaling::session_position) that a request to `group` needs, if it has a session.
+    #[must_use]
+    pub fn session_position(&self, group: GroupId, session: Option<&SessionToken>) -> Option<LogPosition> {
+        self.scaling.session_position(group, &session?.groups)
     }
 
     /// Returns the group of a key.

@@ -42,7 +42,9 @@ pub use backends::{AttemptEnded, Backends, NodeClient, RequestTap};
 pub use cluster_clock::ClusterClock;
 pub use contact::NodeContact;
 pub use follow::follow;
-pub use fulcrum_routing_policy::{Attempts, Next, Primary, RequestKind, has_moved, home_slot, levels, requires_split};
+pub use fulcrum_routing_policy::{
+    Attempts, Next, Primary, ReplicaWait, RequestKind, has_moved, home_slot, levels, requires_split,
+};
 pub use fulcrum_types::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::RequestOwner;

@@ -1,6 +1,5 @@
 //! Decodes the consistency options of a client's read, and derives the read request for each group from them.
 
-use crate::RequestKind;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::{MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
@@ -90,16 +89,10 @@ impl ReadConsistency {
         Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(keyspace, group, query) })
     }
 
-    /// Returns the request kind, which determines the replicas of `group` that can serve the read.
-    #[must_use]
-    pub fn kind(&self, keyspace: &Keyspace, group: GroupId) -> RequestKind {
-        RequestKind::of_read(self.level, self.seen(keyspace, group))
-    }
-
     /// Returns the newest position in a group's history that the session has seen.
     #[must_use]
     pub fn seen(&self, keyspace: &Keyspace, group: GroupId) -> Option<LogPosition> {
-        self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups))
+        keyspace.session_position(group, self.session.as_ref())
     }
 }
 

@@ -1,6 +1,6 @@
 //! A request to one group: how the calls of the public API create it, and how it adapts to a split.
 
-use crate::{Fallback, ReadConsistency, RequestKind, RoutingView, has_moved, requires_split};
+use crate::{Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, has_moved, requires_split};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
@@ -34,8 +34,8 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
-    /// Whether a read of removed data waits for the replicas that cannot answer, because they may still have it.
-    pub awaits_all_replicas: bool,
+    /// How long a read of removed data waits for silent replicas.
+    pub replica_wait: ReplicaWait,
     /// The client's session. A one-key request takes the child's position from it after a split.
     pub session: Option<Arc<SessionToken>>,
     /// Set if this is a read that accepts weaker levels.
@@ -56,6 +56,7 @@ impl RoutedRequest {
         until: Instant,
     ) -> Self {
         Self {
+            replica_wait: ReplicaWait::of(&operation),
             keyspace,
             group,
             operation,
@@ -64,7 +65,6 @@ impl RoutedRequest {
             until,
             passthrough: false,
             in_doubt: false,
-            awaits_all_replicas: false,
             session: None,
             fallback: None,
             trace: None,
@@ -112,8 +112,8 @@ impl RoutedRequest {
         let consistency = ReadConsistency::decode(keyspace, request.options)?;
 
         let group = keyspace.group_of(&request.key);
-        let kind = consistency.kind(keyspace, group);
         let operation = consistency.request(keyspace, group, Query::get(vec![request.key]));
+        let kind = RequestKind::of(&operation);
         Ok(Self {
             passthrough: true,
             session: consistency.session.map(Arc::new),
@@ -190,7 +190,7 @@ impl RoutedRequest {
         self.keyspace = keyspace.clone();
         self.group = group;
 
-        let seen = self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups));
+        let seen = keyspace.session_position(group, self.session.as_deref());
         match &mut self.operation {
             Operation::Read(read) => {
                 let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));

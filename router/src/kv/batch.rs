@@ -13,7 +13,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_routing::{ReadConsistency, into_answer};
+use fulcrum_routing::{ReadConsistency, RequestKind, into_answer};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
@@ -112,14 +112,7 @@ pub(crate) async fn get(
         RoutedRequest {
             session: session.clone(),
             fallback: consistency.fallback.clone(),
-            ..RoutedRequest::new(
-                "batch_get",
-                consistency.kind(newest, group),
-                keyspace.clone(),
-                group,
-                operation,
-                until,
-            )
+            ..RoutedRequest::new("batch_get", RequestKind::of(&operation), keyspace.clone(), group, operation, until)
         }
     };
 
@@ -161,7 +154,7 @@ pub(crate) async fn write(
     let create_request = |newest: &Keyspace, group, positions: &[usize]| {
         let operation = Operation::Write(vec![WriteRequest {
             idempotency: Some(idempotency),
-            seen: session.as_ref().and_then(|token| newest.scaling.session_position(group, &token.groups)),
+            seen: newest.session_position(group, session.as_deref()),
             ops: positions.iter().map(|position| ops[*position].clone()).collect(),
             quorum: request.write_quorum,
         }]);

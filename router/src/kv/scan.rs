@@ -22,7 +22,7 @@ use bytes::Bytes;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, ReadConsistency, other_history};
+use fulcrum_routing::{Fallback, ReadConsistency, RequestKind, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
     Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,
@@ -284,7 +284,7 @@ impl Scan {
         }
 
         let operation = self.consistency.request_of_slots(&keyspace, read.group, read.slots, query);
-        let kind = self.consistency.kind(&keyspace, read.group);
+        let kind = RequestKind::of(&operation);
         RoutedRequest {
             fallback: self.fallback(read.group, until),
             ..RoutedRequest::new("scan", kind, keyspace, read.group, operation, until)

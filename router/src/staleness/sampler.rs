@@ -63,16 +63,23 @@ impl Sampler {
     /// Considers a request whose response the router is about to send.
     pub(crate) fn offer(&self, request: &RoutedRequest, reply: &Reply, began: Instant, is_lowered: bool) {
         match &request.operation {
-            Operation::Write(writes) => {
-                for _ in 0..self.pick_writes(request.keyspace.id, writes.len()) {
-                    let Some(receipt) = decode_receipt(reply) else { return };
-                    self.add_write(&receipt, None);
-                }
-            }
+            Operation::Write(writes) => self.offer_writes(request.keyspace.id, writes.len(), reply),
             Operation::Read(read) if read.level != Level::Linearizable || is_lowered => {
                 self.offer_read(request, read, reply, began);
             }
             _ => {}
+        }
+    }
+
+    fn offer_writes(&self, keyspace: KeyspaceId, writes: usize, reply: &Reply) {
+        let samples = self.pick_writes(keyspace, writes);
+        if samples == 0 {
+            return;
+        }
+
+        let Some(receipt) = decode_receipt(reply) else { return };
+        for _ in 0..samples {
+            self.add_write(&receipt, None);
         }
     }
 

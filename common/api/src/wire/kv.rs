@@ -38,7 +38,7 @@ impl SingleKeyWrite {
     /// Returns the operation for the key's group, and the session.
     #[must_use]
     pub fn into_operation(self, keyspace: &Keyspace, group: GroupId) -> (Operation, Option<SessionToken>) {
-        let seen = self.session.as_ref().and_then(|token| keyspace.scaling.session_position(group, &token.groups));
+        let seen = keyspace.session_position(group, self.session.as_ref());
         let request = WriteRequest { idempotency: self.idempotency, seen, ops: vec![self.op], quorum: self.quorum };
         (Operation::Write(vec![request]), self.session)
     }

@@ -63,14 +63,24 @@ impl super::v1::pipeline_op::Op {
     /// The name of the span of this operation. It is the name of the equivalent unary call.
     #[must_use]
     pub const fn span_name(&self) -> &'static str {
+        self.names().1
+    }
+
+    /// The name of this operation in the attribute `db.operation.name`.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        self.names().0
+    }
+
+    const fn names(&self) -> (&'static str, &'static str) {
         match self {
-            Self::Get(_) => "fulcrum.v1.Kv/Get",
-            Self::Put(_) => "fulcrum.v1.Kv/Put",
-            Self::Delete(_) => "fulcrum.v1.Kv/Delete",
-            Self::Increment(_) => "fulcrum.v1.Kv/Increment",
-            Self::BatchGet(_) => "fulcrum.v1.Kv/BatchGet",
-            Self::BatchWrite(_) => "fulcrum.v1.Kv/BatchWrite",
-            Self::Scan(_) => "fulcrum.v1.Kv/Scan",
+            Self::Get(_) => ("get", "fulcrum.v1.Kv/Get"),
+            Self::Put(_) => ("put", "fulcrum.v1.Kv/Put"),
+            Self::Delete(_) => ("delete", "fulcrum.v1.Kv/Delete"),
+            Self::Increment(_) => ("increment", "fulcrum.v1.Kv/Increment"),
+            Self::BatchGet(_) => ("batch_get", "fulcrum.v1.Kv/BatchGet"),
+            Self::BatchWrite(_) => ("batch_write", "fulcrum.v1.Kv/BatchWrite"),
+            Self::Scan(_) => ("scan", "fulcrum.v1.Kv/Scan"),
         }
     }
 }

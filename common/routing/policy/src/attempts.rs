@@ -20,7 +20,8 @@ use crate::request_kind::RequestKind;
 use crate::timers::{IN_SYNC_TIMEOUT, QUORUM_TIMEOUT};
 use crate::view::ClusterView;
 use fulcrum_types::{
-    AttemptError, Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError, TransactionOperation,
+    AttemptError, CutOperation, Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError,
+    TransactionOperation,
 };
 use std::time::Duration;
 
@@ -35,8 +36,6 @@ const FAILOVER_PAUSE_MAX: Duration = Duration::from_millis(20);
 const FAILOVER_PAUSES: u32 = 25;
 /// These pauses last about 1 s. A read waits that long for a stale replica that may still have removed data.
 const STALE_REPLICA_PAUSES: u32 = 14;
-/// The read of a cut pauses this often for a silent replica that may have the last pin. That takes up to 4 s.
-const SILENT_PIN_PAUSES: u32 = 44;
 /// After this time, a request that meets `NotReady` or `WrongGroup` also asks the other replicas. The node may lack the
 /// cluster map, and the group may have a new primary that the metadata store cannot report.
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
@@ -59,6 +58,26 @@ pub fn requires_split(error: &RequestError) -> bool {
             | RequestError::HistoryLost { .. }
             | RequestError::DiskFull { .. }
     )
+}
+
+/// How long a read waits for silent replicas if the others have removed its data. A silent one may still have it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaWait {
+    pauses: u32,
+}
+
+impl ReplicaWait {
+    /// Data counts as removed only if every replica says so.
+    pub const UNTIL_DEADLINE: Self = Self { pauses: u32::MAX };
+    /// These pauses last up to 4 s.
+    const FOR_PIN: Self = Self { pauses: 44 };
+    const NONE: Self = Self { pauses: 0 };
+
+    /// Returns the default for an operation. Only the read of a cut waits.
+    #[must_use]
+    pub fn of(operation: &Operation) -> Self {
+        if matches!(operation, Operation::Cut(CutOperation::Read(_))) { Self::FOR_PIN } else { Self::NONE }
+    }
 }
 
 /// The next step for a request.
@@ -84,8 +103,7 @@ pub struct Attempts {
     has_fallback: bool,
     /// Whether the request fails after `PREPARE_WAITS_FOR_SEAL`.
     is_prepare: bool,
-    /// Whether data counts as removed only if every replica says so.
-    awaits_all_replicas: bool,
+    replica_wait: ReplicaWait,
 
     // The choice of the next replica.
     round: Round,
@@ -159,7 +177,7 @@ impl Attempts {
             coalesced: false,
             has_fallback: false,
             is_prepare: false,
-            awaits_all_replicas: false,
+            replica_wait: ReplicaWait::NONE,
             round: Round::default(),
             rotation,
             suspects: Vec::new(),
@@ -174,6 +192,7 @@ impl Attempts {
     pub fn for_operation(group: GroupId, operation: &Operation, rotation: u64) -> Self {
         Self {
             is_prepare: matches!(operation, Operation::Transaction(TransactionOperation::Prepare(_))),
+            replica_wait: ReplicaWait::of(operation),
             ..Self::new(group, RequestKind::of(operation), rotation)
         }
     }
@@ -192,10 +211,10 @@ impl Attempts {
         Self { has_fallback: true, ..self }
     }
 
-    /// Sets whether a read of removed data waits until its deadline for the replicas that cannot answer.
+    /// Sets how long a read of removed data waits for silent replicas.
     #[must_use]
-    pub fn awaiting_all_replicas(self, awaits_all_replicas: bool) -> Self {
-        Self { awaits_all_replicas, ..self }
+    pub fn with_replica_wait(self, replica_wait: ReplicaWait) -> Self {
+        Self { replica_wait, ..self }
     }
 
     /// Sets whether an earlier attempt may have been applied. Use it for an operation that was sent before as part of a
@@ -518,8 +537,7 @@ impl Attempts {
     /// Returns the final error if every replica was asked and a retry would not help.
     fn take_lasting_error(&mut self) -> Option<RequestError> {
         if let Some(data_removed_error) = self.history.data_removed_error.take() {
-            let is_pin = matches!(*data_removed_error, RequestError::SnapshotLost { .. });
-            let awaits_all = self.awaits_all_replicas || (is_pin && self.waits.pauses < SILENT_PIN_PAUSES);
+            let awaits_all = self.waits.pauses < self.replica_wait.pauses;
             if awaits_all && self.round.replicas_without_data < self.round.failed_nodes.len() {
                 return None;
             }

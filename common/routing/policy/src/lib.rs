@@ -15,7 +15,7 @@ mod request_kind;
 pub mod timers;
 mod view;
 
-pub use attempts::{Attempts, Next, requires_split};
+pub use attempts::{Attempts, Next, ReplicaWait, requires_split};
 pub use distance::rotate;
 pub use moved::{has_moved, home_slot};
 pub use request_kind::RequestKind;

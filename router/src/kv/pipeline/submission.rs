@@ -285,17 +285,8 @@ pub(super) fn round_deadline(ms: u32) -> u32 {
 /// Starts the span of an operation, under the name of the equivalent unary call. The span joins the client's trace. If
 /// the client sent no trace context, the span may start a new trace.
 fn begin_span(op: &Op, trace: Option<TraceContext>) -> Span {
-    let operation = match op {
-        Op::Get(_) => "get",
-        Op::Put(_) => "put",
-        Op::Delete(_) => "delete",
-        Op::Increment(_) => "increment",
-        Op::BatchGet(_) => "batch_get",
-        Op::BatchWrite(_) => "batch_write",
-        Op::Scan(_) => "scan",
-    };
     let span = call::begin(op.span_name(), trace);
-    span.set("db.operation.name", operation);
+    span.set("db.operation.name", op.name());
     span
 }
 

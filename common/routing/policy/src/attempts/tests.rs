@@ -304,7 +304,7 @@ fn a_read_that_awaits_all_replicas_fails_only_when_each_has_compacted_its_log() 
     let (view, group) = led_by(1);
     let compacted = RequestError::Compacted { group, after: LogPosition::default(), kept_after: Index(9) };
     let kind = RequestKind::ReadAtPrimary(Level::Linearizable);
-    let mut attempts = Attempts::new(group, kind, 0).awaiting_all_replicas(true);
+    let mut attempts = Attempts::new(group, kind, 0).with_replica_wait(ReplicaWait::UNTIL_DEADLINE);
     let mut round = |third: AttemptError| {
         let mut next = attempts.next(&view);
         while let Next::Send(node) = next {

@@ -50,8 +50,7 @@ impl CoalescedRequest {
 
         self.written_bytes += bytes_of(&op);
         self.written_slots.insert(slot);
-        let scaling = &self.request.keyspace.scaling;
-        let seen = session.as_ref().and_then(|token| scaling.session_position(self.request.group, &token.groups));
+        let seen = self.request.keyspace.session_position(self.request.group, session.as_ref());
         writes.push(WriteRequest { idempotency, seen, ops: vec![op], quorum });
         self.recipients.push(Recipient { id, session });
     }
