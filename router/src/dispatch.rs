@@ -164,7 +164,7 @@ impl Dispatch {
     /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.
     pub(crate) async fn run_uncounted(&self, request: &RoutedRequest, started: Instant) -> Result<Reply, RequestError> {
         request.check_limits()?;
-        let mut attempts = Attempts::new(request.group, request.kind, 0);
+        let mut attempts = Attempts::new(request.group, request.kind, 0).with_replica_wait(request.replica_wait);
         let reply = self.groups.run(request, &mut attempts, started).await?;
         self.check_receipt(request, reply)
     }
