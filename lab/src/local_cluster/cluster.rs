@@ -267,6 +267,12 @@ impl LocalCluster {
         Ok(address)
     }
 
+    /// The added router with this address, unless it has crashed.
+    #[must_use]
+    pub fn added_router(&self, router: SocketAddr) -> Option<&RunningRouter> {
+        self.added_routers.get(&router)
+    }
+
     /// Crashes an added router and its coordinator without a shutdown, like a kill. Returns false if there is no such
     /// router.
     pub async fn crash_router(&mut self, router: SocketAddr) -> bool {
