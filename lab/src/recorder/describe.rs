@@ -86,7 +86,9 @@ fn reads(keys: &[Bytes]) -> Content {
 pub(super) fn message(message: &Message) -> Vec<Content> {
     let described = match &message.body {
         // Only a leaderless message has several bodies. It has no epoch.
-        Body::Leaderless(bytes) => return leaderless::Message(bytes.clone()).outline().iter().map(outline).collect(),
+        Body::Leaderless { bytes, .. } => {
+            return leaderless::Message(bytes.clone()).outline().iter().map(outline).collect();
+        }
         // Replication of the log, and heartbeats.
         Body::Append { entries, .. } if entries.is_empty() => heartbeat(),
         Body::Append { previous, entries, .. } => log_entries(Kind::Append, previous.epoch, entries),
@@ -122,7 +124,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Intact => content(Kind::Heartbeat, "intact"),
         Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),
-        Body::Split(_) => Content { kind: Kind::Split, ..heartbeat() },
+        Body::Split(_) | Body::Spare => Content { kind: Kind::Split, ..heartbeat() },
         _ => content(Kind::Other, ""),
     };
 

@@ -97,8 +97,9 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
         || matches!(
             message.body,
             Body::NodeHeartbeat(_)
-                | Body::Leaderless(_)
+                | Body::Leaderless { .. }
                 | Body::Split(_)
+                | Body::Spare
                 | Body::Backfill(_)
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }

@@ -8,10 +8,11 @@
 //! message to each peer. The core itself holds back acknowledgements until the service reports that write as durable.
 //!
 //! `admission` checks requests, and `responses` adds receipts. `membership` follows the group's configuration in the
-//! metadata store. `splits` seals, forks and gives up slots.
+//! metadata store. `ownership` decides which slots the replica serves. `splits` seals, forks and drops keys.
 
 mod admission;
 mod membership;
+mod ownership;
 mod records;
 mod responses;
 mod splits;
@@ -25,15 +26,15 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::Message;
 use fulcrum_replication::leaderless::{self, Core, Counts, DiskRoom, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
+use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
-use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
+use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, RequestError, WriteId};
 use membership::Membership;
+use ownership::Ownership;
 use records::Records;
 use responses::EvaluatedRead;
-use splits::Splits;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,10 +46,6 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 pub(crate) struct LeaderlessService {
     id: GroupId,
     keyspace: Arc<Keyspace>,
-    /// The slots that `keyspace` assigns to this group.
-    mapped_slots: SlotSet,
-    /// The mapped slots, without those that a split has sealed.
-    served_slots: SlotSet,
 
     core: Core,
     /// The options that the core has.
@@ -57,7 +54,7 @@ pub(crate) struct LeaderlessService {
     pub(crate) storage: GroupStore,
     records: Records,
     membership: Membership,
-    splits: Splits,
+    ownership: Ownership,
 
     /// The requests that the core has not answered yet.
     requests: HashMap<RequestId, PendingRequest, RandomState>,
@@ -105,7 +102,7 @@ impl LeaderlessService {
         let options = options(node, id, &keyspace, is_disk_unchecked);
         let is_late_fork = opened.hard_state.as_ref().is_some_and(|state| state.data == DataId::ZERO);
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
-        let splits = Splits::open(&node.io.store, &storage)?;
+        let ownership = Ownership::open(&node.io.store, &storage, &keyspace)?;
         let mut records = Records::new(id, storage.generation(), node.cache_share);
         let mut core =
             records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
@@ -115,15 +112,13 @@ impl LeaderlessService {
 
         let mut service = Self {
             id,
-            mapped_slots: keyspace.slots.set_of(id),
-            served_slots: SlotSet::default(),
             keyspace,
             core,
             options,
             storage,
             records,
             membership,
-            splits,
+            ownership,
             requests: HashMap::default(),
             large_gets: LargeRequests::default(),
             large_writes: LargeRequests::default(),
@@ -193,8 +188,8 @@ impl LeaderlessService {
         let is_disk_behind = node.io.store.pending_bytes() / 2 > node.settings.staged_bytes_max;
 
         match message.body {
-            Body::Leaderless(bytes) if !is_disk_behind => {
-                self.learn_seal(node, &message.header);
+            Body::Leaderless { seal, bytes } if !is_disk_behind => {
+                self.learn_seal(node, seal);
                 let message = leaderless::Message(bytes);
                 self.step(node, now, Input::Message { from, message })
             }
@@ -280,7 +275,7 @@ impl LeaderlessService {
 
         for effect in effects.drain(..) {
             match effect {
-                Effect::Send { to, message } => self.send(node, to, Body::Leaderless(message.0)),
+                Effect::Send { to, message } => self.send(node, to, message),
                 Effect::Persist(write) => self.persist(node, write),
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
                 Effect::Admit => self.admit_self(node),
@@ -293,10 +288,10 @@ impl LeaderlessService {
         Ok(())
     }
 
-    /// Sends a message to a peer. The header names the group's last seal.
-    fn send(&self, node: &mut NodeContext, to: NodeId, body: Body) {
-        let header = self.splits.header();
-        node.emit(Output::Send { to, group: self.id, message: Message { header, body } });
+    /// Sends a message of the core to a peer, with the group's last seal.
+    fn send(&self, node: &mut NodeContext, to: NodeId, message: leaderless::Message) {
+        let body = Body::Leaderless { seal: self.ownership.seal(), bytes: message.0 };
+        node.emit(Output::Send { to, group: self.id, message: Message { header: Header::default(), body } });
     }
 
     /// Notes which storage batch contains a disk write of the core, and how durable that batch must be.
@@ -307,6 +302,10 @@ impl LeaderlessService {
             node.io.store.require(Durability::Synced);
         }
         let batch = node.io.store.require(durability(self.keyspace.options.fsync));
+        debug_assert!(
+            self.writes.back().is_none_or(|(last_write, last_batch)| *last_write < write && *last_batch <= batch),
+            "disk writes must become durable in order"
+        );
         self.writes.push_back((write, batch));
     }
 
@@ -339,9 +338,9 @@ impl LeaderlessService {
 
     /// Applies changed options and slots of the keyspace. The core gets new options with the next tick.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
-        self.mapped_slots = keyspace.slots.set_of(self.id);
+        self.ownership.set_keyspace(self.id, &keyspace);
         self.keyspace = keyspace;
-        self.note_new_map();
+        self.core.set_slots(self.ownership.slots());
         self.next_check = Mono::default();
     }
 

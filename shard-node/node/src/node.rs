@@ -334,11 +334,11 @@ impl Node {
             Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
             Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
-            Body::Split(report) if report.is_empty() => {
+            Body::Spare => {
                 return self.late_forks.note_announcement(now.mono, from, group);
             }
             Body::Split(report) => return self.note_split_report(now.mono, from, group, &report),
-            Body::Leaderless(_) if !self.replicas.contains_key(&group) => {
+            Body::Leaderless { .. } if !self.replicas.contains_key(&group) => {
                 return self.hold_early_message(from, group, message);
             }
             _ if self.late_forks.pauses(group) => return,

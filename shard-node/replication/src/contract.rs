@@ -14,7 +14,7 @@ pub use input::{
     CasId, CasOutcome, Input, Proposal, ProposalId, ReadId, ReadWanted, RestoredState, SnapshotChunk, SnapshotMeta,
     SnapshotOffer, TransferId,
 };
-pub use message::{Header, Message};
+pub use message::{Header, Message, Seal};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};

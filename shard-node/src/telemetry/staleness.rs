@@ -63,7 +63,7 @@ impl StalenessHistory {
     }
 
     pub(crate) fn message_received(&mut self, group: GroupId, message: &Message) {
-        if matches!(message.body, Body::Leaderless(_)) {
+        if matches!(message.body, Body::Leaderless { .. }) {
             self.advanced.push(group);
         }
     }

@@ -183,7 +183,7 @@ impl LeaderlessService {
     }
 
     fn check_request(&self, node: &NodeContext, request: &GroupRequest) -> Result<(), RequestError> {
-        if self.keyspace.id != request.keyspace || self.splits.has_outdated_map() {
+        if self.keyspace.id != request.keyspace || self.ownership.has_outdated_map() {
             return Err(wrong_group(node));
         }
         self.keyspace.check_operation(&request.operation)?;
@@ -267,7 +267,7 @@ impl LeaderlessService {
             }
             Query::Scan(scan) => {
                 (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
-                let slots = request.slots.get_or_insert_with(|| Box::new(self.mapped_slots));
+                let slots = request.slots.get_or_insert_with(|| Box::new(*self.ownership.mapped()));
                 RequestKind::Scan(slots.clone())
             }
             Query::Current(_) | Query::Changes(_) => return Err(self.no_log_error()),
@@ -278,9 +278,9 @@ impl LeaderlessService {
 
     /// Checks that this replica serves a slot. A sealed slot is still mapped here, and its request can be retried.
     fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
-        if self.served_slots.contains(slot) {
+        if self.ownership.served().contains(slot) {
             Ok(())
-        } else if self.mapped_slots.contains(slot) {
+        } else if self.ownership.mapped().contains(slot) {
             Err(RequestError::SlotMoving)
         } else {
             Err(wrong_group(node))
@@ -291,8 +291,8 @@ impl LeaderlessService {
         match kind {
             RequestKind::Write => Ok(()),
             RequestKind::Get(keys) => keys.iter().try_for_each(|(slot, _)| self.check_slot(node, *slot)),
-            RequestKind::Scan(slots) if slots.is_subset(&self.served_slots) => Ok(()),
-            RequestKind::Scan(slots) if slots.is_subset(&self.mapped_slots) => Err(RequestError::SlotMoving),
+            RequestKind::Scan(slots) if slots.is_subset(self.ownership.served()) => Ok(()),
+            RequestKind::Scan(slots) if slots.is_subset(self.ownership.mapped()) => Err(RequestError::SlotMoving),
             RequestKind::Scan(_) => Err(wrong_group(node)),
         }
     }

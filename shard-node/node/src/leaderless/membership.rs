@@ -49,6 +49,7 @@ struct HandOver {
 
 impl Membership {
     pub(super) fn new(data: DataId, configuration: GroupConfiguration) -> Self {
+        debug_assert_ne!(data, DataId::ZERO, "a running replica needs a data id");
         Self { data, configuration, is_confirmed: false, proposal: None, attempt: None, hand_over: HandOver::default() }
     }
 
@@ -177,6 +178,8 @@ impl LeaderlessService {
         let Some((_, proposal)) = self.membership.proposal.take_if(|(batch, _)| *batch <= done) else {
             return;
         };
+
+        debug_assert!(self.membership.attempt.is_none(), "only one change of the configuration may run");
 
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
         let attempt = CasId(node.next_internal_id().0);

@@ -60,7 +60,7 @@ impl Node {
                 let is_small = entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES;
                 (is_small && !is_catching_up) || has_reserve()
             }
-            Body::Leaderless(bytes) => bytes.len() <= SMALL_BYTES || has_reserve(),
+            Body::Leaderless { bytes, .. } => bytes.len() <= SMALL_BYTES || has_reserve(),
             Body::Snapshot { .. } if store.pending_bytes() > self.context.settings.staged_bytes_max => false,
             // The first part can be the whole snapshot, which then frees the old state. So can an offer.
             Body::Snapshot { chunk, .. } if chunk.offer.is_some() => true,

@@ -20,7 +20,6 @@ use super::damage::quorum_read;
 use super::hosted::HostedReplica;
 use crate::event::{Observation, Output};
 use crate::kv::create_late_fork;
-use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::Body;
@@ -282,7 +281,7 @@ impl Node {
             probes.entry(group).and_modify(|probed| *probed = Some(now));
         }
         for &replica in map.replicas(group) {
-            self.context.notify_peer(replica, group, Body::Split(Bytes::new()));
+            self.context.notify_peer(replica, group, Body::Spare);
         }
         if let Some(operation) = quorum_read(keyspace, group) {
             let call = self.context.calls.open(group);

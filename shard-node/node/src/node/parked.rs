@@ -116,7 +116,7 @@ impl Node {
 /// Returns the data of a message whose replica reads from the store as soon as it receives the message.
 fn content_with_reads(message: &Message) -> Option<&Bytes> {
     match &message.body {
-        Body::Leaderless(bytes) => Some(bytes),
+        Body::Leaderless { bytes, .. } => Some(bytes),
         Body::Snapshot { chunk, .. } if chunk.last.is_some() => Some(&chunk.data),
         _ => None,
     }

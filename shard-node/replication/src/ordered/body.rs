@@ -2,7 +2,7 @@
 //!
 //! The order of the variants and of their fields is part of the encoding.
 
-use crate::contract::{NodeHeartbeat, SnapshotChunk, TransferId};
+use crate::contract::{NodeHeartbeat, Seal, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -240,9 +240,14 @@ pub enum Body {
     /// Node to node: the heartbeats of idle groups, or their acknowledgements. The runner handles this message. A core
     /// ignores it.
     NodeHeartbeat(NodeHeartbeat),
-    /// An encoded message between the replicas of a `leaderless` group. Its header has only the sender's data id, and
-    /// the version of the sender's cluster map. An ordered core ignores it.
-    Leaderless(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
+    /// A message between the replicas of a `leaderless` group. Its header is empty. An ordered core ignores it.
+    Leaderless {
+        /// The last seal that the sender knows.
+        seal: Seal,
+        /// The encoded message of the sender's core.
+        #[serde(deserialize_with = "fulcrum_types::codec::shared")]
+        bytes: bytes::Bytes,
+    },
     /// An encoded report of how far the sender is with the group's split. The runner handles this message.
     Split(bytes::Bytes),
     /// Node to node: the sender's disk is full. The runner handles this message.
@@ -273,4 +278,6 @@ pub enum Body {
     },
     /// An encoded message about the group's change history. The runner handles this message.
     Backfill(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
+    /// The sender has a spare: an old copy of the group's keys outside its replicas. The runner handles this message.
+    Spare,
 }

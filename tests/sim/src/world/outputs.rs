@@ -158,7 +158,7 @@ fn hashed_values(body: &Body) -> [u64; 2] {
         Body::Mismatch { try_next, .. } => [try_next.index.0, try_next.epoch.0],
         Body::Snapshot { transfer, chunk, .. } => [transfer.0, chunk.number],
         Body::SnapshotProgress { transfer, next, .. } => [transfer.0, *next],
-        Body::Leaderless(message) => [message.len() as u64, 0],
+        Body::Leaderless { seal, bytes } => [bytes.len() as u64, (seal.map_version.0 << 20) ^ seal.child.0],
         _ => [0, 0],
     }
 }

@@ -21,7 +21,7 @@ impl EarlyMessages {
     /// Keeps a message that replicates writes. No request waits for the other kinds.
     fn push(&mut self, from: NodeId, message: Message) {
         let content_bytes = match &message.body {
-            Body::Leaderless(content) => content.len(),
+            Body::Leaderless { bytes, .. } => bytes.len(),
             Body::Append { entries, .. } => entries.iter().map(Entry::size).sum(),
             _ => return,
         };

@@ -148,8 +148,9 @@ impl OrderedReplica {
 
             // The runner handles these messages.
             Body::NodeHeartbeat(_)
-            | Body::Leaderless(_)
+            | Body::Leaderless { .. }
             | Body::Split(_)
+            | Body::Spare
             | Body::Backfill(_)
             | Body::Scrub(_)
             | Body::Scrubbed { .. }

@@ -141,7 +141,7 @@ fn data_bytes(body: &Body) -> usize {
     match body {
         Body::Snapshot { chunk, .. } => chunk.data.len(),
         Body::Append { entries, .. } => entries.iter().map(Entry::size).sum(),
-        Body::Leaderless(bytes) => bytes.len(),
+        Body::Leaderless { bytes, .. } => bytes.len(),
         _ => 0,
     }
 }

@@ -47,7 +47,7 @@ fn a_seal_stops_only_the_keys_of_the_child_and_an_abort_ends_it() {
 fn every_fork_has_a_write_that_its_replica_had_missed() {
     let mut scene = Scene::new(0);
     let ([key, _], lagging) = (scene.keys_of_halves(), scene.replica(2));
-    scene.world.drops = Box::new(move |to, body| to == lagging && matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(move |to, body| to == lagging && matches!(body, Body::Leaderless { .. }));
     scene.put(&key, "missed");
     let child = scene.plan(PARENT);
     scene.until_sealed();
@@ -64,7 +64,7 @@ fn a_write_that_inquires_during_the_seal_is_not_applied_to_the_parent() {
     let options = KeyspaceOptions { conflicts: Conflicts::LastWriterWins, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
     let mut scene = Scene::with(0, options, 0);
     let ([key, _], node) = (scene.keys_of_halves(), scene.replica(0));
-    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless { .. }));
     let put = WriteRequest::new(Some(idempotency(1)), vec![WriteOp::new(key, Mutation::put("1"))]);
     let id = scene.world.request(&scene.world.map(), PARENT, node, Operation::Write(vec![put]));
     scene.split(PARENT);
@@ -113,7 +113,7 @@ fn values_expire_on_time_in_a_child_on_a_node_with_a_wrong_clock() {
     scene.world.fast_clock = Some(scene.replica(0));
     let put = Mutation::Put { value: "1".into(), ttl: Some(Duration::from_secs(2)) };
     scene.write(&key, put, &Bytes::new());
-    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless { .. }));
     let child = scene.split(PARENT);
     let local_get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![key.clone().into()])));
     assert_eq!(Found::of(scene.ask(&key, &local_get)).values.len(), 1);
