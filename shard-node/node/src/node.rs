@@ -15,25 +15,25 @@
 //! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
 //! for that batch.
 //!
+//! **Structure.** [`Node`] routes each event to the part that owns its state. `replicas` runs the replicas, `hosting`
+//! decides which ones the node has, `splits` divides their groups, and `disk_space` admits their transfers.
+//!
 //! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot apply an entry stops. A
-//! full disk stops only the writes that add data (`full_disk`). If the node's disk fails, the node answers all requests
-//! with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
+//! full disk stops only the writes that add data (`disk_space`). If the node's disk fails, the node answers all
+//! requests with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
 mod change_history;
-mod copy_admission;
 mod damage;
+mod disk_space;
 mod disk_version;
-mod full_disk;
 mod hosted;
 mod hosting;
-mod late_forks;
-mod leaving;
 mod parked;
 mod quiescence;
 mod readiness;
+mod replicas;
 mod restart;
 mod scrub;
-mod snapshot_admission;
 mod splits;
 mod status;
 #[cfg(test)]
@@ -47,15 +47,19 @@ pub use status::{NodeStatus, UnfinishedTransactions};
 use crate::context::NodeContext;
 use crate::event::{CallId, Event, Output, RequestId};
 use crate::kv::{RequestProgress, Tick};
-use crate::log::ReplicaFault;
+use disk_space::DiskBudget;
 use disk_version::DiskVersion;
+use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, RestoredState};
-use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, Space, StorageError, Store};
+use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, StorageError, Store};
 use fulcrum_types::{Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
 use hosted::HostedReplica;
-use quiescence::Quiescence;
-use std::collections::{BTreeMap, BTreeSet};
+use hosting::Hosting;
+use replicas::Replicas;
+use restart::Opener;
+use splits::Splits;
+use std::sync::Arc;
 
 /// Creates the protocol core of a replica.
 pub type Cores = Box<dyn Fn(Options, RestoredState, Now) -> Box<dyn Replica + Send> + Send>;
@@ -72,46 +76,23 @@ pub struct Boot {
 /// The I/O-free core of a shard-node.
 pub struct Node {
     context: NodeContext,
-    replicas: BTreeMap<GroupId, HostedReplica>,
-    quiescence: Quiescence,
-
-    // Groups without an ordinary, healthy replica here.
-    /// Replicas that must not continue, with the reason.
-    stopped: BTreeMap<GroupId, String>,
-    /// Groups found on disk at startup that no cluster map has placed on this node since.
-    orphans: BTreeSet<GroupId>,
-    /// Groups that have no replica on this node but may still have loss certificates on its disk.
-    groups_with_certificates: BTreeSet<GroupId>,
-    /// Groups that the cluster map places elsewhere but that still need their replica on this node.
-    retained: BTreeSet<GroupId>,
-    /// Replicas with an unreadable table.
-    damaged: BTreeMap<GroupId, damage::Damage>,
+    replicas: Replicas,
+    hosting: Hosting,
+    splits: Splits,
+    disk_budget: DiskBudget,
+    disk_version: DiskVersion,
+    history: change_history::HistorySchedule,
+    scrubs: scrub::ScrubSchedule,
     /// Replicas that read all their data on behalf of a damaged peer.
     verifications: verification::Verifications,
-
     /// Requests and messages that wait for the disk.
     parked: parked::ParkedEvents,
-    scrubs: scrub::ScrubSchedule,
-    history: change_history::HistorySchedule,
-    /// The planned splits, by parent.
-    splits: BTreeMap<GroupId, splits::RunningSplit>,
-    late_forks: late_forks::LateForks,
 
-    // What the node needs to open a replica.
-    cores: Cores,
-    entropy: Box<dyn FnMut() -> u64 + Send>,
     /// See [`Boot::clean`].
     clean: bool,
-    disk_version: DiskVersion,
-
     /// When keyspaces with `fsync = interval` are synced next.
     next_sync: Mono,
-    full_disk: full_disk::FullDiskAnnouncer,
-    snapshots: snapshot_admission::SnapshotAdmission,
-    copies: copy_admission::CopyAdmission,
     ticks: u64,
-    /// Why the node must stop, if it must.
-    fatal: Option<String>,
 }
 
 impl Node {
@@ -136,44 +117,31 @@ impl Node {
         now: Now,
         cores: Cores,
     ) -> Result<Self, StorageError> {
-        // Only the cluster map tells whether a group on the disk still belongs here.
         let disk_version = DiskVersion::read(&mut store, &mut entropy)?;
-        let orphans = hosting::groups_on_disk(&store, Space::Meta)?;
-        let groups_with_certificates = hosting::groups_on_disk(&store, Space::Certificates)?;
+        let hosting = Hosting::open(&store)?;
+        let opener = Opener::new(cores, Box::new(entropy), boot.clean, disk_version.doubts());
         let next_sync = now.mono + settings.sync_interval;
-        let context = NodeContext::new(settings, boot.id, store);
 
         Ok(Self {
-            context,
-            replicas: BTreeMap::new(),
-            quiescence: Quiescence::default(),
-            stopped: BTreeMap::new(),
-            orphans,
-            groups_with_certificates,
-            retained: BTreeSet::new(),
-            damaged: BTreeMap::new(),
+            context: NodeContext::new(settings, boot.id, store),
+            replicas: Replicas::new(opener),
+            hosting,
+            splits: Splits::default(),
+            disk_budget: DiskBudget::default(),
+            disk_version,
+            history: Default::default(),
+            scrubs: Default::default(),
             verifications: Default::default(),
             parked: Default::default(),
-            scrubs: Default::default(),
-            history: Default::default(),
-            splits: BTreeMap::new(),
-            late_forks: Default::default(),
-            cores,
-            entropy: Box::new(entropy),
             clean: boot.clean,
-            disk_version,
             next_sync,
-            full_disk: Default::default(),
-            snapshots: Default::default(),
-            copies: Default::default(),
             ticks: 0,
-            fatal: None,
         })
     }
 
     /// Handles one event.
     pub fn handle(&mut self, now: Now, event: Event) {
-        if self.fatal.is_some() {
+        if self.replicas.fatal().is_some() {
             return self.reject_after_stop(event);
         }
 
@@ -186,12 +154,14 @@ impl Node {
             Event::BatchDone(done) => self.batch_done(now, done),
 
             // The metadata store and the connections.
-            Event::DiskVersion { recorded } => self.compare_disk_version(now, recorded),
-            Event::DiskVersionUnknown => self.disk_version.mark_unchecked(),
+            Event::DiskVersion { recorded } => {
+                self.disk_version.check(&mut self.context, &mut self.replicas, now, recorded)
+            }
+            Event::DiskVersionUnknown => self.disk_version.mark_unchecked(&mut self.replicas),
             Event::Map(map) => self.adopt_map(now, map),
-            Event::Configuration { group, .. } if self.late_forks.pauses(group) => {}
+            Event::Configuration { group, .. } if self.hosting.pauses(group) => {}
             Event::Configuration { group, configuration } => {
-                self.note_store_response(now.mono, group);
+                self.splits.note_store_response(now.mono, group);
                 self.control(now, group, Input::Configuration { configuration });
             }
             Event::CasOutcome { group, attempt, outcome } => {
@@ -200,7 +170,7 @@ impl Node {
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
             Event::Disconnected { node: peer } => {
                 self.resume_peers_of(now, peer);
-                self.for_each_active(now, |replica, node| {
+                self.replicas.for_each_active(&mut self.context, now, |replica, node| {
                     replica.control(node, now, Input::Disconnected { node: peer })
                 });
             }
@@ -209,7 +179,7 @@ impl Node {
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
             Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
             Event::Drain => {
-                for group in self.replicas.keys().copied().collect::<Vec<_>>() {
+                for group in self.replicas.running_groups() {
                     self.control(now, group, Input::Leave);
                 }
             }
@@ -220,8 +190,8 @@ impl Node {
     /// `out`. The caller must read `now` from the clock after the last [`Node::handle`], and must still call
     /// [`Node::end_iteration`].
     pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
-        if self.fatal.is_none() {
-            self.for_each_active(now, |replica, node| replica.release(node, now));
+        if self.replicas.fatal().is_none() {
+            self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.release(node, now));
         }
         self.take_outputs(out);
     }
@@ -232,27 +202,27 @@ impl Node {
     pub fn end_iteration(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
         let mut has_work = false;
         self.context.work = 0;
-        if self.fatal.is_none() {
+        if self.replicas.fatal().is_none() {
             self.unpark(now);
-            self.continue_splits(now);
-            self.for_each_active(now, |replica, node| {
+            self.splits.advance(&mut self.context, &mut self.replicas, now);
+            self.replicas.for_each_active(&mut self.context, now, |replica, node| {
                 has_work |= replica.end_iteration(node, now)?;
                 Ok(())
             });
         }
 
         // A replica may have found a fault of the storage just now.
-        if self.fatal.is_none() {
+        if self.replicas.fatal().is_none() {
             self.context.io.store.close_iteration();
         }
         self.take_outputs(out);
-        has_work && self.fatal.is_none()
+        has_work && self.replicas.fatal().is_none()
     }
 
     /// Adds commit notices to `out`, which holds the outputs of [`Node::end_iteration`]. If some keep waiting, returns
     /// when the loop must iterate again. Without this call, backups learn of commits only from appends and heartbeats.
     pub fn send_commit_notices(&mut self, now: Mono, out: &mut Vec<Output>) -> Option<Mono> {
-        if self.fatal.is_some() {
+        if self.replicas.fatal().is_some() {
             return None;
         }
 
@@ -276,12 +246,12 @@ impl Node {
 
     /// The log position of an unanswered write or transaction step.
     pub fn ordered_at(&self, group: GroupId, id: RequestId) -> Option<LogPosition> {
-        self.replicas.get(&group)?.ordered()?.ordered_at(id)
+        self.replicas.get(group)?.ordered()?.ordered_at(id)
     }
 
     /// Closes the store cleanly. Everything staged becomes durable, and the next start trusts the data.
     pub fn close(self) -> Result<(), StorageError> {
-        match self.fatal {
+        match self.replicas.fatal() {
             // Do not mark the store as clean. After a storage fault the data on disk may be incomplete, so the next
             // start must not trust it.
             Some(_) => Ok(()),
@@ -291,27 +261,39 @@ impl Node {
         }
     }
 
+    /// Adopts a cluster map, if it is newer than the node's.
+    fn adopt_map(&mut self, now: Now, map: Arc<ClusterMap>) {
+        if self.context.map.is_some() && map.version() <= self.context.map_version() {
+            return;
+        }
+        self.hosting.follow_map(&mut self.context, &mut self.replicas, now, &map);
+
+        // The children of decided splits now run. They need the state of their splits, which the last step forgets.
+        self.splits.serve_leaderless_forks(&mut self.replicas, self.context.io.node);
+        for (from, child, message) in self.splits.take_early_messages(&self.replicas) {
+            self.receive(now, from, child, message, Fetch::default());
+        }
+        self.splits.follow_map(&mut self.context, &mut self.replicas, &mut self.hosting, now.mono, &map);
+    }
+
     /// Drives the timers of the requests, of all active replicas, and of the node itself.
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire_requests(now);
         self.tick_quiescence(now, disk_healthy);
-        self.measure_logs();
+        self.replicas.measure_logs(&mut self.context);
 
         self.ticks = self.ticks.wrapping_add(1);
-        let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.len() };
-        self.for_each_active(now, |replica, node| replica.tick(node, now, tick));
+        let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.running().len() };
+        self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.tick(node, now, tick));
 
         // The tasks of the node itself.
-        self.dismiss_retained();
-        self.tick_late_forks(now);
+        self.hosting.tick(&mut self.context, &mut self.replicas, now);
         self.tick_damage(now);
-        self.full_disk.tick(&mut self.context, now.mono);
-        self.tick_snapshots(now);
-        self.tick_copies(now);
-        self.tend_disk_version(now.mono);
+        self.disk_budget.tick(&mut self.context, &mut self.replicas, now);
+        self.disk_version.increment_if_due(&mut self.context, now.mono);
         self.sync_if_due(now.mono);
-        self.tick_scrubs(now);
-        self.tick_history(now.mono);
+        self.scrubs.tick(&mut self.context, &mut self.replicas, now);
+        self.history.tick(&mut self.context, &mut self.replicas, &mut self.disk_budget, now.mono);
     }
 
     /// Syncs the store at a fixed interval, if a keyspace here has `fsync = interval`.
@@ -319,7 +301,7 @@ impl Node {
         if now >= self.next_sync {
             self.next_sync = now + self.context.settings.sync_interval;
             let by_interval = |replica: &HostedReplica| replica.keyspace().options.fsync == Fsync::Interval;
-            if self.replicas.values().any(by_interval) {
+            if self.replicas.running().values().any(by_interval) {
                 self.context.io.store.flush(Durability::Synced);
             }
         }
@@ -328,42 +310,43 @@ impl Node {
     /// Handles a message for the node itself, or passes it to its replica. `fetch` holds the disk reads of a message
     /// that was parked, and is new otherwise.
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message, fetch: Fetch) {
+        let Self { context: node, replicas, .. } = self;
+
         // These messages concern the node, not the core of a replica.
         match message.body {
             Body::NodeHeartbeat(heartbeat) => return self.on_node_heartbeat(now, from, message.header, heartbeat),
-            Body::Scrub(range) => return self.join_scrub(now.mono, group, from, range),
-            Body::Scrubbed { range, checksum } => return self.note_checksum(group, from, &range, checksum),
+            Body::Scrub(range) => return self.scrubs.join(node, replicas, now.mono, group, from, range),
+            Body::Scrubbed { range, checksum } => return scrub::note_checksum(replicas, group, from, &range, checksum),
             Body::Damaged { is_halted } => return self.note_damaged_peer(now, group, from, is_halted),
-            Body::Spare => {
-                return self.late_forks.note_announcement(now.mono, from, group);
+            Body::Spare => return self.hosting.note_spare(now.mono, from, group),
+            Body::Split(report) => return self.splits.note_report(now.mono, from, group, &report),
+            Body::Leaderless { .. } if !replicas.is_running(group) => {
+                return self.splits.hold_early_message(from, group, message);
             }
-            Body::Split(report) => return self.note_split_report(now.mono, from, group, &report),
-            Body::Leaderless { .. } if !self.replicas.contains_key(&group) => {
-                return self.hold_early_message(from, group, message);
-            }
-            _ if self.late_forks.pauses(group) => return,
-            Body::Backfill(bytes) => return self.on_backfill_message(now.mono, from, group, &bytes),
+            _ if self.hosting.pauses(group) => return,
+            Body::Backfill(bytes) => return self.history.receive(node, replicas, now.mono, from, group, &bytes),
             Body::Intact => return self.note_intact_peer(now.mono, group),
-            Body::DiskFull { is_exhausted } => return self.note_full_peer(now.mono, from, is_exhausted),
-            _ if self.context.forks.has_begun(group) => return self.hold_early_message(from, group, message),
+            Body::DiskFull { is_exhausted } => return disk_space::note_full_peer(node, now.mono, from, is_exhausted),
+            _ if node.forks.has_begun(group) => return self.splits.hold_early_message(from, group, message),
             _ => {}
         }
 
         // Drop a message that would needlessly resume a quiescent replica, or for which the node has no room.
-        let is_wanted = !self.quiescence.is_redundant(group, &message) && !self.is_isolated(group);
-        if !is_wanted || !self.has_room_for(&message.body) || !self.admit_snapshot(now, from, group, &message) {
+        let is_wanted = !replicas.quiescence().is_redundant(group, &message) && !replicas.is_isolated(group);
+        if !is_wanted || !self.disk_budget.admit(node, replicas, now, from, group, &message) {
             return;
         }
 
         // A message from a peer resumes the replica, but does not keep it active.
         let Some(message) = self.prefetch_or_park_message(now.mono, from, group, message, fetch) else { return };
-        self.resume(now, group);
-        self.with_replica(now, group, |replica, node| replica.receive(node, now, from, message));
+        self.replicas.resume(&mut self.context, now, group);
+        self.replicas
+            .with_replica(&mut self.context, now, group, |replica, node| replica.receive(node, now, from, message));
     }
 
     /// Passes an input from the metadata store or from an operator to a replica.
     fn control(&mut self, now: Now, group: GroupId, input: Input) {
-        self.with_active(now, group, |replica, node| replica.control(node, now, input));
+        self.replicas.control(&mut self.context, now, group, input);
     }
 
     /// Passes a request to its replica, unless it is rejected or must first wait for the disk.
@@ -372,20 +355,22 @@ impl Node {
             return self.context.reply(id, Err(error));
         }
         let Some(request) = self.prefetch_or_park_request(now.mono, id, request, fetch) else { return };
-        self.with_active(now, request.group, |replica, node| replica.request(node, now, id, request));
+        self.replicas.with_active(&mut self.context, now, request.group, |replica, node| {
+            replica.request(node, now, id, request)
+        });
     }
 
     /// Checks that the node has room for a request, and a replica that may handle it.
     fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
         self.context.admit(request)?;
 
-        if !self.replicas.contains_key(&request.group) {
-            return Err(match self.stopped.get(&request.group) {
+        if !self.replicas.is_running(request.group) {
+            return Err(match self.replicas.stopped().get(&request.group) {
                 Some(reason) => RequestError::Stopped { reason: reason.clone() },
                 None => RequestError::WrongGroup { map_version: self.context.map_version() },
             });
         }
-        if self.is_isolated(request.group) {
+        if self.replicas.is_isolated(request.group) {
             return Err(RequestError::NotPrimary { hint: None });
         }
         Ok(())
@@ -394,23 +379,23 @@ impl Node {
     /// Passes the result of a call to the replica that made it, unless the node made it as a probe.
     fn on_call_result(&mut self, now: Now, call: CallId, result: Result<Answered, RequestError>) {
         let Some(group) = self.context.calls.close(call) else { return };
-        // Apart from probes, only a primary makes calls.
-        if result.is_ok() {
-            self.late_forks.note_serving(group);
+        // Apart from probes, only a primary makes calls. Any response thus proves that the group serves.
+        let is_probe_of_spare = result.is_ok() && self.hosting.note_serving(&mut self.context, &self.replicas, group);
+        if is_probe_of_spare {
+            return;
         }
 
         if self.is_quorum_probe(group, call) {
             self.on_quorum_probe(now, group, &result);
-        } else if self.late_forks.contains(group) && result.is_ok() {
-            self.delete_spare(group);
         } else {
-            self.with_active(now, group, |replica, node| replica.answered(node, now, call, result));
+            self.replicas
+                .with_active(&mut self.context, now, group, |replica, node| replica.answered(node, now, call, result));
         }
     }
 
     fn cancel(&mut self, now: Now, id: RequestId) {
         let Some(group) = self.context.requests.remove(id) else { return };
-        if let Some(replica) = self.replicas.get_mut(&group) {
+        if let Some(replica) = self.replicas.get_mut(group) {
             replica.forget(&mut self.context, now, id);
         }
     }
@@ -419,7 +404,7 @@ impl Node {
     /// because it may still be applied.
     fn expire_requests(&mut self, now: Now) {
         while let Some((id, group)) = self.context.requests.take_expired(now.mono) {
-            let progress = match self.replicas.get_mut(&group) {
+            let progress = match self.replicas.get_mut(group) {
                 Some(replica) => replica.forget(&mut self.context, now, id),
                 None => RequestProgress::NotOrdered,
             };
@@ -438,97 +423,17 @@ impl Node {
     /// Tells the replicas that a storage batch is durable. A failed write stops the node.
     fn batch_done(&mut self, now: Now, done: BatchDone) {
         if let Err(error) = done.result {
-            return self.stop_node(error.to_string());
+            return self.replicas.stop_node(&mut self.context, error.to_string());
         }
         self.context.io.store.persisted(done.id);
         self.context.forks.batch_done(done.id);
         self.disk_version.batch_done(&mut self.context, done.id);
-        self.for_each_active(now, |replica, node| replica.batch_done(node, now, done.id));
-    }
-
-    /// Calls `work` for all active replicas in order, then handles their faults.
-    fn for_each_active(
-        &mut self,
-        now: Now,
-        mut work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
-    ) {
-        let mut failed = Vec::new();
-        for id in self.quiescence.active_groups() {
-            let Some(replica) = self.replicas.get_mut(&id) else { continue };
-            if let Err(fault) = work(replica, &mut self.context) {
-                failed.push((id, fault));
-            }
-        }
-
-        for (id, fault) in failed {
-            self.on_replica_fault(now, id, fault);
-        }
-    }
-
-    /// Calls `work` for one replica, which then stays active for some time.
-    fn with_active(
-        &mut self,
-        now: Now,
-        id: GroupId,
-        work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
-    ) {
-        self.keep_active(now, id);
-        self.with_replica(now, id, work);
-    }
-
-    /// Calls `work` for one replica and handles its fault. Does not resume a quiescent replica.
-    fn with_replica(
-        &mut self,
-        now: Now,
-        id: GroupId,
-        work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
-    ) {
-        let Some(replica) = self.replicas.get_mut(&id) else {
-            return;
-        };
-        if let Err(fault) = work(replica, &mut self.context) {
-            self.on_replica_fault(now, id, fault);
-        }
-    }
-
-    /// Stops or rebuilds a replica that cannot continue.
-    fn on_replica_fault(&mut self, now: Now, id: GroupId, fault: ReplicaFault) {
-        // The faults range from the whole node to one snapshot.
-        match fault {
-            ReplicaFault::Node(reason) => self.stop_node(reason),
-            ReplicaFault::Stopped(reason) => {
-                self.stop_replica(id, &reason);
-                self.stopped.insert(id, reason);
-            }
-            ReplicaFault::Unreadable(reason) => self.halt(now, id, reason),
-            ReplicaFault::Damaged(reason) => {
-                self.on_replica_fault(now, id, ReplicaFault::Stopped(reason.clone()));
-                self.note_damage(now, id, reason);
-            }
-            ReplicaFault::BadSnapshot(reason) => {
-                let Some(keyspace) = self.stop_replica(id, &reason) else {
-                    return;
-                };
-                self.rebuild(now, id, keyspace, reason);
-            }
-        }
-    }
-
-    /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
-    fn stop_node(&mut self, reason: String) {
-        if self.fatal.is_some() {
-            return;
-        }
-        for id in self.replicas.keys().copied().collect::<Vec<_>>() {
-            self.stop_replica(id, &reason);
-        }
-        self.fatal = Some(reason.clone());
-        self.context.emit(Output::Fatal { reason });
+        self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.batch_done(node, now, done.id));
     }
 
     fn reject_after_stop(&mut self, event: Event) {
-        if let (Event::Request { id, .. }, Some(reason)) = (event, &self.fatal) {
-            let error = RequestError::Stopped { reason: reason.clone() };
+        if let (Event::Request { id, .. }, Some(reason)) = (event, self.replicas.fatal()) {
+            let error = RequestError::Stopped { reason: reason.to_owned() };
             self.context.reply(id, Err(error));
         }
     }

@@ -30,12 +30,13 @@ enum Fork {
 pub(crate) struct Forks {
     by_child: BTreeMap<GroupId, Fork>,
     last_done: BatchId,
-    /// The groups that must keep all their keys until the late forks are durable (`node/late_forks.rs`).
+    /// The groups that must keep all their keys until the late forks are durable (`node/hosting/late_forks.rs`).
     late_sources: BTreeSet<GroupId>,
 }
 
 impl Forks {
     pub(crate) fn expect(&mut self, child: GroupId, hard_state: HardState) {
+        debug_assert!(!self.contains(child), "{child} already has a fork");
         self.by_child.insert(child, Fork::Expected(Box::new(hard_state)));
     }
 
@@ -57,6 +58,7 @@ impl Forks {
         epoch_starts: &[(Epoch, Index)],
     ) {
         let Some(Fork::Expected(hard_state)) = self.by_child.get_mut(&child) else { return };
+        debug_assert_ne!(hard_state.data, DataId::ZERO, "only a late fork has no data id");
         let position = base.position;
         hard_state.epoch = position.epoch;
         hard_state.configuration.epoch = position.epoch;

@@ -1,4 +1,4 @@
-//! Late forks of groups with a log. `node/late_forks.rs` decides when to make one.
+//! Late forks of groups with a log. `node/hosting/late_forks.rs` decides when to make one.
 //!
 //! The ancestor's log can have acknowledged entries above its commit index. The fork applies them as a forced start
 //! would, up to its seal.

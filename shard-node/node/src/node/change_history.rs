@@ -3,17 +3,16 @@
 //! **Backfills.** A node awaits at most 4 pages, and requests them only on ticks and while its checkpoints keep up.
 //! `kv/watches/backfill.rs` has the protocol.
 //!
-//! **Disk space.** The history leaves a *margin* of spare space to writes and snapshots. Below it, histories lose
-//! their oldest entries: first those beyond their limits, which any reader can protect, and then those of the largest.
+//! `disk_space/margin.rs` shortens the history on a filling disk.
 
-use super::Node;
-use super::hosted::HostedReplica;
+use super::disk_space::DiskBudget;
+use super::replicas::{Replicas, inheritance};
 use crate::context::NodeContext;
 use crate::event::Observation;
 use crate::kv::{BackfillMessage, KeyValueService, MissingEntries};
 use fulcrum_storage::Fetch;
 use fulcrum_types::{GroupId, Index, Mono, NodeId, codec};
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -24,12 +23,6 @@ const PAGES_MAX: usize = 4;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The node drops further requests for pages.
 const WAITING_REQUESTS_MAX: usize = 64;
-/// The margin is this many times the reserve of the disk. A backfill leaves one reserve more.
-const MARGIN_RESERVES: u64 = 2;
-/// The store frees the space of deleted entries within about this time.
-const FREED_WITHIN: Duration = Duration::from_secs(5);
-/// One sweep deletes at most this many parts of histories.
-const DELETIONS_MAX: usize = 512;
 
 /// The node's part of the work on change histories.
 #[derive(Default)]
@@ -40,9 +33,6 @@ pub(super) struct HistorySchedule {
     /// The source and the deadline of each requested page.
     awaited: BTreeMap<GroupId, (NodeId, Mono)>,
     requests: VecDeque<PageRequest>,
-    shortage: Option<Shortage>,
-    /// The size of a snapshot that waits for space, and until when it counts.
-    waiting_snapshot: Option<(u64, Mono)>,
 }
 
 /// A peer's request that is not answered yet.
@@ -53,215 +43,102 @@ struct PageRequest {
     fetch: Fetch,
 }
 
-/// Limits the history until the spare space shows the effect of the last deletions.
-struct Shortage {
-    history_bytes: u64,
-    /// The largest part of the margin that was missing.
-    missing_bytes: u64,
-    until: Mono,
-}
-
-/// The size of a replica's history. The greatest one gives way first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct HistorySize {
-    has_surplus: bool,
-    bytes: u64,
-    group: GroupId,
-}
-
-impl HistorySize {
-    fn of(service: &KeyValueService) -> Self {
-        let storage = service.log().storage();
-        Self { has_surplus: storage.has_surplus(), bytes: storage.backlog_bytes(), group: service.log().id() }
-    }
-}
-
 impl HistorySchedule {
-    /// Makes the history give way to a snapshot or a copy of this size.
-    pub(super) fn make_room(&mut self, now: Mono, bytes: u64) {
-        self.waiting_snapshot = Some((bytes, now + FREED_WITHIN));
-    }
-}
-
-type Replicas = BTreeMap<GroupId, HostedReplica>;
-
-fn service_mut(replicas: &mut Replicas, group: GroupId) -> Option<&mut KeyValueService> {
-    replicas.get_mut(&group)?.ordered_mut()
-}
-
-impl Node {
-    pub(super) fn tick_history(&mut self, now: Mono) {
-        if now >= self.history.next_sweep {
-            self.history.next_sweep = now + SWEEP_EVERY;
-            self.sweep_histories(now);
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, budget: &mut DiskBudget, now: Mono) {
+        if now >= self.next_sweep {
+            self.next_sweep = now + SWEEP_EVERY;
+            self.sweep(node, replicas, now);
+            budget.limit_histories(node, replicas, now);
         }
-        self.expire_awaited_pages(now);
-        self.request_pages(now);
-        self.send_pages();
+        self.expire_awaited_pages(replicas, now);
+        self.request_pages(node, replicas, budget, now);
+        self.send_pages(node, replicas);
     }
 
-    pub(super) fn on_backfill_message(&mut self, now: Mono, from: NodeId, group: GroupId, bytes: &[u8]) {
-        let Some(service) = service_mut(&mut self.replicas, group) else { return };
+    pub(super) fn receive(
+        &mut self,
+        node: &mut NodeContext,
+        replicas: &mut Replicas,
+        now: Mono,
+        from: NodeId,
+        group: GroupId,
+        bytes: &[u8],
+    ) {
+        let Some(service) = replicas.service_mut(group) else { return };
         let Ok(message) = codec::decode(bytes) else { return };
         if matches!(message, BackfillMessage::Page(_) | BackfillMessage::ProbeReply { has_entry: false, .. }) {
-            self.history.awaited.retain(|awaiting, (source, _)| (*awaiting, *source) != (group, from));
+            self.awaited.retain(|awaiting, (source, _)| (*awaiting, *source) != (group, from));
         }
 
-        let node = &mut self.context;
         match message {
             BackfillMessage::Watched { remaining_ms } => {
                 service.count_as_watched(node, now, Duration::from_millis(remaining_ms));
             }
             BackfillMessage::Probe { last } => service.answer_probe(node, from, last),
             BackfillMessage::ProbeReply { last, has_entry } => service.note_probe_reply(from, last, has_entry),
-            BackfillMessage::Request(_) if self.history.requests.len() >= WAITING_REQUESTS_MAX => {}
+            BackfillMessage::Request(_) if self.requests.len() >= WAITING_REQUESTS_MAX => {}
             BackfillMessage::Request(entries) => {
-                self.history.requests.push_back(PageRequest { from, group, entries, fetch: Fetch::default() });
+                self.requests.push_back(PageRequest { from, group, entries, fetch: Fetch::default() });
             }
             BackfillMessage::Page(page) => service.store_page(node, from, page),
             BackfillMessage::Protected(snapshots) => service.note_snapshots(node, now, &snapshots),
         }
     }
 
-    /// Lets a new child count as watched like its parent, whose watches will continue in its log.
-    pub(super) fn inherit_watches(&mut self, now: Mono, child: GroupId) {
-        self.inherit_snapshots(now, child);
-        let parent = self.service(child).and_then(|service| service.keyspace().scaling.parents.get(&child));
-        let Some(time) = parent.and_then(|parent| Some(self.service(*parent)?.watched_for(now))) else { return };
-        if let Some(service) = service_mut(&mut self.replicas, child)
-            && service.machine().ownership().is_fork()
-        {
-            service.count_as_watched(&mut self.context, now, time);
-        }
-    }
-
-    /// A snapshot from before a split pins only the parent, but a watch that begins there also needs the child's log.
-    fn inherit_snapshots(&mut self, now: Mono, child: GroupId) {
-        let parent = self.service(child).and_then(|service| service.keyspace().scaling.parents.get(&child).copied());
-        let Some(parent) = parent else { return };
-        let Some(parent) = service_mut(&mut self.replicas, parent) else { return };
-        let snapshots = parent.recent_snapshots(now).clone();
-        let Some(service) = service_mut(&mut self.replicas, child) else { return };
-        for (time, until) in snapshots {
-            service.protect_snapshot(time, until);
-        }
-    }
-
-    /// Gives up unreadable entries. Returns whether their replica needs no repair.
-    pub(super) fn discard_history(&mut self, group: GroupId, entries: &RangeInclusive<Index>) -> bool {
-        let Some(service) = service_mut(&mut self.replicas, group) else { return false };
-        let is_intact = service.discard_history(&mut self.context, entries);
-        if is_intact {
-            self.context.observe(Observation::HistoryDamaged { group });
-        }
-        is_intact
-    }
-
-    fn sweep_histories(&mut self, now: Mono) {
+    fn sweep(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Mono) {
         // Parents have lower ids, so one pass also reaches the grandchildren.
-        for group in Vec::from_iter(self.replicas.keys().copied()) {
-            self.inherit_snapshots(now, group);
+        for group in replicas.running_groups() {
+            inheritance::inherit_snapshots(replicas, now, group);
         }
 
-        let mut sizes = BinaryHeap::new();
-        self.history.backfilling.clear();
-        for service in self.replicas.values_mut().filter_map(HostedReplica::ordered_mut) {
-            service.tend_history(&mut self.context, now);
-            if service.log().storage().backlog_bytes() > 0 {
-                sizes.push(HistorySize::of(service));
-            }
+        self.backfilling.clear();
+        for service in replicas.services_mut() {
+            service.tend_history(node, now);
             if service.backfill_source().is_some() {
-                self.history.backfilling.push(service.log().id());
-            }
-        }
-
-        self.history.waiting_snapshot.take_if(|(_, until)| now >= *until);
-        if !sizes.is_empty() {
-            self.keep_margin(now, sizes);
-        }
-    }
-
-    fn margin_bytes(&self) -> u64 {
-        let waiting = self.history.waiting_snapshot.map_or(0, |(bytes, _)| bytes);
-        waiting.saturating_add(MARGIN_RESERVES * self.context.io.store.reserve_bytes())
-    }
-
-    /// Shortens histories while the disk lacks its margin.
-    fn keep_margin(&mut self, now: Mono, mut sizes: BinaryHeap<HistorySize>) {
-        // A snapshot that cannot fit anyway costs no history.
-        let spare_bytes = self.context.io.store.spare_bytes();
-        let mut history_bytes: u64 = sizes.iter().map(|size| size.bytes).sum();
-        self.history.waiting_snapshot.take_if(|(bytes, _)| bytes.saturating_sub(spare_bytes) > history_bytes);
-
-        let missing_bytes = self.margin_bytes().saturating_sub(spare_bytes);
-        self.history.shortage.take_if(|shortage| missing_bytes == 0 || now >= shortage.until);
-        if missing_bytes == 0 {
-            return;
-        }
-
-        let new = Shortage { history_bytes, missing_bytes, until: now + FREED_WITHIN };
-        let shortage = self.history.shortage.get_or_insert(new);
-        shortage.missing_bytes = shortage.missing_bytes.max(missing_bytes);
-        let limit = shortage.history_bytes.saturating_sub(shortage.missing_bytes);
-
-        for _ in 0..DELETIONS_MAX {
-            if history_bytes <= limit {
-                break;
-            }
-            let Some(greatest) = sizes.pop() else { break };
-            let Some(service) = service_mut(&mut self.replicas, greatest.group) else { continue };
-            if let Some(freed) = service.shorten_history(&mut self.context, now) {
-                self.context.io.store.want_space();
-                history_bytes -= freed;
-                sizes.push(HistorySize::of(service));
+                self.backfilling.push(service.log().id());
             }
         }
     }
 
     /// Makes all replicas leave a source that has not answered, so that they do not wait for it in turn.
-    fn expire_awaited_pages(&mut self, now: Mono) {
-        for (_, (source, _)) in self.history.awaited.extract_if(.., |_, (_, deadline)| now >= *deadline) {
-            let services = self.replicas.values_mut().filter_map(HostedReplica::ordered_mut);
+    fn expire_awaited_pages(&mut self, replicas: &mut Replicas, now: Mono) {
+        for (_, (source, _)) in self.awaited.extract_if(.., |_, (_, deadline)| now >= *deadline) {
+            let services = replicas.services_mut();
             for service in services.filter(|service| service.backfill_source() == Some(source)) {
                 service.backfill().restart();
             }
         }
     }
 
-    pub(super) fn has_room_for_backfills(&self) -> bool {
-        let store = &self.context.io.store;
-        store.spare_bytes().saturating_sub(store.reserve_bytes()) > self.margin_bytes()
-    }
-
-    fn request_pages(&mut self, now: Mono) {
-        if !self.history.backfilling.is_empty() && !self.has_room_for_backfills() {
-            for group in self.history.backfilling.drain(..) {
-                let Some(service) = service_mut(&mut self.replicas, group) else { continue };
+    fn request_pages(&mut self, node: &mut NodeContext, replicas: &mut Replicas, budget: &DiskBudget, now: Mono) {
+        if !self.backfilling.is_empty() && !budget.has_room_for_backfills(&node.io.store) {
+            for group in self.backfilling.drain(..) {
+                let Some(service) = replicas.service_mut(group) else { continue };
                 service.backfill().pause_for_space(now);
             }
         }
-        if self.history.backfilling.is_empty() || self.context.io.store.is_checkpoint_due() {
+        if self.backfilling.is_empty() || node.io.store.is_checkpoint_due() {
             return;
         }
 
-        let HistorySchedule { backfilling, awaited, .. } = &mut self.history;
+        let Self { backfilling, awaited, .. } = self;
         for &group in backfilling.iter().take(PAGES_MAX) {
-            let Some(service) = service_mut(&mut self.replicas, group) else { continue };
+            let Some(service) = replicas.service_mut(group) else { continue };
             if awaited.len() >= PAGES_MAX || awaited.contains_key(&group) {
                 continue;
             }
-            if let Some(source) = service.request_page(&mut self.context) {
+            if let Some(source) = service.request_page(node) {
                 awaited.insert(group, (source, now + PAGE_TIMEOUT));
             }
         }
     }
 
-    fn send_pages(&mut self) {
-        for _ in 0..self.history.requests.len().min(PAGES_MAX) {
-            let Some(mut request) = self.history.requests.pop_front() else { break };
-            let Some(service) = service_mut(&mut self.replicas, request.group) else { continue };
-            if !request.answer(service, &mut self.context) {
-                self.history.requests.push_back(request);
+    fn send_pages(&mut self, node: &mut NodeContext, replicas: &mut Replicas) {
+        for _ in 0..self.requests.len().min(PAGES_MAX) {
+            let Some(mut request) = self.requests.pop_front() else { break };
+            let Some(service) = replicas.service_mut(request.group) else { continue };
+            if !request.answer(service, node) {
+                self.requests.push_back(request);
             }
         }
     }
@@ -272,4 +149,19 @@ impl PageRequest {
     fn answer(&mut self, service: &KeyValueService, node: &mut NodeContext) -> bool {
         !self.fetch.is_pending() && service.send_page(node, self.from, self.entries, &mut self.fetch)
     }
+}
+
+/// Gives up unreadable entries. Returns whether their replica needs no repair.
+pub(super) fn discard_history(
+    node: &mut NodeContext,
+    replicas: &mut Replicas,
+    group: GroupId,
+    entries: &RangeInclusive<Index>,
+) -> bool {
+    let Some(service) = replicas.service_mut(group) else { return false };
+    let is_intact = service.discard_history(node, entries);
+    if is_intact {
+        node.observe(Observation::HistoryDamaged { group });
+    }
+    is_intact
 }

@@ -12,7 +12,7 @@
 //! 3. The complete snapshot replaces all tables of the replica in one write. A crash before that changes nothing.
 //!
 //! **Rebuild.** A replica starts again without data if it is leaderless, if its log is unreadable, or if a record fails
-//! to decode. So does a replica whose repair does not [fit](super::snapshot_admission) beside its state.
+//! to decode. So does a replica whose repair does not [fit](super::disk_space) beside its state.
 //! 1. It waits until a peer is intact, and all other members are in sync. Then the node *isolates* it: it passes no
 //!    message and no request. To the group, this is a network partition.
 //! 2. When its lease and its promises not to campaign have ended, the node asks the group for a read that needs a
@@ -24,12 +24,9 @@ mod state;
 pub(super) use state::Damage;
 
 use super::Node;
-use super::hosted::HostedReplica;
-use crate::context::NodeContext;
-use crate::event::{CallId, Observation, Output};
+use super::change_history::discard_history;
+use crate::event::{CallId, Output};
 use crate::group_status::GroupStatus;
-use crate::kv::KeyValueService;
-use crate::log::{ReplicaFault, StateHealth};
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::ordered::Body;
@@ -46,78 +43,38 @@ use std::sync::Arc;
 const KEYS_TRIED: u32 = 16_384;
 
 impl Node {
-    /// Records that a replica has an unreadable table.
-    pub(super) fn note_damage(&mut self, now: Now, group: GroupId, reason: String) {
-        if self.state_health(group) == Some(&StateHealth::Intact) {
-            self.with_service(now, group, |service, node| service.set_damaged(node, now, false));
-        }
-        if self.damaged.contains_key(&group) {
-            return;
-        }
-
-        self.context.observe(Observation::Damaged { group, reason: reason.clone() });
-        self.damaged.insert(group, Damage::new(now.mono, reason));
-    }
-
-    /// Halts a replica that needs an unreadable record. Only the log of an ordered replica can continue.
-    pub(super) fn halt(&mut self, now: Now, group: GroupId, reason: String) {
-        if self.service(group).is_some() {
-            self.with_service(now, group, |service, node| service.halt(node, now, reason.clone()));
-        } else {
-            self.on_replica_fault(now, group, ReplicaFault::Stopped(reason.clone()));
-        }
-        self.note_damage(now, group, reason);
-    }
-
-    /// `None` unless a running replica has a log.
-    pub(super) fn state_health(&self, group: GroupId) -> Option<&StateHealth> {
-        Some(self.service(group)?.log().state_health())
-    }
-
-    /// Like [`Node::with_active`], for a replica with a log.
-    fn with_service(
-        &mut self,
-        now: Now,
-        group: GroupId,
-        work: impl FnOnce(&mut KeyValueService, &mut NodeContext) -> Result<(), ReplicaFault>,
-    ) {
-        self.with_active(now, group, |replica, node| match replica {
-            HostedReplica::Ordered(service) => work(service, node),
-            HostedReplica::Leaderless(_) => Ok(()),
-        });
-    }
-
     pub(super) fn note_damaged_peer(&mut self, now: Now, group: GroupId, peer: NodeId, is_halted: bool) {
-        if let Some(damage) = self.damaged.get_mut(&group) {
+        if let Some(damage) = self.replicas.damage_mut(group) {
             return damage.note_damaged_peer(now.mono, peer, is_halted);
         }
-        if self.service(group).is_some_and(|service| service.log().is_primary()) {
-            self.control(now, group, Input::Repair { to: peer });
+        if self.replicas.service(group).is_some_and(|service| service.log().is_primary()) {
+            self.replicas.control(&mut self.context, now, group, Input::Repair { to: peer });
         }
 
         self.verifications.request(now.mono, group);
-        if self.verifications.is_intact(group) && self.replicas.contains_key(&group) {
+        if self.verifications.is_intact(group) && self.replicas.is_running(group) {
             self.context.notify_peer(peer, group, Body::Intact);
         }
     }
 
     pub(super) fn note_intact_peer(&mut self, now: Mono, group: GroupId) {
-        if let Some(damage) = self.damaged.get_mut(&group) {
+        if let Some(damage) = self.replicas.damage_mut(group) {
             damage.note_intact_peer(now);
         }
     }
 
-    pub(super) fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
-        self.damaged.get(&group).is_some_and(|damage| damage.has_intact_peer(now))
+    fn has_intact_peer(&self, now: Mono, group: GroupId) -> bool {
+        self.replicas.damaged().get(&group).is_some_and(|damage| damage.has_intact_peer(now))
     }
 
     fn announce_damage(&mut self, now: Mono) {
         let own = self.context.settings.node;
-        for (&group, damage) in self.damaged.iter_mut().filter(|(_, damage)| damage.is_announcement_due(now)) {
-            damage.begin_announcement(now);
+        let due = self.replicas.damaged().iter().filter(|(_, damage)| damage.is_announcement_due(now));
+        for group in Vec::from_iter(due.map(|(group, _)| *group)) {
+            self.update_damage(group, |damage| damage.begin_announcement(now));
 
             let Some(map) = self.context.map.clone() else { continue };
-            let is_halted = match self.replicas.get(&group) {
+            let is_halted = match self.replicas.get(group) {
                 Some(replica) => replica.ordered().is_some_and(|service| service.log().is_halted()),
                 None => true,
             };
@@ -128,43 +85,34 @@ impl Node {
     }
 
     fn tick_verifications(&mut self, now: Now) {
-        self.verifications.remove_obsolete(now.mono, |group| self.damaged.contains_key(&group));
+        self.verifications.remove_obsolete(now.mono, |group| self.replicas.damaged().contains_key(&group));
         if let Err((group, error)) = self.verifications.step(&self.context.io.store) {
-            self.note_damage(now, group, error.to_string());
+            self.replicas.note_damage(&mut self.context, now, group, error.to_string());
         }
-    }
-
-    pub(super) fn is_isolated(&self, group: GroupId) -> bool {
-        self.damaged.get(&group).is_some_and(Damage::is_isolated)
     }
 
     /// Removes the outputs through which an isolated replica could affect its group.
     pub(super) fn enforce_isolation(&mut self) {
-        if self.damaged.is_empty() {
+        if self.replicas.damaged().is_empty() {
             return;
         }
 
         self.context.withdraw_outputs(|output| match output {
             Output::Send { message: Message { body: Body::Damaged { .. }, .. }, .. } => false,
-            Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => {
-                self.damaged.get(group).is_some_and(Damage::is_isolated)
-            }
+            Output::Send { group, .. } | Output::CompareAndSwap { group, .. } => self.replicas.is_isolated(*group),
             _ => false,
         });
     }
 
     /// Collects the damage that the store has found, and takes the steps that are due.
     pub(super) fn tick_damage(&mut self, now: Now) {
-        // Forget the damage of replicas that were repaired or removed.
-        self.damaged.retain(|group, _| match self.replicas.get(group) {
-            Some(HostedReplica::Ordered(service)) => *service.log().state_health() != StateHealth::Intact,
-            Some(HostedReplica::Leaderless(_)) => true,
-            None => self.stopped.contains_key(group),
-        });
+        self.replicas.forget_ended_damage();
 
         for error in self.context.io.store.take_damage() {
             let group = match &error {
-                StorageError::UnreadableEntries { group, entries, .. } if self.discard_history(*group, entries) => {
+                StorageError::UnreadableEntries { group, entries, .. }
+                    if discard_history(&mut self.context, &mut self.replicas, *group, entries) =>
+                {
                     continue;
                 }
                 StorageError::UnreadableEntries { group, .. } | StorageError::Unreadable { group, .. } => *group,
@@ -172,17 +120,17 @@ impl Node {
             };
             if is_node_record(group) {
                 self.disk_version.repair(&mut self.context.io.store);
-            } else if self.replicas.contains_key(&group) || self.stopped.contains_key(&group) {
-                self.note_damage(now, group, error.to_string());
+            } else if self.replicas.contains(group) {
+                self.replicas.note_damage(&mut self.context, now, group, error.to_string());
             }
         }
 
-        for group in self.damaged.keys().copied().collect::<Vec<_>>() {
-            let has_log = self.service(group).is_some();
-            if has_log && !self.is_isolated(group) {
+        for group in self.replicas.damaged().keys().copied().collect::<Vec<_>>() {
+            let has_log = self.replicas.service(group).is_some();
+            if has_log && !self.replicas.is_isolated(group) {
                 self.tend_repair(now, group);
             }
-            if !has_log || self.damaged.get(&group).is_some_and(|damage| damage.wants_rebuild(now.mono)) {
+            if !has_log || self.replicas.damaged().get(&group).is_some_and(|damage| damage.wants_rebuild(now.mono)) {
                 self.tend_rebuild(now, group);
             }
         }
@@ -192,8 +140,8 @@ impl Node {
 
     /// Lets a damaged backup wait for the snapshot of an intact primary, and a damaged primary hand its role over.
     fn tend_repair(&mut self, now: Now, group: GroupId) {
-        let (Some(damage), Some(service)) = (self.damaged.get(&group), self.service(group)) else { return };
-        let log = service.log();
+        let damage = &self.replicas.damaged()[&group];
+        let log = self.replicas.service(group).expect("only a replica with a log is repaired").log();
         let pauses = log.hint(&self.context.io).is_some_and(|primary| !damage.is_peer_damaged(primary));
         let changes_pause = !log.is_halted() && pauses != log.awaits_repair();
         // An attempt interrupts the writes, so a primary that still serves makes few.
@@ -203,17 +151,20 @@ impl Node {
             let peers = log.status(now).peers.iter().filter(|peer| peer.in_sync).map(|peer| peer.node).collect();
             // The core takes the first successor that can take over now.
             for to in damage.successors(peers, log.is_halted()) {
-                self.control(now, group, Input::HandOver { to: Some(to) });
+                self.replicas.control(&mut self.context, now, group, Input::HandOver { to: Some(to) });
             }
             self.update_damage(group, |damage| damage.keep_serving(now.mono));
         }
         if changes_pause {
-            self.with_service(now, group, |service, node| service.set_damaged(node, now, pauses));
+            self.replicas
+                .with_service(&mut self.context, now, group, |service, node| service.set_damaged(node, now, pauses));
         }
     }
 
     fn tend_rebuild(&mut self, now: Now, group: GroupId) {
-        let Some(stage) = self.damaged.get(&group).and_then(|damage| damage.due_stage(now.mono)) else { return };
+        let Some(stage) = self.replicas.damaged().get(&group).and_then(|damage| damage.due_stage(now.mono)) else {
+            return;
+        };
         let Some(keyspace) = self.keyspace_of(group) else { return };
         match stage {
             Stage::Serving => self.try_to_isolate(now, group, &keyspace),
@@ -228,10 +179,13 @@ impl Node {
 
     /// Isolates the replica if its group will probably work without it.
     fn try_to_isolate(&mut self, now: Now, group: GroupId, keyspace: &Keyspace) {
-        let Some(damage) = self.damaged.get(&group) else { return };
+        let Some(damage) = self.replicas.damaged().get(&group) else {
+            debug_assert!(false, "only a damaged replica is isolated");
+            return;
+        };
         let own = self.context.settings.node;
 
-        let is_dispensable = match self.replicas.get(&group).map(|replica| replica.status(now)) {
+        let is_dispensable = match self.replicas.get(group).map(|replica| replica.status(now)) {
             // The replica has stopped, so it cannot tell which writes its peers have.
             None => !keyspace.is_leaderless() || quorums_overlap(keyspace),
             Some(status) => {
@@ -241,7 +195,7 @@ impl Node {
 
         if is_dispensable && self.has_intact_peer(now.mono, group) {
             let timing = keyspace.options.timing;
-            self.keep_active(now, group);
+            self.replicas.keep_active(&mut self.context, now, group);
             self.update_damage(group, |damage| damage.isolate(now.mono + timing.grace + timing.lease));
         } else {
             self.update_damage(group, |damage| damage.keep_serving(now.mono));
@@ -259,7 +213,7 @@ impl Node {
     }
 
     pub(super) fn is_quorum_probe(&self, group: GroupId, call: CallId) -> bool {
-        self.damaged.get(&group).is_some_and(|damage| damage.awaits(call))
+        self.replicas.damaged().get(&group).is_some_and(|damage| damage.awaits(call))
     }
 
     /// Rebuilds the replica if its group has answered without it.
@@ -272,21 +226,19 @@ impl Node {
             return self.retry_later(now.mono, group);
         }
 
-        let Some(damage) = self.damaged.remove(&group) else { return };
-        self.stop_replica(group, damage.reason());
-        self.stopped.remove(&group);
-        self.rebuild(now, group, keyspace, damage.reason().to_owned());
+        self.replicas.rebuild_damaged(&mut self.context, now, group, keyspace);
     }
 
     /// Ends the isolation.
     fn retry_later(&mut self, now: Mono, group: GroupId) {
-        let random = (self.entropy)();
+        let random = self.replicas.opener_mut().random();
         self.update_damage(group, |damage| damage.retry_later(now, random));
     }
 
     fn update_damage(&mut self, group: GroupId, update: impl FnOnce(&mut Damage)) {
-        if let Some(damage) = self.damaged.get_mut(&group) {
-            update(damage);
+        match self.replicas.damage_mut(group) {
+            Some(damage) => update(damage),
+            None => debug_assert!(false, "{group} is not damaged"),
         }
     }
 }

@@ -15,7 +15,8 @@
 //! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
 //! what it has lost (`shard-node/replication/src/ordered/local/restart.rs`).
 
-use super::{Node, NodeContext};
+use super::replicas::Replicas;
+use crate::context::NodeContext;
 use crate::event::Output;
 use fulcrum_replication::Input;
 use fulcrum_storage::{
@@ -31,19 +32,25 @@ const INCREMENT_EVERY: Duration = Duration::from_millis(500);
 /// Replaces a version that was unreadable, until the node receives the recorded one.
 const UNREADABLE_VERSION: u64 = u64::MAX;
 
+/// The reasons why the disk may lack acknowledged writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DiskDoubts {
+    /// The id of the last recovery that dropped a tail of the journal, or 0 if none did. A new id makes the replicas
+    /// compare their logs with those of their peers.
+    pub(super) dropped_tail_id: u64,
+    /// The disk is an older copy of this node's disk.
+    pub(super) is_reverted: bool,
+    /// A salvage has removed acknowledged writes. Unlike an older copy, such a disk never starts its group by itself.
+    pub(super) has_lost_writes: bool,
+    /// The node opens replicas before it has received the recorded disk version.
+    pub(super) is_unchecked: bool,
+}
+
 /// The disk version of a running node.
 #[derive(Debug, Default)]
 pub(super) struct DiskVersion {
     current: u64,
-    /// The id of the last recovery that dropped a tail of the journal, or 0 if none did. A new id makes the replicas
-    /// compare their logs with those of their peers.
-    dropped_tail_id: u64,
-    /// The disk is an older copy of this node's disk.
-    reverted: bool,
-    /// A salvage has removed acknowledged writes. Unlike an older copy, such a disk never starts its group by itself.
-    has_lost_writes: bool,
-    /// The node opens replicas before it has received the recorded disk version.
-    unchecked: bool,
+    doubts: DiskDoubts,
     /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
     /// store.
     next_increment: Option<Mono>,
@@ -64,40 +71,48 @@ impl DiskVersion {
         if let Some(current) = current
             && let Some(dropped_tail_id) = tail_id
         {
-            return Ok(Self { current, dropped_tail_id, has_lost_writes, ..Self::default() });
+            let doubts = DiskDoubts { dropped_tail_id, has_lost_writes, ..DiskDoubts::default() };
+            return Ok(Self { current, doubts, ..Self::default() });
         }
 
         // The new id makes the replicas compare their logs with those of their peers. Zero would mean "no dropped
         // tail".
         let version = Self {
             current: current.unwrap_or(UNREADABLE_VERSION),
-            dropped_tail_id: entropy().max(1),
-            has_lost_writes,
+            doubts: DiskDoubts { dropped_tail_id: entropy().max(1), has_lost_writes, ..DiskDoubts::default() },
             ..Self::default()
         };
         version.repair(store);
         Ok(version)
     }
 
-    pub(super) fn dropped_tail_id(&self) -> u64 {
-        self.dropped_tail_id
-    }
-
-    pub(super) fn is_reverted(&self) -> bool {
-        self.reverted
-    }
-
-    pub(super) fn has_lost_writes(&self) -> bool {
-        self.has_lost_writes
-    }
-
-    pub(super) fn is_unchecked(&self) -> bool {
-        self.unchecked
+    pub(super) fn doubts(&self) -> DiskDoubts {
+        self.doubts
     }
 
     /// Records that the node starts without the metadata store.
-    pub(super) fn mark_unchecked(&mut self) {
-        self.unchecked = true;
+    pub(super) fn mark_unchecked(&mut self, replicas: &mut Replicas) {
+        self.doubts.is_unchecked = true;
+        replicas.opener_mut().set_doubts(self.doubts);
+    }
+
+    /// Handles the version that the metadata store had when the node started. Calls after the first have no effect.
+    pub(super) fn check(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, recorded: u64) {
+        self.compare(recorded, now.mono);
+        let was_unchecked = std::mem::take(&mut self.doubts.is_unchecked);
+        replicas.opener_mut().set_doubts(self.doubts);
+        if !was_unchecked {
+            return;
+        }
+
+        // Replicas that were opened before the comparison learn its result now.
+        let reverted = self.doubts.is_reverted;
+        for group in replicas.running_groups() {
+            replicas.control(node, now, group, Input::DiskChecked { reverted });
+        }
+        if reverted {
+            replicas.reopen_leaderless(node, now);
+        }
     }
 
     /// Compares the version with the `recorded` one, and starts the increments. Only the first call has an effect.
@@ -106,7 +121,7 @@ impl DiskVersion {
         if has_compared {
             return;
         }
-        self.reverted = self.current < recorded;
+        self.doubts.is_reverted = self.current < recorded;
 
         // Both marks stand for an unknown version, so the node continues from the recorded one.
         let is_unknown = matches!(self.current, UNREADABLE_VERSION | LOST_WRITES);
@@ -117,14 +132,18 @@ impl DiskVersion {
     /// Replaces the records on disk.
     pub(super) fn repair(&self, store: &mut Store) {
         // The mark of a salvage must stay until the first increment, which follows the new data ids.
-        let keeps_mark = self.has_lost_writes && self.last_batch == BatchId::default();
+        let keeps_mark = self.doubts.has_lost_writes && self.last_batch == BatchId::default();
         let version = if keeps_mark { LOST_WRITES } else { self.current };
-        replace_node_records(store, version, self.dropped_tail_id);
+        replace_node_records(store, version, self.doubts.dropped_tail_id);
         store.require(Durability::Synced);
     }
 
     /// Increments the version if an increment is due and something was written since the last one.
-    fn increment_if_due(&mut self, node: &mut NodeContext, now: Mono) {
+    pub(super) fn increment_if_due(&mut self, node: &mut NodeContext, now: Mono) {
+        // The replicas take their new data ids with the first map, and the increment must follow those.
+        if node.map.is_none() {
+            return;
+        }
         let is_due = self.next_increment.is_some_and(|next_increment| now >= next_increment) && self.pending.is_none();
 
         // The first increment after a start is always made. A later one needs a write since the last increment.
@@ -146,35 +165,6 @@ impl DiskVersion {
     pub(super) fn batch_done(&mut self, node: &mut NodeContext, done: BatchId) {
         if let Some((_, version)) = self.pending.take_if(|(batch, _)| *batch <= done) {
             node.emit(Output::RecordDiskVersion { version });
-        }
-    }
-}
-
-impl Node {
-    /// Compares the version on disk with the one that the metadata store had when the node started. Calls after the
-    /// first have no effect.
-    pub(super) fn compare_disk_version(&mut self, now: Now, recorded: u64) {
-        let version = &mut self.disk_version;
-        version.compare(recorded, now.mono);
-
-        // Replicas that were opened before the comparison learn its result now.
-        if version.unchecked {
-            version.unchecked = false;
-            let reverted = version.reverted;
-            for group in self.replicas.keys().copied().collect::<Vec<_>>() {
-                self.control(now, group, Input::DiskChecked { reverted });
-            }
-            if reverted {
-                self.reopen_leaderless(now);
-            }
-        }
-    }
-
-    /// Increments the disk version once after startup, then at most every 500 ms and only after a write. Does nothing
-    /// until the node has received its first cluster map.
-    pub(super) fn tend_disk_version(&mut self, now: Mono) {
-        if self.context.map.is_some() {
-            self.disk_version.increment_if_due(&mut self.context, now);
         }
     }
 }

@@ -1,226 +1,295 @@
-//! Starts, rebuilds and stops the replicas of this node according to the cluster map.
+//! Decides which replicas this node hosts, according to the cluster map.
 //!
-//! A new replica is opened from the disk (`restart`), started by replaying its log, and then hosted, so that it
-//! receives events. If its data is damaged, the node *rebuilds* it: an empty replica takes its place and catches up
-//! from the peers. `leaving` decides when a replica may be removed.
+//! For each new map, [`Hosting::follow_map`]
+//! 1. repeats the forks that an old disk has missed ([`late_forks`]),
+//! 2. removes the replicas that belong elsewhere, unless their groups still need them ([`leaving`]),
+//! 3. does the same with the data that has no replica ([`stored`]),
+//! 4. starts the replicas that the map places here.
+//!
+//! Data that can be the last copy of a group stays until that group serves ([`spares`]).
 
-use super::Node;
-use super::hosted::HostedReplica;
-use super::leaving::Belonging;
-use super::restart::Opener;
-use crate::event::Observation;
-use crate::log::{LogLoad, ReplicaFault, StateHealth};
-use bytes::Buf;
+mod late_forks;
+mod leaving;
+mod spares;
+mod stored;
+
+use super::replicas::Replicas;
+use crate::context::NodeContext;
+use crate::event::{Observation, Output};
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_storage::{Reader, Space, StorageError, Store};
-use fulcrum_types::{GroupId, Now, RequestError};
+use fulcrum_storage::{StorageError, Store};
+use fulcrum_types::{GroupId, Mono, NodeId, Now};
+use late_forks::{LateForker, LateForks};
+use leaving::Belonging;
+use spares::Spares;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use stored::StoredGroups;
 
-/// Memory of a replica without its log and its cache.
-const REPLICA_BYTES: usize = 20 * 1024;
+/// The groups for which this node differs from the cluster map.
+pub(super) struct Hosting {
+    /// Groups that the map places elsewhere, but that still need their replica on this node.
+    retained: BTreeSet<GroupId>,
+    stored: StoredGroups,
+    late_forks: LateForks,
+    spares: Spares,
+}
 
-impl Node {
-    /// Adopts a newer cluster map. Starts the replicas that the map places on this node. Removes the replicas that
-    /// definitely belong on other nodes, and deletes their data.
-    pub(super) fn adopt_map(&mut self, now: Now, map: Arc<ClusterMap>) {
-        if self.context.map.is_some() && map.version() <= self.context.map_version() {
+/// The interface to the node.
+impl Hosting {
+    /// Finds the groups on the disk. Only a cluster map tells whether they still belong here.
+    pub(super) fn open(store: &Store) -> Result<Self, StorageError> {
+        let stored = StoredGroups::read(store)?;
+        Ok(Self { retained: BTreeSet::new(), stored, late_forks: LateForks::default(), spares: Spares::default() })
+    }
+
+    /// Makes `map` the node's cluster map, and starts and removes replicas accordingly.
+    pub(super) fn follow_map(
+        &mut self,
+        node: &mut NodeContext,
+        replicas: &mut Replicas,
+        now: Now,
+        map: &Arc<ClusterMap>,
+    ) {
+        let previous = node.map.clone();
+        match &previous {
+            Some(previous) => resume_changed(node, replicas, now, previous, map),
+            None => replicas.share_memory(node, self.stored.orphans().len()),
+        }
+        node.map = Some(map.clone());
+
+        self.late_forker(node, replicas).begin(now, map, previous.as_deref());
+        self.follow_placement(node, replicas, now, map);
+    }
+
+    /// Continues the removals and starts that had to wait.
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+        let Some(map) = node.map.clone() else { return };
+        self.dismiss_retained(node, replicas, &map);
+        self.continue_late_forks(node, replicas, now, &map);
+
+        self.spares.tick(node, now.mono, &map);
+        for group in Vec::from_iter(self.spares.groups().filter(|group| map.is_removed(*group))) {
+            self.delete_spare(node, replicas, group);
+        }
+    }
+
+    /// Records that a group serves, so that it needs no spare. Returns whether the node had a spare or a pending fork.
+    pub(super) fn note_serving(&mut self, node: &mut NodeContext, replicas: &Replicas, group: GroupId) -> bool {
+        let had_spare = self.is_spare_or_pending(group);
+        self.spares.remove_returned(group);
+        self.delete_spare(node, replicas, group);
+        had_spare
+    }
+
+    /// Records that the node `from` has a spare of a group.
+    pub(super) fn note_spare(&mut self, now: Mono, from: NodeId, group: GroupId) {
+        self.spares.note_announcement(now, from, group);
+    }
+
+    /// Keeps the fork of a planned split until a map places it here or has aborted the split.
+    pub(super) fn keep_fork(&mut self, child: GroupId) {
+        self.stored.add_orphan(child);
+    }
+
+    /// Whether a replica must receive no messages and no configurations, because a late fork needs its state.
+    pub(super) fn pauses(&self, group: GroupId) -> bool {
+        self.late_forks.pauses(group)
+    }
+
+    pub(super) fn is_retained(&self, group: GroupId) -> bool {
+        self.retained.contains(&group)
+    }
+
+    pub(super) fn stored(&self) -> &StoredGroups {
+        &self.stored
+    }
+
+    /// The groups with a complete spare or a returned replica on this node.
+    pub(super) fn spares(&self) -> impl Iterator<Item = GroupId> {
+        self.spares.groups().filter(|group| !self.late_forks.is_pending(*group))
+    }
+
+    /// The groups with a spare on another node, with one such node.
+    pub(super) fn spares_elsewhere(&self) -> impl Iterator<Item = (GroupId, NodeId)> {
+        self.spares.elsewhere()
+    }
+}
+
+/// Starts of replicas.
+impl Hosting {
+    fn follow_placement(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, map: &ClusterMap) {
+        // Remove replicas first, so that the remaining ones get their memory.
+        self.remove_departed(node, replicas, now, map);
+        let placed = map.groups_on(node.settings.node).count();
+        replicas.share_memory(node, placed.max(replicas.running().len()));
+        self.clean_up_orphans(node, replicas, now, map);
+        self.stored.delete_certificates_of_dropped_groups(node, map);
+
+        for group in map.groups_on(node.settings.node) {
+            if let Some(keyspace) = map.keyspace_of(group) {
+                self.place(node, replicas, now, group, keyspace.clone());
+            }
+        }
+    }
+
+    /// Starts a replica, unless it waits for its late fork. If the replica already runs, updates its keyspace.
+    fn place(
+        &mut self,
+        node: &mut NodeContext,
+        replicas: &mut Replicas,
+        now: Now,
+        group: GroupId,
+        keyspace: Arc<Keyspace>,
+    ) {
+        if !replicas.may_start(group) {
+            return replicas.set_keyspace(node, now.mono, group, keyspace);
+        }
+        self.spares.remove(group);
+        if !self.late_forks.is_pending(group) {
+            self.stored.remove_orphan(group);
+            replicas.start(node, now, group, keyspace);
+        }
+    }
+
+    /// Starts the late forks that have become durable. They and their ancestors have missed configurations.
+    fn continue_late_forks(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, map: &ClusterMap) {
+        let resumed = self.late_forker(node, replicas).advance();
+        if resumed.is_empty() {
             return;
         }
-        self.resume_changed(now, &map);
-        let previous = self.context.map.replace(map.clone());
-        let is_first_map = previous.is_none();
-        if is_first_map {
-            self.share_memory(self.orphans.len());
-        }
-
-        self.begin_late_forks(now, &map, previous.as_deref());
-        self.follow_placement(now, &map);
-        self.serve_leaderless_forks();
-        self.deliver_early_messages(now);
-        self.follow_split_plans(now.mono, &map, is_first_map);
-    }
-
-    /// Resumes the replicas that a new map concerns. Each split changes the map twice, so waking all idle groups would
-    /// overload a node with many of them.
-    fn resume_changed(&mut self, now: Now, map: &ClusterMap) {
-        let Some(old) = self.context.map.clone() else { return };
-        let changed: Vec<GroupId> = self.replicas.keys().copied().filter(|id| !is_unchanged(&old, map, *id)).collect();
-        for group in changed {
-            self.keep_active(now, group);
+        self.follow_placement(node, replicas, now, map);
+        for group in resumed.into_iter().filter(|group| replicas.is_running(*group)) {
+            node.emit(Output::ReadConfiguration { group });
         }
     }
 
-    /// Removes and starts replicas according to the node's map.
-    pub(super) fn follow_placement(&mut self, now: Now, map: &ClusterMap) {
-        // Remove replicas first, so that the remaining ones get their memory.
-        self.remove_departed_replicas(now, map);
-        let placed = map.groups_on(self.context.settings.node).count();
-        self.share_memory(placed.max(self.replicas.len()));
-        self.clean_up_orphans(now, map);
+    fn late_forker<'a>(&'a mut self, node: &'a mut NodeContext, replicas: &'a mut Replicas) -> LateForker<'a> {
+        LateForker { forks: &mut self.late_forks, spares: &mut self.spares, stored: &mut self.stored, replicas, node }
+    }
+}
 
-        for group in map.groups_on(self.context.settings.node) {
-            let Some(keyspace) = map.keyspace_of(group).cloned() else {
-                continue;
-            };
-            self.place(now, group, keyspace);
+/// Removals of replicas and their data.
+impl Hosting {
+    /// Decides where a group's replica belongs. Stops the node if the disk cannot be read.
+    fn belonging(
+        &self,
+        node: &mut NodeContext,
+        replicas: &mut Replicas,
+        map: &ClusterMap,
+        group: GroupId,
+    ) -> Belonging {
+        if self.is_spare_or_pending(group) || node.forks.is_late_source(group) {
+            return Belonging::Here;
         }
+        Belonging::of(node, replicas, map, group).unwrap_or_else(|error| {
+            replicas.stop_node(node, error.to_string());
+            Belonging::Here
+        })
+    }
+
+    fn is_spare_or_pending(&self, group: GroupId) -> bool {
+        self.spares.contains(group) || self.late_forks.is_pending(group)
     }
 
     /// Removes the replicas that `map` places on other nodes, except those that their groups still need.
-    fn remove_departed_replicas(&mut self, now: Now, map: &ClusterMap) {
-        let hosted: Vec<GroupId> = self.replicas.keys().chain(self.stopped.keys()).copied().collect();
-        for group in hosted {
-            match self.belonging(map, group) {
+    fn remove_departed(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, map: &ClusterMap) {
+        for group in Vec::from_iter(replicas.groups()) {
+            match self.belonging(node, replicas, map, group) {
                 Belonging::Here => {}
                 // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
-                Belonging::Retained if self.replicas.contains_key(&group) => {
+                Belonging::Retained if replicas.is_running(group) => {
                     self.retained.insert(group);
                     // A leaderless replica takes its slots from the map, so it must not keep an old one.
                     if let Some(keyspace) = map.keyspace_of(group).filter(|found| found.is_leaderless()) {
-                        self.place(now, group, keyspace.clone());
+                        self.place(node, replicas, now, group, keyspace.clone());
                     }
                 }
-                Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
+                Belonging::Retained | Belonging::Elsewhere => self.dismiss(node, replicas, group),
             }
         }
     }
 
-    /// Gives each of this many replicas the same share of the node's memory.
-    fn share_memory(&mut self, replicas: usize) {
-        self.context.cache_share = (self.context.settings.cache_bytes / replicas.max(1)).saturating_sub(REPLICA_BYTES);
-        self.context.io.replicas = replicas;
-        for replica in self.replicas.values_mut() {
-            replica.resize_cache(self.context.cache_share);
-        }
-    }
-
-    /// Measures the logs. A quiescent one holds no more than its share, and has no lagging peer.
-    pub(super) fn measure_logs(&mut self) {
-        let mut load = LogLoad::default();
-        for service in self.quiescence.active_groups().filter_map(|group| self.service(group)) {
-            service.log().add_to(&mut load);
-        }
-        self.context.io.logs = load;
-    }
-
-    pub(super) fn is_placed(&self, map: &ClusterMap, group: GroupId) -> bool {
-        map.replicas(group).contains(&self.context.settings.node)
-    }
-
-    /// Starts a replica of a group. If the replica already exists, updates its keyspace.
-    pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
-        if let Some(replica) = self.replicas.get_mut(&id) {
-            replica.set_keyspace(keyspace);
-            if let Some(service) = replica.ordered_mut() {
-                service.apply_retention(&mut self.context, now.mono);
-            }
-            return;
-        }
-        if self.fatal.is_some() || self.stopped.contains_key(&id) || !self.late_forks.release(id) {
-            return;
-        }
-
-        self.orphans.remove(&id);
-        let mut opener =
-            Opener { cores: &self.cores, entropy: &mut *self.entropy, clean: self.clean, disk: &self.disk_version };
-        let opened = opener.open(&mut self.context, now, id, keyspace);
-        self.context.observe(Observation::ReplicaAdded { group: id });
-        let started = self.start(now, opened);
-        self.host(now, id, started);
-    }
-
-    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are
-    /// opened.
-    pub(super) fn reopen_leaderless(&mut self, now: Now) {
-        let leaderless: Vec<_> = self.replicas.keys().copied().filter(|id| self.leaderless(*id).is_some()).collect();
-        for id in leaderless {
-            // The store already has the records of this iteration, but not the clock and the totals that describe them.
-            self.with_active(now, id, |replica, node| match replica {
-                HostedReplica::Leaderless(service) => service.flush(node, now),
-                HostedReplica::Ordered(_) => Ok(()),
-            });
-            if let Some(keyspace) = self.stop_replica(id, "the node has started on an older copy of its disk") {
-                self.place(now, id, keyspace);
-            }
-        }
-    }
-
-    /// Replaces a damaged replica by an empty one.
-    pub(super) fn rebuild(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>, reason: String) {
-        let mut opener =
-            Opener { cores: &self.cores, entropy: &mut *self.entropy, clean: self.clean, disk: &self.disk_version };
-        let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
-        let started = self.start(now, opened);
-        self.host(now, id, started);
-    }
-
-    /// Replays the log of an opened replica. If its state is unreadable, the replica halts instead of failing.
-    fn start(&mut self, now: Now, opened: Result<HostedReplica, ReplicaFault>) -> Result<HostedReplica, ReplicaFault> {
-        let mut replica = opened?;
-        if let HostedReplica::Ordered(service) = &mut replica {
-            match service.start(&mut self.context, now) {
-                Err(ReplicaFault::Unreadable(reason)) => service.halt(&mut self.context, now, reason)?,
-                started => started?,
-            }
-        }
-        Ok(replica)
-    }
-
-    /// Hosts a replica that has started. A replica that could not start stays stopped, and keeps its data.
-    fn host(&mut self, now: Now, id: GroupId, started: Result<HostedReplica, ReplicaFault>) {
-        match started {
-            Ok(replica) => {
-                self.replicas.insert(id, replica);
-                self.quiescence.add(id, now.mono);
-                self.inherit_watches(now.mono, id);
-                if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
-                    self.note_damage(now, id, reason.clone());
+    /// Handles the groups that were on the disk at the start and have no replica here. Starts a replica if its group
+    /// still needs it, and deletes data that belongs elsewhere.
+    fn clean_up_orphans(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, map: &ClusterMap) {
+        for group in self.stored.orphans().clone() {
+            // An orphan that may belong here stays untouched, until a map places it or proves otherwise.
+            match (self.belonging(node, replicas, map, group), map.keyspace_of(group)) {
+                (Belonging::Here, _) => {}
+                (Belonging::Retained, Some(keyspace)) => {
+                    self.retained.insert(group);
+                    self.place(node, replicas, now, group, keyspace.clone());
+                }
+                (Belonging::Retained | Belonging::Elsewhere, _) => {
+                    self.stored.remove_orphan(group);
+                    self.delete_or_keep_as_spare(node, group);
                 }
             }
-            Err(fault) => self.on_replica_fault(now, id, fault),
         }
     }
 
-    /// Stops a replica and fails its requests. Returns the replica's keyspace.
-    pub(super) fn stop_replica(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
-        let mut replica = self.replicas.remove(&id)?;
-        self.quiescence.remove(id);
-        replica.give_up(&mut self.context, &RequestError::Stopped { reason: reason.to_owned() });
-        Some(replica.keyspace().clone())
+    /// Removes retained replicas that their groups no longer need.
+    fn dismiss_retained(&mut self, node: &mut NodeContext, replicas: &mut Replicas, map: &ClusterMap) {
+        for group in self.retained.clone() {
+            match self.belonging(node, replicas, map, group) {
+                Belonging::Retained => continue,
+                Belonging::Elsewhere => self.dismiss(node, replicas, group),
+                Belonging::Here => {}
+            }
+            self.retained.remove(&group);
+        }
+    }
+
+    /// Removes a replica that belongs elsewhere.
+    fn dismiss(&mut self, node: &mut NodeContext, replicas: &mut Replicas, group: GroupId) {
+        replicas.remove(node, group, "the group is no longer placed on this node");
+        self.delete_or_keep_as_spare(node, group);
+        node.observe(Observation::ReplicaRemoved { group });
+    }
+
+    /// Deletes the data of a removed replica, unless it is a readable returned one. That becomes a spare.
+    fn delete_or_keep_as_spare(&mut self, node: &mut NodeContext, group: GroupId) {
+        assert!(!self.is_spare_or_pending(group), "this node can have the last copy of {group}");
+        debug_assert!(!self.pauses(group), "a late fork still needs the data of {group}");
+        if self.spares.remove_returned(group) && self.stored.keep_without_data_id(&mut node.io.store, group).is_ok() {
+            self.spares.add(group);
+        } else {
+            self.stored.delete(node, group);
+        }
+    }
+
+    /// Deletes the spare of a group, if this node has one.
+    fn delete_spare(&mut self, node: &mut NodeContext, replicas: &Replicas, group: GroupId) {
+        if self.spares.remove(group) {
+            debug_assert!(!replicas.is_running(group), "a replica runs on the spare of {group}");
+            self.late_forks.cancel(group);
+            self.stored.remove_orphan(group);
+            self.stored.delete(node, group);
+        }
+    }
+}
+
+/// Resumes the replicas that a new map concerns. Each split changes the map twice, so waking all idle groups would
+/// overload a node with many of them.
+fn resume_changed(node: &mut NodeContext, replicas: &mut Replicas, now: Now, old: &ClusterMap, new: &ClusterMap) {
+    debug_assert!(old.version() < new.version(), "a node must adopt only newer maps");
+    for group in replicas.running_groups() {
+        if !is_unchanged(old, new, group) {
+            replicas.keep_active(node, now, group);
+        }
     }
 }
 
 /// Whether two maps say the same about a group. The plan of a split keeps its group active by itself.
 fn is_unchanged(old: &ClusterMap, new: &ClusterMap, group: GroupId) -> bool {
-    let (Some(before), Some(after)) = (old.keyspace_of(group), new.keyspace_of(group)) else { return false };
+    let Some(before) = old.keyspace_of(group) else { return false };
+    let Some(after) = new.keyspace_of(group) else { return false };
     old.cluster_version == new.cluster_version
         && old.replicas(group) == new.replicas(group)
         && before.slots.set_of(group) == after.slots.set_of(group)
         && before.dropping == after.dropping
         && before.alteration == after.alteration
         && before.options == KeyspaceOptions { groups: before.options.groups, ..after.options.clone() }
-}
-
-/// The groups that have records in a space of the store.
-pub(super) fn groups_on_disk(store: &Store, space: Space) -> Result<BTreeSet<GroupId>, StorageError> {
-    let mut found = BTreeSet::new();
-    let mut from = 0u64;
-
-    // Each lookup jumps to the next group, so only one record of each group is read.
-    while let Some(record) = store.range(space, &from.to_be_bytes(), &[]).next() {
-        let group = match record {
-            Err(StorageError::Unreadable { group, .. }) => Some(group.0),
-            record => record?.0.try_get_u64().ok(),
-        };
-        let Some(group) = group.filter(|group| *group >= from) else {
-            break;
-        };
-
-        found.insert(GroupId(group));
-        let Some(next) = group.checked_add(1) else { break };
-        from = next;
-    }
-    Ok(found)
 }

@@ -43,8 +43,10 @@ impl Node {
         request: GroupRequest,
         mut fetch: Fetch,
     ) -> Option<GroupRequest> {
+        debug_assert!(self.replicas.is_running(request.group), "an admitted request must have a replica");
+
         // Most requests can wait for the disk inside their replica.
-        let replica = self.replicas.get_mut(&request.group)?;
+        let replica = self.replicas.get_mut(request.group)?;
         if !replica.reads_at_once(&request.operation) {
             return Some(request);
         }
@@ -76,7 +78,7 @@ impl Node {
         mut fetch: Fetch,
     ) -> Option<Message> {
         let Some(bytes) = content_with_reads(&message) else { return Some(message) };
-        let Some(replica) = self.replicas.get_mut(&group) else { return Some(message) };
+        let Some(replica) = self.replicas.get_mut(group) else { return Some(message) };
 
         // A dropped message counts as lost in the network.
         match fetch.attempt(|| replica.prefetch_message(&mut self.context, bytes)) {
@@ -107,9 +109,10 @@ impl Node {
                     self.parked.message_bytes -= content_with_reads(&message).map_or(0, Bytes::len);
                     self.receive(now, from, group, message, fetch);
                 }
-                _ => {}
+                _ => debug_assert!(false, "only requests and messages are parked"),
             }
         }
+        debug_assert!(!self.parked.events.is_empty() || self.parked.message_bytes == 0, "parked bytes have leaked");
     }
 }
 

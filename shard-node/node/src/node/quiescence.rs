@@ -31,7 +31,7 @@ use super::Node;
 use crate::event::Output;
 use clocks::{DueWork, Schedule, StepDetector, WallClock};
 use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Contact, Header, Idle, IdleState, Input, ListedGroup, Message, NodeHeartbeat};
+use fulcrum_replication::{Contact, Header, Idle, IdleState, ListedGroup, Message, NodeHeartbeat};
 use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -93,7 +93,23 @@ impl QuiescentReplica {
 impl Quiescence {
     /// Adds a replica that has just started. It is active.
     pub(super) fn add(&mut self, group: GroupId, now: Mono) {
+        debug_assert!(!self.active.contains_key(&group) && !self.contains(group), "{group} has started twice");
         self.active.insert(group, now);
+    }
+
+    /// Makes a replica active. If it was quiescent, returns the messages that it must receive first.
+    pub(super) fn activate(&mut self, group: GroupId) -> Option<Vec<Contact>> {
+        let quiescent = self.quiescent.remove(&group)?;
+        self.active.insert(group, quiescent.last_event);
+        Some(quiescent.contacts)
+    }
+
+    /// Records an event that keeps a replica active.
+    pub(super) fn note_event(&mut self, now: Mono, group: GroupId) {
+        debug_assert!(!self.contains(group), "{group} must resume before an event");
+        if let Some(last_event) = self.active.get_mut(&group) {
+            *last_event = now;
+        }
     }
 
     pub(super) fn active_groups(&self) -> impl Iterator<Item = GroupId> {
@@ -119,12 +135,14 @@ impl Quiescence {
     }
 
     pub(super) fn remove(&mut self, group: GroupId) {
+        debug_assert!(self.active.contains_key(&group) != self.contains(group), "{group} must be active or quiescent");
         self.active.remove(&group);
         self.quiescent.remove(&group);
         self.was_active = true;
     }
 
     fn quiesce(&mut self, now: Mono, group: GroupId, idle: Idle) {
+        debug_assert!(self.active.contains_key(&group), "only an active replica becomes quiescent");
         self.schedule.check_by(now + idle.heartbeat);
         let last_event = self.active.remove(&group).unwrap_or(now);
         self.quiescent.insert(group, QuiescentReplica { idle, contacts: Vec::new(), last_event, since: now });
@@ -186,26 +204,9 @@ impl Quiescence {
 }
 
 impl Node {
-    /// Makes a quiescent replica active. Call this before the replica gets any other input.
-    pub(super) fn resume(&mut self, now: Now, group: GroupId) {
-        let Some(quiescent) = self.quiescence.quiescent.remove(&group) else {
-            return;
-        };
-        self.quiescence.active.insert(group, quiescent.last_event);
-        self.pass_contacts(now, group, quiescent.contacts);
-    }
-
-    /// Resumes a replica, and keeps it active for `quiesce_after`.
-    pub(super) fn keep_active(&mut self, now: Now, group: GroupId) {
-        self.resume(now, group);
-        if let Some(last_event) = self.quiescence.active.get_mut(&group) {
-            *last_event = now.mono;
-        }
-    }
-
     fn resume_all(&mut self, now: Now) {
-        while let Some(group) = self.quiescence.quiescent.keys().next().copied() {
-            self.keep_active(now, group);
+        while let Some(group) = self.replicas.quiescence().quiescent.keys().next().copied() {
+            self.replicas.keep_active(&mut self.context, now, group);
         }
     }
 
@@ -216,63 +217,63 @@ impl Node {
 
     /// Updates the leases and staleness bounds that quiescent replicas report in their status. They stay quiescent.
     pub fn update_quiescent(&mut self, now: Now) {
-        let contacts: Vec<_> =
-            self.quiescence.quiescent.iter().map(|(group, replica)| (*group, replica.contacts.clone())).collect();
+        let contacts: Vec<_> = self
+            .replicas
+            .quiescence()
+            .quiescent
+            .iter()
+            .map(|(group, replica)| (*group, replica.contacts.clone()))
+            .collect();
         for (group, contacts) in contacts {
-            self.pass_contacts(now, group, contacts);
+            self.replicas.pass_contacts(&mut self.context, now, group, contacts);
         }
     }
 
     /// Returns whether any replica was active since the last call. If not, no replica has changed its state.
     pub fn take_activity(&mut self) -> bool {
-        let was_active = std::mem::take(&mut self.quiescence.was_active);
-        was_active || !self.quiescence.active.is_empty()
-    }
-
-    fn pass_contacts(&mut self, now: Now, group: GroupId, contacts: Vec<Contact>) {
-        let input = Input::Resume { contacts };
-        self.with_replica(now, group, |replica, node| replica.control(node, now, input));
+        let was_active = std::mem::take(&mut self.replicas.quiescence_mut().was_active);
+        was_active || !self.replicas.quiescence().active.is_empty()
     }
 
     /// Resumes the replicas that need this tick, and sends the node's heartbeats when they are due.
     pub(super) fn tick_quiescence(&mut self, now: Now, disk_healthy: bool) {
         let own = self.context.settings.node;
-        let wall_clock = self.quiescence.wall_steps.observe(own, now.mono, now.wall_ms);
+        let wall_clock = self.replicas.quiescence_mut().wall_steps.observe(own, now.mono, now.wall_ms);
         let is_disturbed = wall_clock == WallClock::Stepped || !disk_healthy;
 
         // A disturbance resumes all replicas, because their promises and their time need the ordinary protocol.
-        match self.quiescence.schedule.due(now.mono) {
+        match self.replicas.quiescence().schedule.due(now.mono) {
             DueWork::Resume => {
-                self.quiescence.schedule.resume_at(now.mono + self.context.settings.resume_every);
+                self.replicas.quiescence_mut().schedule.resume_at(now.mono + self.context.settings.resume_every);
                 self.resume_all(now);
             }
             DueWork::Nothing | DueWork::Check | DueWork::CheckAndHeartbeat if is_disturbed => self.resume_all(now),
             DueWork::Nothing => {}
             DueWork::Check => {
                 self.resume_on_silence(now);
-                self.quiescence.finish_check(now.mono);
+                self.replicas.quiescence_mut().finish_check(now.mono);
             }
             DueWork::CheckAndHeartbeat => {
                 self.run_heartbeat_round(now);
-                self.quiescence.finish_check(now.mono);
+                self.replicas.quiescence_mut().finish_check(now.mono);
             }
         }
     }
 
     /// Makes the idle primaries quiescent that have had no request for `quiesce_after`.
     fn quiesce_primaries(&mut self, now: Now) {
-        for group in self.quiescence.unused_for(now.mono, self.context.settings.quiesce_after) {
+        for group in self.replicas.quiescence().unused_for(now.mono, self.context.settings.quiesce_after) {
             let Some(idle) = self.idle(now, group) else { continue };
             if idle.primary == self.context.settings.node && !self.has_tasks(now, group, &idle) {
-                self.quiescence.quiesce(now.mono, group, idle);
+                self.replicas.quiescence_mut().quiesce(now.mono, group, idle);
             }
         }
     }
 
     fn resume_where(&mut self, now: Now, is_chosen: impl Fn(&QuiescentReplica) -> bool) {
-        let chosen = self.quiescence.quiescent.iter().filter(|(_, quiescent)| is_chosen(quiescent));
+        let chosen = self.replicas.quiescence().quiescent.iter().filter(|(_, quiescent)| is_chosen(quiescent));
         for group in chosen.map(|(group, _)| *group).collect::<Vec<_>>() {
-            self.keep_active(now, group);
+            self.replicas.keep_active(&mut self.context, now, group);
         }
     }
 
@@ -286,7 +287,9 @@ impl Node {
         // A listed group must have a lease.
         self.resume_on_silence(now);
 
-        for (to, heartbeat) in self.quiescence.begin_heartbeat_round(now.mono, self.context.settings.node) {
+        for (to, heartbeat) in
+            self.replicas.quiescence_mut().begin_heartbeat_round(now.mono, self.context.settings.node)
+        {
             self.send_node_heartbeat(now, to, heartbeat);
         }
     }
@@ -299,7 +302,7 @@ impl Node {
 
     /// Handles the heartbeat of another node, or its acknowledgement of ours.
     pub(super) fn on_node_heartbeat(&mut self, now: Now, from: NodeId, header: Header, heartbeat: NodeHeartbeat) {
-        let wall_clock = self.quiescence.wall_steps.observe(from, heartbeat.clock, header.wall_ms);
+        let wall_clock = self.replicas.quiescence_mut().wall_steps.observe(from, heartbeat.clock, header.wall_ms);
         if wall_clock == WallClock::Stepped {
             self.resume_all(now);
         }
@@ -320,7 +323,7 @@ impl Node {
             promise: NO_PROMISE,
         };
         if heartbeat.is_acknowledgement {
-            self.quiescence.note_acknowledgement(self.context.settings.node, contact, &heartbeat.groups);
+            self.replicas.quiescence_mut().note_acknowledgement(self.context.settings.node, contact, &heartbeat.groups);
         } else {
             self.acknowledge_heartbeat(now, contact, heartbeat.groups);
         }
@@ -350,33 +353,39 @@ impl Node {
         let agrees = |idle: &Idle| idle.primary == contact.from && idle.state == state;
 
         // An active backup becomes quiescent too. If it has tasks, it stays active and gets the heartbeat at once.
-        if !self.quiescence.contains(group) {
+        if !self.replicas.quiescence().contains(group) {
             let idle = self.idle(now, group).filter(agrees)?;
             if self.has_tasks(now, group, &idle) {
-                self.pass_contacts(now, group, vec![Contact { promise: idle.promise, ..contact }]);
+                self.replicas.pass_contacts(
+                    &mut self.context,
+                    now,
+                    group,
+                    vec![Contact { promise: idle.promise, ..contact }],
+                );
                 return Some(idle.promise);
             }
-            self.quiescence.quiesce(now.mono, group, idle);
+            self.replicas.quiescence_mut().quiesce(now.mono, group, idle);
         }
 
         // A delayed heartbeat gets no promise, because the backup keeps only the newest one.
-        let quiescent = self.quiescence.quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
+        let quiescent =
+            self.replicas.quiescence_mut().quiescent.get_mut(&group).filter(|quiescent| agrees(&quiescent.idle))?;
         let promise = quiescent.idle.promise;
         let is_newest = quiescent.keep_if_newest(Contact { promise, ..contact });
         is_newest.then_some(promise)
     }
 
     fn idle(&self, now: Now, group: GroupId) -> Option<Idle> {
-        if self.is_isolated(group) {
+        if self.replicas.is_isolated(group) {
             return None;
         }
-        self.service(group)?.idle(now)
+        self.replicas.service(group)?.idle(now)
     }
 
     fn has_tasks(&self, now: Now, group: GroupId, idle: &Idle) -> bool {
         // A primary must not be quiescent when a record expires. The margin covers late ticks and clock corrections.
         let expiry_within = self.context.settings.resume_every + Duration::from_secs(1);
-        let service = self.service(group);
+        let service = self.replicas.service(group);
         idle.needs_ticks || service.is_none_or(|service| service.has_tasks(now.mono, expiry_within))
     }
 }

@@ -14,7 +14,7 @@ use fulcrum_types::{MapVersion, Now};
 impl Node {
     /// Whether the node is ready, or the first reason why not.
     pub fn readiness(&self, now: Now, disk_healthy: bool) -> Result<(), String> {
-        if let Some(reason) = &self.fatal {
+        if let Some(reason) = self.replicas.fatal() {
             return Err(format!("the node is stopping: {reason}"));
         }
 
@@ -31,19 +31,19 @@ impl Node {
         if !disk_healthy {
             return Err("the disk is unhealthy: an fsync is overdue or has failed".to_owned());
         }
-        if let Some((group, reason)) = self.stopped.first_key_value() {
+        if let Some((group, reason)) = self.replicas.stopped().first_key_value() {
             return Err(format!("the replica of {group} has stopped: {reason}"));
         }
 
         // Ignore retained replicas. The cluster map places their groups elsewhere, so clients do not use them.
         // Quiescent replicas are ready, because they are in sync and in contact with their peers.
-        for (group, replica) in &self.replicas {
-            if !self.retained.contains(group) && !self.quiescence.contains(*group) {
+        for (group, replica) in self.replicas.running() {
+            if !self.hosting.is_retained(*group) && !self.replicas.quiescence().contains(*group) {
                 replica.readiness(node, now)?;
             }
             if replica.keyspace().options.has_history()
                 && replica.ordered().is_some_and(|service| service.expects_history(now.mono))
-                && self.has_room_for_backfills()
+                && self.disk_budget.has_room_for_backfills(&self.context.io.store)
             {
                 return Err(format!("{group}: the replica on this node is copying its change history"));
             }
@@ -59,7 +59,9 @@ impl Node {
             HostedReplica::Ordered(service) => service.log().is_served_with_peers(),
             HostedReplica::Leaderless(service) => service.is_served_with_peers(),
         };
-        let knows_all_groups = !self.replicas.is_empty() && self.stopped.is_empty() && self.orphans.is_empty();
-        knows_all_groups && self.replicas.values().all(is_served)
+        let knows_all_groups = !self.replicas.running().is_empty()
+            && self.replicas.stopped().is_empty()
+            && self.hosting.stored().orphans().is_empty();
+        knows_all_groups && self.replicas.running().values().all(is_served)
     }
 }

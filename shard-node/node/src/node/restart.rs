@@ -10,7 +10,7 @@
 //!
 //! The same rules apply to a leaderless replica. It keeps the objects of an older copy or an unclean shutdown.
 
-use super::disk_version::DiskVersion;
+use super::disk_version::DiskDoubts;
 use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
 use crate::context::ForkId;
@@ -19,21 +19,46 @@ use crate::kv::{KeyValueService, open_empty_machine, open_machine};
 use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog, StateHealth};
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::HardState;
 use fulcrum_replication::leaderless::Start;
 use fulcrum_storage::{GroupStore, OpenedGroup, StorageError};
-use fulcrum_types::{DataId, Fsync, GroupId, Now};
+use fulcrum_types::{DataId, Fsync, GroupConfiguration, GroupId, Now};
 use std::sync::Arc;
 
 /// Opens replicas, with what the node knows about its last shutdown and its disk.
-pub(super) struct Opener<'a> {
-    pub(super) cores: &'a Cores,
-    pub(super) entropy: &'a mut (dyn FnMut() -> u64 + Send),
+pub(super) struct Opener {
+    cores: Cores,
+    entropy: Box<dyn FnMut() -> u64 + Send>,
     /// The previous incarnation closed the store cleanly.
-    pub(super) clean: bool,
-    pub(super) disk: &'a DiskVersion,
+    clean: bool,
+    disk: DiskDoubts,
 }
 
-impl Opener<'_> {
+impl Opener {
+    pub(super) fn new(cores: Cores, entropy: Box<dyn FnMut() -> u64 + Send>, clean: bool, disk: DiskDoubts) -> Self {
+        Self { cores, entropy, clean, disk }
+    }
+
+    /// Sets the doubts for the replicas that are opened from now on.
+    pub(super) fn set_doubts(&mut self, disk: DiskDoubts) {
+        self.disk = disk;
+    }
+
+    /// Draws from the node's only source of randomness.
+    pub(super) fn random(&mut self) -> u64 {
+        (self.entropy)()
+    }
+
+    /// The hard state of a new fork. No earlier loss of a journal's tail concerns it.
+    pub(super) fn hard_state_of_fork(&mut self, configuration: GroupConfiguration) -> HardState {
+        HardState {
+            data: self.new_data_id(),
+            configuration,
+            checked_tail: self.disk.dropped_tail_id,
+            ..HardState::default()
+        }
+    }
+
     /// Opens a group's replica from the disk.
     pub(super) fn open(
         &mut self,
@@ -62,7 +87,7 @@ impl Opener<'_> {
     }
 
     fn new_data_id(&mut self) -> DataId {
-        DataId((self.entropy)().max(1))
+        DataId(self.random().max(1))
     }
 
     /// The data id on disk if it can be trusted, else a new one.
@@ -78,7 +103,7 @@ impl Opener<'_> {
         else {
             return self.new_data_id();
         };
-        if self.disk.has_lost_writes() {
+        if self.disk.has_lost_writes {
             let reason = "the journal was damaged, so acknowledged writes are missing";
             node.observe(Observation::NewData { group, reason });
             return self.new_data_id();
@@ -86,13 +111,13 @@ impl Opener<'_> {
 
         // Without `fsync = always`, only a clean shutdown proves that all acknowledged writes are on the disk.
         let trusted = self.clean || keyspace.options.fsync == Fsync::Always;
-        if trusted && !self.disk.is_reverted() {
+        if trusted && !self.disk.is_reverted {
             return stored;
         }
 
         // If the disk is an older copy, an ordered core reports that later through its hard state, and the log then
         // emits `NewData`. Do not emit it twice.
-        if !self.disk.is_reverted() {
+        if !self.disk.is_reverted {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });
         } else if keyspace.is_leaderless() {
@@ -118,8 +143,8 @@ impl Opener<'_> {
             None => self.choose_data_id(node, group, &opened, &keyspace),
         };
         if keyspace.is_leaderless() {
-            let start = Start { data, entropy: (self.entropy)(), dropped_tail: self.disk.dropped_tail_id() };
-            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked())?;
+            let start = Start { data, entropy: self.random(), dropped_tail: self.disk.dropped_tail_id };
+            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked)?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
 
@@ -135,9 +160,9 @@ impl Opener<'_> {
             boot: node.boot,
             data,
             is_new_fork: fork.is_some(),
-            reverted: fork.is_none() && self.disk.is_reverted(),
-            unchecked: fork.is_none() && self.disk.is_unchecked(),
-            dropped_tail: self.disk.dropped_tail_id(),
+            reverted: fork.is_none() && self.disk.is_reverted,
+            unchecked: fork.is_none() && self.disk.is_unchecked,
+            dropped_tail: self.disk.dropped_tail_id,
             applied: machine.applied().position.index.max(opened.base.position.index),
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),

@@ -3,8 +3,8 @@
 //! The primaries take turns, so a node leads one comparison at a time. It also joins those of other nodes. One tick runs
 //! one step of one comparison, so the cost does not grow with the number of groups. No step resumes a quiescent replica.
 
-use super::Node;
-use super::hosted::HostedReplica;
+use super::replicas::Replicas;
+use crate::context::NodeContext;
 use fulcrum_replication::ordered::{RangeChecksum, ScrubRange};
 use fulcrum_types::{GroupId, Mono, NodeId, Now};
 use std::collections::VecDeque;
@@ -24,49 +24,62 @@ impl ScrubSchedule {
             self.running.push_back(group);
         }
     }
-}
 
-impl Node {
     /// Lets one replica begin a comparison, and runs one step of the comparison that has waited longest.
-    pub(super) fn tick_scrubs(&mut self, now: Now) {
-        self.offer_scrub_turn(now);
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+        self.offer_turn(node, replicas, now);
 
-        if let Some(group) = self.scrubs.running.pop_front()
-            && let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group)
-            && service.step_scrub(&mut self.context, now.mono)
+        if let Some(group) = self.running.pop_front()
+            && let Some(service) = replicas.service_mut(group)
+            && service.step_scrub(node, now.mono)
         {
-            self.scrubs.add(group);
+            self.add(group);
         }
     }
 
     /// Lets one replica begin a comparison, or passes the turn to the next.
-    fn offer_scrub_turn(&mut self, now: Now) {
-        let Some((&group, replica)) = self.replicas.range_mut(self.scrubs.turn..).next() else {
-            self.scrubs.turn = GroupId::ZERO;
+    fn offer_turn(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+        let Some((&group, _)) = replicas.running().range(self.turn..).next() else {
+            self.turn = GroupId::ZERO;
             return;
         };
 
         // A replica that leads a comparison keeps the turn.
-        if let HostedReplica::Ordered(service) = replica
-            && service.lead_scrub(&mut self.context, now)
+        if let Some(service) = replicas.service_mut(group)
+            && service.lead_scrub(node, now)
         {
-            self.scrubs.turn = group;
-            self.scrubs.add(group);
+            self.turn = group;
+            self.add(group);
         } else {
-            self.scrubs.turn = GroupId(group.0.wrapping_add(1));
+            self.turn = GroupId(group.0.wrapping_add(1));
         }
     }
 
-    pub(super) fn join_scrub(&mut self, now: Mono, group: GroupId, primary: NodeId, range: ScrubRange) {
-        if let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group) {
-            service.join_scrub(&self.context, now, primary, range);
-            self.scrubs.add(group);
+    pub(super) fn join(
+        &mut self,
+        node: &NodeContext,
+        replicas: &mut Replicas,
+        now: Mono,
+        group: GroupId,
+        primary: NodeId,
+        range: ScrubRange,
+    ) {
+        if let Some(service) = replicas.service_mut(group) {
+            service.join_scrub(node, now, primary, range);
+            self.add(group);
         }
     }
+}
 
-    pub(super) fn note_checksum(&mut self, group: GroupId, from: NodeId, range: &ScrubRange, checksum: RangeChecksum) {
-        if let Some(HostedReplica::Ordered(service)) = self.replicas.get_mut(&group) {
-            service.note_checksum(from, range, checksum);
-        }
+/// Passes the checksum of a peer to the replica that leads the comparison.
+pub(super) fn note_checksum(
+    replicas: &mut Replicas,
+    group: GroupId,
+    from: NodeId,
+    range: &ScrubRange,
+    checksum: RangeChecksum,
+) {
+    if let Some(service) = replicas.service_mut(group) {
+        service.note_checksum(from, range, checksum);
     }
 }

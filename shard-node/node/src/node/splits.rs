@@ -3,341 +3,131 @@
 //! **Guarantees.** The node asks for a decision only if every replica of the parent has a durable fork of the same
 //! position. The child thus begins with all its members, and needs neither an election nor a snapshot.
 //!
-//! **Protocol.** Each replica reports its [`Stage`] to the others. One of them *leads*: the primary, or the first
+//! **Protocol.** Each replica reports its stage to the others. One of them *leads*: the primary, or the first
 //! replica of a leaderless group.
 //!
 //! 1. A replica is ready when it has caught up, and its store can fork quickly.
 //! 2. When all are ready, the leader reads from the metadata store, because only that store can end a seal.
-//! 3. The leader seals the child's slots, and each replica forks. [`leaderless`] replicas first exchange writes.
+//! 3. The leader seals the child's slots, and each replica forks. Leaderless replicas first exchange writes.
 //! 4. When all have forked, the leader asks the store to decide the split.
 //!
 //! **Faults.** This state is only in memory. A replica asks the store to abort the split if it has restarted, or if a
 //! stage takes too long. Placement then plans another one.
 
 mod early_messages;
-mod leaderless;
+mod running;
 
-use super::Node;
 use super::hosted::HostedReplica;
-use crate::context::{ForkId, NodeContext};
-use crate::event::{Observation, Output};
-use crate::log::ReplicaFault;
-use crate::timers::{PREPARE_SPLIT_WITHIN, REPORT_SPLIT_EVERY, SEAL_FOR, SPLIT_REPORT_FOR, SPLIT_RETRY_AFTER};
-use early_messages::EarlyMessages;
-use fulcrum_cluster::keyspace::Keyspace;
+use super::hosting::Hosting;
+use super::replicas::Replicas;
+use crate::context::NodeContext;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_replication::HardState;
-use fulcrum_replication::leaderless::Clock;
-use fulcrum_replication::ordered::Body;
-use fulcrum_types::{ConfigVersion, DataId, GroupConfiguration, GroupId, Member, Mono, NodeId, Now, SplitPlan, codec};
-use serde::{Deserialize, Serialize};
+use fulcrum_replication::Message;
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, Mono, NodeId, Now};
+use running::RunningSplit;
 use std::collections::BTreeMap;
 
-/// How far a replica is with a split.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stage {
-    Preparing,
-    Ready,
-    Forked(ForkId),
+/// The splits that the node's cluster map plans for its replicas.
+#[derive(Default)]
+pub(super) struct Splits {
+    by_parent: BTreeMap<GroupId, RunningSplit>,
+    /// An earlier incarnation can have taken part in the splits of the first map.
+    has_seen_map: bool,
 }
 
-/// The content of a [`Body::Split`].
-#[derive(Serialize, Deserialize)]
-pub(super) struct Report {
-    child: GroupId,
-    stage: Stage,
-    /// The writes that a leaderless replica had when it sealed.
-    sealed_clock: Option<Clock>,
-}
-
-/// A planned split, as one replica of its parent sees it.
-pub(super) struct RunningSplit {
-    parent: GroupId,
-    plan: SplitPlan,
-    replicas: Vec<NodeId>,
-    /// The last report of each replica, including this one, with the time of its arrival.
-    stages: BTreeMap<NodeId, (Stage, Mono)>,
-    /// See [`Report::sealed_clock`].
-    sealed_clocks: BTreeMap<NodeId, Clock>,
-    early_messages: EarlyMessages,
-    planned_at: Mono,
-    /// When this replica began to seal or to fork.
-    sealed_at: Option<Mono>,
-    /// When the metadata store last returned the parent's configuration.
-    heard_store_at: Option<Mono>,
-    has_led: bool,
-    is_abandoned: bool,
-    next_report: Mono,
-    /// The earliest time of the next request to the metadata store.
-    next_request: Mono,
-}
-
-impl Node {
+impl Splits {
     /// Begins the splits that `map` plans, and forgets those that it has ended.
-    pub(super) fn follow_split_plans(&mut self, now: Mono, map: &ClusterMap, is_first_map: bool) {
-        for (group, split) in self.splits.extract_if(.., |_, split| !map.is_planned(split.plan.child)) {
-            let child = split.plan.child;
-            self.context.forks.finish(&mut self.context.io.store, child);
-            if let Some(sealed_at) = split.sealed_at.filter(|_| split.has_led && map.groups().contains_key(&child)) {
-                self.context.observe(Observation::SplitDecided { group, child, took: now.since(sealed_at) });
-            }
+    pub(super) fn follow_map(
+        &mut self,
+        node: &mut NodeContext,
+        replicas: &mut Replicas,
+        hosting: &mut Hosting,
+        now: Mono,
+        map: &ClusterMap,
+    ) {
+        for (_, split) in self.by_parent.extract_if(.., |_, split| !map.is_planned(split.child())) {
+            split.end(node, now, map);
         }
 
         for (parent, plan) in map.split_plans() {
-            if self.splits.contains_key(&parent) || !self.is_placed(map, parent) {
+            if self.by_parent.contains_key(&parent) || !map.replicas(parent).contains(&node.settings.node) {
                 continue;
             }
 
-            // As an orphan, the fork stays until a map places it here or has aborted the split.
             let mut split = RunningSplit::new(parent, *plan, map.replicas(parent), now);
-            let is_on_disk = !self.orphans.insert(plan.child);
-            if is_first_map || is_on_disk {
-                split.abandon(&mut self.context, "this node has restarted".into());
+            let is_on_disk = hosting.stored().orphans().contains(&plan.child);
+            hosting.keep_fork(plan.child);
+            if !self.has_seen_map || is_on_disk {
+                split.abandon(node, "this node has restarted".into());
             } else {
-                let hard_state = self.hard_state_of_fork(map, parent);
-                self.context.forks.expect(plan.child, hard_state);
+                let hard_state = replicas.opener_mut().hard_state_of_fork(configuration_of_fork(map, parent));
+                node.forks.expect(plan.child, hard_state);
             }
-            self.splits.insert(parent, split);
+            self.by_parent.insert(parent, split);
         }
-    }
-
-    /// The configuration has the version of `map`, so that an older map cannot delete the fork after a restart.
-    fn hard_state_of_fork(&mut self, map: &ClusterMap, parent: GroupId) -> HardState {
-        let configuration = GroupConfiguration {
-            version: ConfigVersion(map.version().0),
-            replicas: map.replicas(parent).to_vec(),
-            mode_change: map.keyspace_of(parent).and_then(|keyspace| keyspace.alteration.mode_change),
-            ..GroupConfiguration::default()
-        };
-        let data = DataId((self.entropy)().max(1));
-        HardState { data, configuration, checked_tail: self.disk_version.dropped_tail_id(), ..HardState::default() }
-    }
-
-    pub(super) fn note_split_report(&mut self, now: Mono, from: NodeId, parent: GroupId, bytes: &[u8]) {
-        if let Ok(Report { child, stage, sealed_clock }) = codec::decode(bytes)
-            && let Some(split) = self.splits.get_mut(&parent).filter(|split| split.plan.child == child)
-            && split.replicas.contains(&from)
-            && split.fork_of(from).is_none()
-        {
-            split.stages.insert(from, (stage, now));
-            split.sealed_clocks.extend(sealed_clock.map(|clock| (from, clock)));
-        }
-    }
-
-    pub(super) fn note_store_response(&mut self, now: Mono, parent: GroupId) {
-        if let Some(split) = self.splits.get_mut(&parent) {
-            split.heard_store_at = Some(now);
-        }
+        self.has_seen_map = true;
     }
 
     /// Takes the next step of each split. Clients wait for sealed slots, so every iteration does that.
-    pub(super) fn continue_splits(&mut self, now: Now) {
-        if self.splits.is_empty() {
-            return;
-        }
-        let mut splits = std::mem::take(&mut self.splits);
-        for (parent, split) in &mut splits {
-            if !split.is_abandoned {
-                self.with_active(now, *parent, |replica, node| split.advance(node, now, replica));
+    pub(super) fn advance(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+        for (parent, split) in &mut self.by_parent {
+            if !split.is_abandoned() {
+                replicas.with_active(node, now, *parent, |replica, node| split.advance(node, now, replica));
             }
-            split.abort_if_stalled(&mut self.context, now.mono);
-        }
-        self.splits = splits;
-    }
-}
-
-impl RunningSplit {
-    fn new(parent: GroupId, plan: SplitPlan, replicas: &[NodeId], now: Mono) -> Self {
-        Self {
-            parent,
-            plan,
-            replicas: replicas.to_vec(),
-            stages: BTreeMap::new(),
-            sealed_clocks: BTreeMap::new(),
-            early_messages: EarlyMessages::default(),
-            planned_at: now,
-            sealed_at: None,
-            heard_store_at: None,
-            has_led: false,
-            is_abandoned: false,
-            next_report: now,
-            next_request: now,
+            split.abort_if_stalled(node, now.mono);
         }
     }
 
-    fn advance(&mut self, node: &mut NodeContext, now: Now, replica: &mut HostedReplica) -> Result<(), ReplicaFault> {
-        if node.forks.has_begun(self.plan.child) {
-            self.sealed_at.get_or_insert(now.mono);
+    /// Handles a peer's encoded report of its stage.
+    pub(super) fn note_report(&mut self, now: Mono, from: NodeId, parent: GroupId, bytes: &[u8]) {
+        if let Some(split) = self.by_parent.get_mut(&parent) {
+            split.note_report(now, from, bytes);
         }
-        self.exchange_writes(node, now, replica)?;
-        self.report(node, now, replica);
-        if !replica.leads_split(node) {
-            return Ok(());
-        }
+    }
 
-        if self.sealed_at.is_none() {
-            if !self.may_seal(node, now.mono) {
-                return Ok(());
+    /// Records that the metadata store has returned a group's configuration.
+    pub(super) fn note_store_response(&mut self, now: Mono, parent: GroupId) {
+        if let Some(split) = self.by_parent.get_mut(&parent) {
+            split.note_store_response(now);
+        }
+    }
+
+    /// Keeps a message for a group without a replica, if that group is the child of a running split.
+    pub(super) fn hold_early_message(&mut self, from: NodeId, group: GroupId, message: Message) {
+        if let Some(split) = self.by_parent.values_mut().find(|split| split.child() == group) {
+            split.early_messages().push(from, message);
+        }
+    }
+
+    /// Takes the held messages to the children that now run, each with its sender and its group.
+    pub(super) fn take_early_messages(&mut self, replicas: &Replicas) -> Vec<(NodeId, GroupId, Message)> {
+        let mut messages = Vec::new();
+        for split in self.by_parent.values_mut().filter(|split| replicas.is_running(split.child())) {
+            let child = split.child();
+            messages.extend(split.early_messages().take().into_iter().map(|(from, message)| (from, child, message)));
+        }
+        messages
+    }
+
+    /// Lets the leaderless children that a new map has opened serve at once, if the node `own` has forked them.
+    pub(super) fn serve_leaderless_forks(&self, replicas: &mut Replicas, own: NodeId) {
+        for (parent, split) in &self.by_parent {
+            if split.fork_of(own).is_some()
+                && let Some(times) = replicas.leaderless(*parent).map(|parent| parent.peer_times())
+                && let Some(HostedReplica::Leaderless(child)) = replicas.get_mut(split.child())
+            {
+                child.serve_fork(times);
             }
-            self.sealed_at = Some(now.mono);
-            self.next_request = now.mono;
-        }
-        if let Some(configuration) = self.first_configuration(node.io.node, replica.keyspace()) {
-            self.has_led = true;
-            self.request_end(node, now.mono, Some(configuration));
-            return Ok(());
-        }
-
-        // The peers of a leaderless replica seal when they get its report.
-        replica.seal(node, now, self.plan);
-        self.exchange_writes(node, now, replica)?;
-        self.report(node, now, replica);
-        Ok(())
-    }
-
-    /// Reports the stage of this replica at an interval, and a new fork at once.
-    fn report(&mut self, node: &mut NodeContext, now: Now, replica: &HostedReplica) {
-        let own = node.io.node;
-        let child = self.plan.child;
-        let fork = node.forks.durable(&node.io.store, child);
-        if now.mono < self.next_report && fork == self.fork_of(own) {
-            return;
-        }
-        self.next_report = now.mono + REPORT_SPLIT_EVERY;
-
-        let stage = match fork {
-            Some(fork) => Stage::Forked(fork),
-            None if self.sealed_at.is_some() => Stage::Ready,
-            None if replica.may_split(now, &self.plan) && node.io.store.prepare_fork(self.parent) => Stage::Ready,
-            None => Stage::Preparing,
-        };
-        let sealed_clock = self.sealed_clocks.get(&own).cloned();
-        let report = codec::encode(&Report { child, stage: stage.clone(), sealed_clock });
-        for &peer in self.replicas.iter().filter(|peer| **peer != own) {
-            node.notify_peer(peer, self.parent, Body::Split(report.clone()));
-        }
-        self.stages.insert(own, (stage, now.mono));
-    }
-
-    /// Whether all replicas are ready, and the metadata store has just responded. Asks the store if necessary.
-    fn may_seal(&mut self, node: &mut NodeContext, now: Mono) -> bool {
-        if self.first_unready(now).is_some() {
-            return false;
-        }
-        let hears_store = self.heard_store_at.is_some_and(|heard| now.since(heard) <= REPORT_SPLIT_EVERY);
-        if !hears_store {
-            self.request(node, now, Output::ReadConfiguration { group: self.parent });
-        }
-        hears_store
-    }
-
-    /// The stage of a replica, unless that replica has fallen silent.
-    fn recent_stage(&self, replica: NodeId, now: Mono) -> Option<&Stage> {
-        let (stage, received) = self.stages.get(&replica)?;
-        (now.since(*received) <= SPLIT_REPORT_FOR).then_some(stage)
-    }
-
-    fn first_unready(&self, now: Mono) -> Option<NodeId> {
-        self.replicas.iter().copied().find(|replica| self.recent_stage(*replica, now) != Some(&Stage::Ready))
-    }
-
-    fn fork_of(&self, replica: NodeId) -> Option<ForkId> {
-        match self.stages.get(&replica)? {
-            (Stage::Forked(fork), _) => Some(*fork),
-            _ => None,
-        }
-    }
-
-    /// Returns the child's configuration once all replicas have forked. An `async` failover or a forced start can
-    /// replace the seal, so their positions can differ.
-    fn first_configuration(&self, leader: NodeId, keyspace: &Keyspace) -> Option<GroupConfiguration> {
-        let position = self.fork_of(leader)?.position;
-        let mut in_sync = Vec::new();
-        for &replica in &self.replicas {
-            let fork = self.fork_of(replica).filter(|fork| fork.position == position)?;
-            in_sync.push(Member::new(replica, fork.data));
-        }
-        in_sync.sort_unstable();
-
-        let mut configuration = GroupConfiguration {
-            in_sync,
-            replicas: self.replicas.clone(),
-            epoch: position.epoch,
-            mode_change: keyspace.alteration.mode_change,
-            ..GroupConfiguration::default()
-        };
-        if !keyspace.is_leaderless() {
-            configuration.epoch = position.epoch.next();
-            configuration.primary = Some(self.first_primary(leader, keyspace));
-        }
-        if configuration.mode(keyspace.initial_mode()).is_voting() {
-            configuration.version = ConfigVersion::first_of(configuration.epoch);
-        }
-        Some(configuration)
-    }
-
-    /// The replicas take turns, because one node would otherwise lead all groups after a scale. The parent's primary
-    /// is already in the primary zone, if the keyspace has one.
-    fn first_primary(&self, leader: NodeId, keyspace: &Keyspace) -> NodeId {
-        let next = self.replicas.get(self.plan.child.first_candidate(self.replicas.len()));
-        next.copied().filter(|_| keyspace.options.primary_zone.is_none()).unwrap_or(leader)
-    }
-
-    fn abort_if_stalled(&mut self, node: &mut NodeContext, now: Mono) {
-        if !self.is_abandoned
-            && let Some(reason) = self.reason_to_abandon(node, now)
-        {
-            self.abandon(node, reason);
-        }
-        if self.is_abandoned {
-            self.request_end(node, now, None);
-        }
-    }
-
-    fn reason_to_abandon(&self, node: &NodeContext, now: Mono) -> Option<String> {
-        const NO_STORE: &str = "the metadata store or the group's primary does not respond";
-        if node.forks.has_failed(&node.io.store, self.plan.child) {
-            return Some("this node cannot store its fork".into());
-        }
-        let Some(sealed_at) = self.sealed_at else {
-            let reason = || self.first_unready(now).map_or(NO_STORE.into(), |node| format!("{node} is not ready"));
-            return (now.since(self.planned_at) > PREPARE_SPLIT_WITHIN).then(reason);
-        };
-
-        let is_late = now.since(sealed_at) > SEAL_FOR;
-        let is_slow = now.since(sealed_at) > SPLIT_REPORT_FOR;
-        let mut awaited = self.replicas.iter().filter(|replica| self.fork_of(**replica).is_none());
-        match awaited.find(|replica| is_late || (is_slow && self.recent_stage(**replica, now).is_none())) {
-            Some(replica) => Some(format!("{replica} has not forked in time")),
-            None => is_late.then(|| NO_STORE.into()),
-        }
-    }
-
-    fn abandon(&mut self, node: &mut NodeContext, reason: String) {
-        self.is_abandoned = true;
-        node.observe(Observation::SplitAbandoned { group: self.parent, reason });
-    }
-
-    fn request_end(&mut self, node: &mut NodeContext, now: Mono, configuration: Option<GroupConfiguration>) {
-        self.request(node, now, Output::EndSplit { parent: self.parent, child: self.plan.child, configuration });
-    }
-
-    /// Sends a request to the metadata store, unless the previous one may still be in flight.
-    fn request(&mut self, node: &mut NodeContext, now: Mono, request: Output) {
-        if now >= self.next_request {
-            self.next_request = now + SPLIT_RETRY_AFTER;
-            node.emit(request);
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::Report;
-    use fulcrum_test_support::encodings::Encodings;
-
-    #[test]
-    fn a_report_matches_the_golden_file() {
-        Encodings::default().with::<Report>("Report").assert_golden(env!("CARGO_MANIFEST_DIR"), "split-report");
+/// The configuration has the version of `map`, so that an older map cannot delete the fork after a restart.
+fn configuration_of_fork(map: &ClusterMap, parent: GroupId) -> GroupConfiguration {
+    GroupConfiguration {
+        version: ConfigVersion(map.version().0),
+        replicas: map.replicas(parent).to_vec(),
+        mode_change: map.keyspace_of(parent).and_then(|keyspace| keyspace.alteration.mode_change),
+        ..GroupConfiguration::default()
     }
 }

@@ -4,7 +4,6 @@ use super::hosted::HostedReplica;
 use super::{GroupStatus, Node, ReplicaView};
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
-use crate::leaderless::LeaderlessService;
 use bytes::Bytes;
 use fulcrum_replication::Status;
 use fulcrum_replication::leaderless::{self, Object, Table};
@@ -76,42 +75,49 @@ impl Node {
             node: settings.node,
             boot: self.context.boot,
             map_version: self.context.map_version(),
-            replicas: self.replicas.len(),
-            quiescent: self.quiescence.len(),
-            stopped: self.stopped.clone(),
-            damaged: self.damaged.iter().map(|(group, damage)| (*group, damage.reason().to_owned())).collect(),
-            spares: self.late_forks.spares(),
-            spares_elsewhere: self.late_forks.spares_elsewhere(),
+            replicas: self.replicas.running().len(),
+            quiescent: self.replicas.quiescence().len(),
+            stopped: self.replicas.stopped().clone(),
+            damaged: self
+                .replicas
+                .damaged()
+                .iter()
+                .map(|(group, damage)| (*group, damage.reason().to_owned()))
+                .collect(),
+            spares: self.hosting.spares().collect(),
+            spares_elsewhere: self.hosting.spares_elsewhere().collect(),
             waiting: self.context.requests.len(),
-            watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
-            pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
+            watching: self.replicas.services().map(KeyValueService::waiting_polls).sum(),
+            pinned: self.replicas.services().map(KeyValueService::pinned_states).sum(),
             staged_bytes: self.context.io.store.pending_bytes(),
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
             storage: self.context.io.store.counts(),
-            fatal: self.fatal.clone(),
+            fatal: self.replicas.fatal().map(str::to_owned),
         }
     }
 
     /// The last entry that the replica of an ordered group has applied.
     #[must_use]
     pub fn applied_position(&self, group: GroupId) -> Option<LogPosition> {
-        Some(self.replicas.get(&group)?.ordered()?.machine().applied().position)
+        Some(self.replicas.get(group)?.ordered()?.machine().applied().position)
     }
 
     /// The writes that the replica of a leaderless group has, up to the first gap of each actor.
     #[must_use]
     pub fn clock_base(&self, group: GroupId) -> Option<VersionVector> {
-        Some(self.replicas.get(&group)?.leaderless()?.clock_base())
+        Some(self.replicas.get(group)?.leaderless()?.clock_base())
     }
 
     /// Whether this node is the group's primary, and has a lease or is quiescent. Silence of a peer ends quiescence.
     #[must_use]
     pub fn leads(&self, group: GroupId, now: Now) -> bool {
-        let Some(service) = self.replicas.get(&group).and_then(HostedReplica::ordered) else { return false };
+        let Some(service) = self.replicas.get(group).and_then(HostedReplica::ordered) else { return false };
         let status = service.core_status(now);
-        status.role == Role::Primary && status.ready && (status.lease_left.is_some() || self.quiescence.contains(group))
+        status.role == Role::Primary
+            && status.ready
+            && (status.lease_left.is_some() || self.replicas.quiescence().contains(group))
     }
 
     /// The free space above the reserve, in bytes. 0 while the disk is full.
@@ -123,15 +129,15 @@ impl Node {
     /// The size of each replica's state on the disk, in bytes. It includes garbage.
     #[must_use]
     pub fn replica_bytes(&self) -> BTreeMap<GroupId, u64> {
-        let groups = self.replicas.keys().chain(self.stopped.keys());
-        groups.map(|group| (*group, self.context.io.store.state_bytes(*group))).collect()
+        let groups = self.replicas.groups();
+        groups.map(|group| (group, self.context.io.store.state_bytes(group))).collect()
     }
 
     /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
     /// staleness bounds matter.
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {
         let store = &self.context.io.store;
-        let replicas = self.replicas.iter();
+        let replicas = self.replicas.running().iter();
         replicas.map(move |(id, replica)| GroupStatus {
             has_foreign_keys: store.has_foreign_keys(*id),
             ..replica.status(now)
@@ -142,14 +148,14 @@ impl Node {
     /// group's time is known.
     #[must_use]
     pub fn group_times(&self, now: Mono) -> Option<(u64, u64)> {
-        let times = || self.ordered().filter_map(|service| service.id_time(now));
+        let times = || self.replicas.services().filter_map(|service| service.id_time(now));
         Some((times().min()?.0, times().max()?.0))
     }
 
     /// The status of one replica's protocol core.
     #[must_use]
     pub fn group_status(&self, group: GroupId, now: Now) -> Option<Status> {
-        Some(match self.replicas.get(&group)? {
+        Some(match self.replicas.get(group)? {
             HostedReplica::Ordered(service) => service.log().status(now),
             HostedReplica::Leaderless(service) => service.status(now).core,
         })
@@ -158,7 +164,7 @@ impl Node {
     /// The view of one replica. A leaderless replica includes its values of `keys`.
     #[must_use]
     pub fn replica_view(&self, group: GroupId, keys: &[Bytes], now: Now) -> Option<ReplicaView> {
-        Some(match self.replicas.get(&group)? {
+        Some(match self.replicas.get(group)? {
             HostedReplica::Ordered(service) => service.view(now),
             HostedReplica::Leaderless(service) => service.view(&self.context.io.store, keys, now),
         })
@@ -168,10 +174,10 @@ impl Node {
     /// extent of the loss is unknown: this node has not seen the log of the old primary.
     pub fn certificates(&self) -> Result<Vec<Certificate>, StorageError> {
         let mut all = Vec::new();
-        let here = self.replicas.keys().chain(self.stopped.keys());
-        let all_groups: BTreeSet<&GroupId> = here.chain(&self.groups_with_certificates).collect();
+        let here = self.replicas.groups();
+        let all_groups: BTreeSet<GroupId> = here.chain(self.hosting.stored().with_certificates()).collect();
         for group in all_groups {
-            all.extend(self.certificates_of(*group)?);
+            all.extend(self.certificates_of(group)?);
         }
         Ok(all)
     }
@@ -188,13 +194,16 @@ impl Node {
 
     /// The version bases of each replica.
     pub fn version_bases(&self) -> BTreeMap<GroupId, VersionBases> {
-        self.ordered().map(|service| (service.log().id(), service.machine().version_bases().clone())).collect()
+        self.replicas
+            .services()
+            .map(|service| (service.log().id(), service.machine().version_bases().clone()))
+            .collect()
     }
 
     /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index
     /// have the same checksum. Reads the whole state.
     pub fn checksum(&self, group: GroupId) -> Result<Option<(Index, u64)>, StorageError> {
-        let Some(service) = self.service(group) else {
+        let Some(service) = self.replicas.service(group) else {
             return Ok(None);
         };
         let machine = service.machine();
@@ -205,12 +214,12 @@ impl Node {
     /// Whether a replica with a log has yet to apply the end of a split. Intended for invariant checks.
     #[must_use]
     pub fn has_unsettled_split(&self) -> bool {
-        self.ordered().any(KeyValueService::is_unsettled)
+        self.replicas.services().any(KeyValueService::is_unsettled)
     }
 
     /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.
     pub fn unfinished(&self, group: GroupId) -> Result<Option<UnfinishedTransactions>, StorageError> {
-        let Some(service) = self.service(group) else {
+        let Some(service) = self.replicas.service(group) else {
             return Ok(None);
         };
         let machine = service.machine();
@@ -226,7 +235,7 @@ impl Node {
     /// How a transaction ended at a replica, as of the last applied entry. `None` if the replica knows of no decision.
     /// Intended for invariant checks.
     pub fn verdict_on(&self, group: GroupId, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
-        let Some(service) = self.service(group) else {
+        let Some(service) = self.replicas.service(group) else {
             return Ok(None);
         };
         service.machine().transactions().verdict_on(&self.context.io.store, id)
@@ -235,12 +244,12 @@ impl Node {
     /// The status of a leaderless replica's protocol core.
     #[must_use]
     pub fn leaderless_status(&self, group: GroupId, now: Now) -> Option<leaderless::Status> {
-        self.leaderless(group)?.status(now).leaderless
+        self.replicas.leaderless(group)?.status(now).leaderless
     }
 
     /// All objects of a leaderless replica, in key order. Intended for invariant checks.
     pub fn objects(&self, group: GroupId) -> Result<Option<Vec<(Bytes, Object)>>, StorageError> {
-        let Some(service) = self.leaderless(group) else {
+        let Some(service) = self.replicas.leaderless(group) else {
             return Ok(None);
         };
 
@@ -253,22 +262,10 @@ impl Node {
     /// How many objects a leaderless replica stores, and how many records its indexes have. Intended for invariant
     /// checks.
     pub fn leaderless_records(&self, group: GroupId) -> Result<Option<(usize, usize)>, StorageError> {
-        let Some(service) = self.leaderless(group) else {
+        let Some(service) = self.replicas.leaderless(group) else {
             return Ok(None);
         };
         let count = |table| Ok::<_, StorageError>(service.table(&self.context.io.store, table)?.len());
         Ok(Some((count(Table::Objects)?, count(Table::Dots)? + count(Table::Tasks)?)))
-    }
-
-    pub(super) fn leaderless(&self, group: GroupId) -> Option<&LeaderlessService> {
-        self.replicas.get(&group)?.leaderless()
-    }
-
-    fn ordered(&self) -> impl Iterator<Item = &KeyValueService> {
-        self.replicas.values().filter_map(HostedReplica::ordered)
-    }
-
-    pub(super) fn service(&self, group: GroupId) -> Option<&KeyValueService> {
-        self.replicas.get(&group)?.ordered()
     }
 }

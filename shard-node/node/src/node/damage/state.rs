@@ -51,7 +51,7 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    pub(super) fn new(now: Mono, reason: String) -> Self {
+    pub(crate) fn new(now: Mono, reason: String) -> Self {
         Self {
             reason,
             stage: Stage::Serving,
@@ -74,7 +74,7 @@ impl Damage {
         (self.due <= now).then_some(self.stage)
     }
 
-    pub(super) fn is_isolated(&self) -> bool {
+    pub(crate) fn is_isolated(&self) -> bool {
         self.stage != Stage::Serving
     }
 
@@ -92,15 +92,18 @@ impl Damage {
     }
 
     pub(super) fn keep_serving(&mut self, now: Mono) {
+        debug_assert!(!self.is_isolated(), "an isolation must end with a pause");
         self.enter(Stage::Serving, now + CHECK_EVERY);
     }
 
     pub(super) fn isolate(&mut self, promises_end: Mono) {
+        debug_assert!(!self.is_isolated(), "the replica is already isolated");
         self.enter(Stage::Isolated, promises_end);
     }
 
     /// Waits for the result of `call`. The stage outlasts the call's own timeout.
     pub(super) fn await_probe(&mut self, now: Mono, call: CallId) {
+        debug_assert!(self.stage == Stage::Isolated && self.due <= now, "a probe must wait until all promises end");
         self.enter(Stage::Probing(call), now + 2 * ANSWER_WITHIN);
     }
 
@@ -108,6 +111,7 @@ impl Damage {
     pub(super) fn retry_later(&mut self, now: Mono, random: u64) {
         let permille = (random % 1000) as u32;
         let jitter = RETRY_AFTER * permille / 1000;
+        debug_assert!(self.is_isolated(), "only an isolation is retried");
         self.enter(Stage::Serving, now + RETRY_AFTER + jitter);
     }
 
@@ -147,7 +151,7 @@ impl Damage {
         peers
     }
 
-    pub(super) fn has_intact_peer(&self, now: Mono) -> bool {
+    pub(crate) fn has_intact_peer(&self, now: Mono) -> bool {
         now < self.intact_until
     }
 

@@ -159,7 +159,7 @@ impl Scene {
     /// Checks that a replica has only its own keys, and counts them exactly.
     fn check_sizes(&self, group: GroupId, node: NodeId) {
         let (keyspace, node) = (self.world.keyspace(), &self.world.nodes[&node]);
-        let records = node.leaderless(group).unwrap().table(&node.context.io.store, Table::Objects).unwrap();
+        let records = node.replicas.leaderless(group).unwrap().table(&node.context.io.store, Table::Objects).unwrap();
         let (mut sizes, mut keys_with_siblings) = (SlotSizes::default(), 0);
         for (key, record) in records {
             assert_eq!(self.world.map().group_of(KEYSPACE, &key), Some(group));

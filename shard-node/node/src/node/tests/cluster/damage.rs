@@ -70,7 +70,7 @@ impl World {
     }
 
     fn is_halted(&self, node: NodeId) -> bool {
-        self.nodes[&node].service(GROUP).unwrap().log().is_halted()
+        self.nodes[&node].replicas.service(GROUP).unwrap().log().is_halted()
     }
 
     fn value_at(&mut self, node: NodeId, key: &'static str) -> Vec<u8> {
@@ -372,7 +372,7 @@ fn damaged_without_room(mode: Mode) -> (World, NodeId) {
     world.pass(3_000);
 
     world.disks[&learner].set_capacity((KEYS * VALUE_BYTES * 3 / 2) as u64);
-    let generation = world.nodes[&learner].replicas[&GROUP].storage().generation();
+    let generation = world.nodes[&learner].replicas.running()[&GROUP].storage().generation();
     world.disks[&learner].damage(Space::State, state_key(GROUP, generation, StateKind::Value, b"key0"), true);
     (world, learner)
 }
@@ -394,7 +394,7 @@ fn a_voter_without_room_for_its_repair_keeps_voting_while_the_group_needs_it() {
     world.crash(NodeId(6 - primary.0 - damaged.0));
     for _ in 0..30 {
         world.pass_with_calls(1_000);
-        assert!(!world.nodes[&damaged].is_isolated(GROUP));
+        assert!(!world.nodes[&damaged].replicas.is_isolated(GROUP));
     }
     world.ask(primary, write(vec![put("a", "3")])).unwrap();
 }

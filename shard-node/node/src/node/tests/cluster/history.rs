@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::HistoryStatus;
+use crate::node::change_history::discard_history;
 use fulcrum_storage::{Fullness, Space};
 
 const VALUE_BYTES: u64 = 8 * 1024;
@@ -168,7 +169,8 @@ fn a_node_is_not_ready_while_it_copies_history() {
     let readiness = |feed: &Feed| feed.world.nodes[&node].readiness(at(feed.world.ms), true);
     assert_eq!(readiness(&feed), Ok(()));
 
-    assert!(feed.world.nodes.get_mut(&node).unwrap().discard_history(GROUP, &(Index(1)..=Index(140))));
+    let damaged = feed.world.nodes.get_mut(&node).unwrap();
+    assert!(discard_history(&mut damaged.context, &mut damaged.replicas, GROUP, &(Index(1)..=Index(140))));
     assert!(feed.status(node).kept_after >= Index(140));
     let deadline = feed.world.ms + 5_000;
     while feed.status(node).kept_after > Index::ZERO {
@@ -237,7 +239,7 @@ fn a_lagging_replica_gets_a_snapshot_and_keeps_its_older_history() {
 
     // Only the absent replica still has the first entries.
     for node in feed.world.nodes.values_mut() {
-        assert!(node.discard_history(GROUP, &(Index(1)..=Index(10))));
+        assert!(discard_history(&mut node.context, &mut node.replicas, GROUP, &(Index(1)..=Index(10))));
     }
     assert_eq!(feed.read(NodeId(1)), Err("COMPACTED"));
     feed.world.start(NodeId(3));

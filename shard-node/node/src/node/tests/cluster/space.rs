@@ -194,7 +194,7 @@ fn admits_other_snapshot(rebuild: &mut Rebuild, group: GroupId) -> bool {
     let message = Message { header: Default::default(), body };
 
     let node = rebuild.world.nodes.get_mut(&rebuild.learner).unwrap();
-    node.admit_snapshot(at(rebuild.world.ms), rebuild.writer, group, &message)
+    node.disk_budget.admit(&mut node.context, &mut node.replicas, at(rebuild.world.ms), rebuild.writer, group, &message)
 }
 
 #[test]

@@ -215,7 +215,7 @@ fn an_absent_replica_gets_only_the_missed_entries_from_a_new_primary_that_has_re
         assert_eq!(run.finish(), 0, "{mode}");
         assert!(run.sent_values() < KEYS / 3, "{mode}: {:?}", run.sent);
         for (id, node) in &run.world.nodes {
-            let log = node.replicas[&GROUP].ordered().unwrap().log();
+            let log = node.replicas.running()[&GROUP].ordered().unwrap().log();
             assert_eq!(log.storage().backlog_bytes(), 0, "{mode}: {id} must release the entries");
         }
     }

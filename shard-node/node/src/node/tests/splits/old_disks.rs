@@ -289,7 +289,7 @@ fn a_late_fork_with_other_writes_at_the_position_of_the_seal_takes_the_state_of_
     (0..5).for_each(|_| scene.put(&keys[0], "child"));
     let child = scene.split(PARENT);
     scene.pass(100);
-    let seal = scene.world.nodes[&node].service(child).unwrap().log().storage().base().position;
+    let seal = scene.world.nodes[&node].replicas.service(child).unwrap().log().storage().base().position;
     let current = scene.world.copy_disk(node);
 
     scene.world.newest_map_after_ms = 60_000;
@@ -405,9 +405,9 @@ fn an_ancestor_resumes_without_waiting_for_the_late_forks_of_another() {
     let mut states = Vec::new();
     while let Some(done) = disk.complete() {
         let node = &scene.world.nodes[&id];
-        let paused = [HOME, PARENT].map(|group| node.late_forks.pauses(group));
+        let paused = [HOME, PARENT].map(|group| node.hosting.pauses(group));
         assert_eq!(paused, [HOME, PARENT].map(|group| node.context.forks.is_late_source(group)));
-        states.push((paused, [only, first, second].map(|child| node.replicas.contains_key(&child))));
+        states.push((paused, [only, first, second].map(|child| node.replicas.is_running(child))));
         scene.world.iterate(id, Event::BatchDone(done));
         scene.world.iterate(id, Event::Tick { disk_healthy: true });
     }

@@ -20,8 +20,9 @@ impl Scene {
     }
 
     fn until_sealed(&mut self) {
-        let is_sealed =
-            |scene: &Self| scene.world.nodes[&scene.replica(0)].leaderless(PARENT).unwrap().sealed_plan().is_some();
+        let is_sealed = |scene: &Self| {
+            scene.world.nodes[&scene.replica(0)].replicas.leaderless(PARENT).unwrap().sealed_plan().is_some()
+        };
         self.until("the first replica seals", is_sealed);
     }
 }

@@ -6,7 +6,6 @@
 //!
 //! [`NodeContext::check_room`]: crate::context::NodeContext::check_room
 
-use super::Node;
 use crate::context::{FullPeer, NodeContext};
 use crate::timers::{ANNOUNCE_FULL_EVERY, FULL_FOR};
 use fulcrum_replication::ordered::Body;
@@ -43,30 +42,29 @@ impl FullDiskAnnouncer {
     }
 }
 
-impl Node {
-    pub(super) fn note_full_peer(&mut self, now: Mono, peer: NodeId, is_exhausted: bool) {
-        self.context.full_peers.insert(peer, FullPeer { until: now + FULL_FOR, is_exhausted });
-    }
+/// Records that the disk of `peer` is full.
+pub(in crate::node) fn note_full_peer(node: &mut NodeContext, now: Mono, peer: NodeId, is_exhausted: bool) {
+    node.full_peers.insert(peer, FullPeer { until: now + FULL_FOR, is_exhausted });
+}
 
-    /// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
-    /// amount, and the sender repeats what is dropped.
-    pub(super) fn has_room_for(&self, body: &Body) -> bool {
-        let store = &self.context.io.store;
-        let has_reserve = || store.fullness() != Fullness::Exhausted;
+/// Whether the disk and the journal have room for the data in a message. A replica that catches up can receive any
+/// amount, and the sender repeats what is dropped.
+pub(super) fn has_room_for(node: &NodeContext, body: &Body) -> bool {
+    let store = &node.io.store;
+    let has_reserve = || store.fullness() != Fullness::Exhausted;
 
-        match body {
-            Body::Append { entries, commit, .. } => {
-                let is_catching_up = entries.last().is_some_and(|last| last.position.index < *commit);
-                let is_small = entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES;
-                (is_small && !is_catching_up) || has_reserve()
-            }
-            Body::Leaderless { bytes, .. } => bytes.len() <= SMALL_BYTES || has_reserve(),
-            Body::Snapshot { .. } if store.pending_bytes() > self.context.settings.staged_bytes_max => false,
-            // The first part can be the whole snapshot, which then frees the old state. So can an offer.
-            Body::Snapshot { chunk, .. } if chunk.offer.is_some() => true,
-            Body::Snapshot { chunk, .. } if chunk.number == 0 => has_reserve(),
-            Body::Snapshot { .. } => store.fullness() == Fullness::Normal,
-            _ => true,
+    match body {
+        Body::Append { entries, commit, .. } => {
+            let is_catching_up = entries.last().is_some_and(|last| last.position.index < *commit);
+            let is_small = entries.iter().map(|entry| entry.size()).sum::<usize>() <= SMALL_BYTES;
+            (is_small && !is_catching_up) || has_reserve()
         }
+        Body::Leaderless { bytes, .. } => bytes.len() <= SMALL_BYTES || has_reserve(),
+        Body::Snapshot { .. } if store.pending_bytes() > node.settings.staged_bytes_max => false,
+        // The first part can be the whole snapshot, which then frees the old state. So can an offer.
+        Body::Snapshot { chunk, .. } if chunk.offer.is_some() => true,
+        Body::Snapshot { chunk, .. } if chunk.number == 0 => has_reserve(),
+        Body::Snapshot { .. } => store.fullness() == Fullness::Normal,
+        _ => true,
     }
 }

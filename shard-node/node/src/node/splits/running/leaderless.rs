@@ -3,7 +3,7 @@
 //! Each replica seals when it learns that another one has, and reports its *clock*: the set of writes that it has.
 //! It forks once it has the writes of all these clocks. Every fork thus has every acknowledged write of the child.
 
-use super::{HostedReplica, Node, RunningSplit};
+use super::{HostedReplica, RunningSplit};
 use crate::context::NodeContext;
 use crate::log::ReplicaFault;
 use fulcrum_types::Now;
@@ -31,6 +31,7 @@ impl RunningSplit {
             clock.clone()
         });
 
+        debug_assert!(self.sealed_clocks.keys().all(|node| self.replicas.contains(node)), "only replicas may count");
         let has_all_writes = self.sealed_clocks.values().all(|sealed| clock.includes(sealed));
         if has_all_writes && self.sealed_clocks.len() == self.replicas.len() {
             return service.fork(node, now, self.plan.child);
@@ -39,17 +40,5 @@ impl RunningSplit {
             service.hurry_repair(now.mono);
         }
         Ok(())
-    }
-}
-
-impl Node {
-    /// Lets the children that a new map has opened serve at once.
-    pub(in crate::node) fn serve_leaderless_forks(&mut self) {
-        let own = self.context.io.node;
-        for split in self.splits.values().filter(|split| split.fork_of(own).is_some()) {
-            let Some(times) = self.leaderless(split.parent).map(|parent| parent.peer_times()) else { continue };
-            let Some(HostedReplica::Leaderless(child)) = self.replicas.get_mut(&split.plan.child) else { continue };
-            child.serve_fork(times);
-        }
     }
 }

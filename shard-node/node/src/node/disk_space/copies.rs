@@ -10,13 +10,12 @@
 //! | otherwise | pauses it, and asks the store to remove garbage |
 //! | no copy runs, and the spare space has not grown for 10 s | lowers the headroom if one fits at all, or reports it |
 //!
-//! [snapshots]: super::snapshot_admission
+//! [snapshots]: super::snapshots
 
-use super::Node;
-use super::hosted::HostedReplica;
-use super::snapshot_admission::ADMIT_TIGHT_AFTER;
-use fulcrum_cluster::space::{self, Fit};
-use fulcrum_types::{GroupId, Now};
+use crate::node::hosted::HostedReplica;
+use crate::node::replicas::Replicas;
+use fulcrum_cluster::space;
+use fulcrum_types::GroupId;
 
 /// The space for the copies of this node.
 #[derive(Default)]
@@ -29,9 +28,9 @@ pub(super) struct CopyAdmission {
 
 /// A copy that runs or waits. The order puts the one that is closest to its end first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct PendingCopy {
-    growth_bytes: u64,
-    group: GroupId,
+pub(super) struct PendingCopy {
+    pub(super) growth_bytes: u64,
+    pub(super) group: GroupId,
 }
 
 impl CopyAdmission {
@@ -40,7 +39,9 @@ impl CopyAdmission {
     }
 
     /// Returns how many of the sorted `copies` may run.
-    fn admit(&mut self, copies: &[PendingCopy], spare_bytes: u64) -> usize {
+    pub(super) fn admit(&mut self, copies: &[PendingCopy], spare_bytes: u64) -> usize {
+        debug_assert!(copies.is_sorted(), "the smallest copy must come first");
+
         // The headroom grows again when the disk has more space than all copies need.
         let surplus_bytes = copies.iter().fold(spare_bytes, |left, copy| left.saturating_sub(copy.growth_bytes));
         let headroom_bytes = self.headroom_bytes.get_or_insert(space::headroom_bytes(spare_bytes));
@@ -56,59 +57,35 @@ impl CopyAdmission {
         }
         copies.len()
     }
+
+    /// Takes the headroom from the space that remains after a tight copy.
+    pub(super) fn lower_headroom(&mut self, remaining_bytes: u64) {
+        debug_assert_eq!(self.reserved_bytes, 0, "a tight copy must run alone");
+        self.headroom_bytes = Some(space::headroom_bytes(remaining_bytes));
+    }
 }
 
-impl Node {
-    /// Decides which copies run until the next tick.
-    pub(super) fn tick_copies(&mut self, now: Now) {
-        let copies = self.collect_copies();
-        if copies.is_empty() {
-            self.copies = CopyAdmission::default();
-            return;
-        }
-
-        let spare_bytes = self.context.io.store.spare_bytes().saturating_sub(self.snapshots.reserved_bytes());
-        let (running, waiting) = copies.split_at(self.copies.admit(&copies, spare_bytes));
-        let Some(&smallest) = waiting.first() else { return };
-        for copy in waiting {
-            if let Some(HostedReplica::Leaderless(service)) = self.replicas.get_mut(&copy.group) {
-                service.set_transfer_admitted(false);
-            }
-        }
-
-        self.context.io.store.want_space();
-        self.history.make_room(now.mono, smallest.growth_bytes);
-        self.abandon_stalled_snapshots(now);
-        if running.is_empty() && self.snapshots.is_idle() {
-            self.resolve_shortage_of_copy(now, smallest, spare_bytes);
+/// Ends all pauses, and returns the copies in their order.
+pub(super) fn resume_all(replicas: &mut Replicas) -> Vec<PendingCopy> {
+    let mut copies = Vec::new();
+    for (&group, replica) in replicas.iter_mut() {
+        let HostedReplica::Leaderless(service) = replica else { continue };
+        service.set_transfer_admitted(true);
+        if let Some(growth_bytes) = service.transfer_growth() {
+            copies.push(PendingCopy { growth_bytes, group });
         }
     }
+    copies.sort_unstable();
+    copies
+}
 
-    /// Ends all pauses, and returns the copies in their order.
-    fn collect_copies(&mut self) -> Vec<PendingCopy> {
-        let mut copies = Vec::new();
-        for (&group, replica) in &mut self.replicas {
-            let HostedReplica::Leaderless(service) = replica else { continue };
-            service.set_transfer_admitted(true);
-            if let Some(growth_bytes) = service.transfer_growth() {
-                copies.push(PendingCopy { growth_bytes, group });
-            }
+/// Pauses copies that [`resume_all`] has just returned.
+pub(super) fn pause(replicas: &mut Replicas, copies: &[PendingCopy]) {
+    for copy in copies {
+        match replicas.get_mut(copy.group) {
+            Some(HostedReplica::Leaderless(service)) => service.set_transfer_admitted(false),
+            _ => debug_assert!(false, "only a running leaderless replica has a copy"),
         }
-        copies.sort_unstable();
-        copies
-    }
-
-    /// Handles a copy that leaves too little headroom even alone.
-    fn resolve_shortage_of_copy(&mut self, now: Now, copy: PendingCopy, spare_bytes: u64) {
-        if self.snapshots.note_shortage(now.mono, spare_bytes) < ADMIT_TIGHT_AFTER {
-            return;
-        }
-        if Fit::of(copy.growth_bytes, spare_bytes) == Fit::None {
-            return self.report_shortage(now.mono, copy.group, copy.growth_bytes);
-        }
-
-        self.copies.headroom_bytes = Some(space::headroom_bytes(spare_bytes - copy.growth_bytes));
-        self.snapshots.end_shortage();
     }
 }
 

@@ -1,0 +1,199 @@
+//! Starts and stops replicas, and handles their faults.
+//!
+//! A new replica is opened from the disk (`restart`), replays its log, and then runs. If its data is damaged, the node
+//! *rebuilds* it: an empty replica takes its place and catches up from the peers.
+
+use super::{Damage, HostedReplica, Replicas, inheritance};
+use crate::context::NodeContext;
+use crate::event::{Observation, Output};
+use crate::log::{ReplicaFault, StateHealth};
+use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_types::{GroupId, Mono, Now, RequestError};
+use std::sync::Arc;
+
+/// Starts and stops.
+impl Replicas {
+    /// Whether the group has no replica yet, and the node still works.
+    pub(in crate::node) fn may_start(&self, id: GroupId) -> bool {
+        self.fatal.is_none() && !self.contains(id)
+    }
+
+    /// Starts a replica on the data that the disk has of its group.
+    pub(in crate::node) fn start(&mut self, node: &mut NodeContext, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
+        assert!(!self.contains(id), "two replicas of {id} would share their data");
+        let opened = self.opener.open(node, now, id, keyspace);
+        node.observe(Observation::ReplicaAdded { group: id });
+        self.run(node, now, id, opened);
+    }
+
+    /// Passes changed options and slots to the replica, if it runs.
+    pub(in crate::node) fn set_keyspace(
+        &mut self,
+        node: &mut NodeContext,
+        now: Mono,
+        id: GroupId,
+        keyspace: Arc<Keyspace>,
+    ) {
+        let Some(replica) = self.get_mut(id) else { return };
+        replica.set_keyspace(keyspace);
+        if let Some(service) = replica.ordered_mut() {
+            service.apply_retention(node, now);
+        }
+    }
+
+    /// Forgets a running or stopped replica, and fails its requests. Its data stays.
+    pub(in crate::node) fn remove(&mut self, node: &mut NodeContext, id: GroupId, reason: &str) {
+        self.stop(node, id, reason);
+        self.stopped.remove(&id);
+    }
+
+    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are
+    /// opened.
+    pub(in crate::node) fn reopen_leaderless(&mut self, node: &mut NodeContext, now: Now) {
+        let leaderless: Vec<_> = self.running.keys().copied().filter(|id| self.leaderless(*id).is_some()).collect();
+        for id in leaderless {
+            // The store already has the records of this iteration, but not the clock and the totals that describe them.
+            self.with_active(node, now, id, |replica, node| match replica {
+                HostedReplica::Leaderless(service) => service.flush(node, now),
+                HostedReplica::Ordered(_) => Ok(()),
+            });
+            if let Some(keyspace) = self.stop(node, id, "the node has started on an older copy of its disk") {
+                self.start(node, now, id, keyspace);
+            }
+        }
+    }
+
+    /// Replaces a damaged replica by an empty one.
+    pub(in crate::node) fn rebuild_damaged(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: GroupId,
+        keyspace: Arc<Keyspace>,
+    ) {
+        let Some(damage) = self.damaged.remove(&id) else {
+            debug_assert!(false, "{id} is not damaged");
+            return;
+        };
+        assert!(damage.is_isolated(), "{id} must work without this replica before its data is deleted");
+        self.remove(node, id, damage.reason());
+        self.rebuild(node, now, id, keyspace, damage.reason().to_owned());
+    }
+
+    fn rebuild(&mut self, node: &mut NodeContext, now: Now, id: GroupId, keyspace: Arc<Keyspace>, reason: String) {
+        assert!(!self.contains(id), "the replica of {id} still uses its data");
+        let opened = self.opener.rebuild(node, now, id, keyspace, reason);
+        self.run(node, now, id, opened);
+    }
+
+    /// Lets an opened replica receive events. A replica that cannot start stays stopped, and keeps its data.
+    fn run(&mut self, node: &mut NodeContext, now: Now, id: GroupId, opened: Result<HostedReplica, ReplicaFault>) {
+        debug_assert!(self.fatal.is_none(), "no replica may start after a storage fault");
+        let replica = match opened.and_then(|replica| replay_log(node, now, replica)) {
+            Ok(replica) => replica,
+            Err(fault) => return self.on_fault(node, now, id, fault),
+        };
+
+        self.running.insert(id, replica);
+        self.quiescence.add(id, now.mono);
+        inheritance::inherit_watches(node, self, now.mono, id);
+        if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
+            self.note_damage(node, now, id, reason.clone());
+        }
+    }
+
+    /// Stops a replica and fails its requests. Returns the replica's keyspace.
+    fn stop(&mut self, node: &mut NodeContext, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
+        let mut replica = self.running.remove(&id)?;
+        debug_assert!(!self.stopped.contains_key(&id), "{id} was both running and stopped");
+        self.quiescence.remove(id);
+        replica.give_up(node, &RequestError::Stopped { reason: reason.to_owned() });
+        Some(replica.keyspace().clone())
+    }
+}
+
+/// Faults.
+impl Replicas {
+    /// Stops or rebuilds a replica that cannot continue.
+    pub(super) fn on_fault(&mut self, node: &mut NodeContext, now: Now, id: GroupId, fault: ReplicaFault) {
+        // The faults range from the whole node to one snapshot.
+        match fault {
+            ReplicaFault::Node(reason) => self.stop_node(node, reason),
+            ReplicaFault::Stopped(reason) => {
+                self.stop(node, id, &reason);
+                self.stopped.insert(id, reason);
+            }
+            ReplicaFault::Unreadable(reason) => self.halt(node, now, id, reason),
+            ReplicaFault::Damaged(reason) => {
+                self.on_fault(node, now, id, ReplicaFault::Stopped(reason.clone()));
+                self.note_damage(node, now, id, reason);
+            }
+            ReplicaFault::BadSnapshot(reason) => {
+                let Some(keyspace) = self.stop(node, id, &reason) else {
+                    return;
+                };
+                self.rebuild(node, now, id, keyspace, reason);
+            }
+        }
+    }
+
+    /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
+    pub(in crate::node) fn stop_node(&mut self, node: &mut NodeContext, reason: String) {
+        if self.fatal.is_some() {
+            return;
+        }
+        for id in self.running_groups() {
+            self.stop(node, id, &reason);
+        }
+        self.fatal = Some(reason.clone());
+        node.emit(Output::Fatal { reason });
+    }
+
+    /// Records that a replica has an unreadable table.
+    pub(in crate::node) fn note_damage(&mut self, node: &mut NodeContext, now: Now, group: GroupId, reason: String) {
+        if self.state_health(group) == Some(&StateHealth::Intact) {
+            self.with_service(node, now, group, |service, node| service.set_damaged(node, now, false));
+        }
+        if self.damaged.contains_key(&group) {
+            return;
+        }
+
+        node.observe(Observation::Damaged { group, reason: reason.clone() });
+        self.damaged.insert(group, Damage::new(now.mono, reason));
+    }
+
+    /// Forgets the damage of replicas that were repaired or removed.
+    pub(in crate::node) fn forget_ended_damage(&mut self) {
+        self.damaged.retain(|group, _| match self.running.get(group) {
+            Some(HostedReplica::Ordered(service)) => *service.log().state_health() != StateHealth::Intact,
+            Some(HostedReplica::Leaderless(_)) => true,
+            None => self.stopped.contains_key(group),
+        });
+    }
+
+    /// Halts a replica that needs an unreadable record. Only the log of an ordered replica can continue.
+    fn halt(&mut self, node: &mut NodeContext, now: Now, group: GroupId, reason: String) {
+        if self.service(group).is_some() {
+            self.with_service(node, now, group, |service, node| service.halt(node, now, reason.clone()));
+        } else {
+            self.on_fault(node, now, group, ReplicaFault::Stopped(reason.clone()));
+        }
+        self.note_damage(node, now, group, reason);
+    }
+
+    /// `None` unless a running replica has a log.
+    fn state_health(&self, group: GroupId) -> Option<&StateHealth> {
+        Some(self.service(group)?.log().state_health())
+    }
+}
+
+/// Replays the log of an opened replica. If its state is unreadable, the replica halts instead of failing.
+fn replay_log(node: &mut NodeContext, now: Now, mut replica: HostedReplica) -> Result<HostedReplica, ReplicaFault> {
+    if let HostedReplica::Ordered(service) = &mut replica {
+        match service.start(node, now) {
+            Err(ReplicaFault::Unreadable(reason)) => service.halt(node, now, reason)?,
+            started => started?,
+        }
+    }
+    Ok(replica)
+}
