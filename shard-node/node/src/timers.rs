@@ -100,6 +100,8 @@ const _: () = assert!(3 * ms(ANNOUNCE_FULL_EVERY) < ms(FULL_FOR), "a report must
 pub(crate) const REPORT_SPLIT_EVERY: Duration = Duration::from_millis(20);
 /// A replica without such a report for this long counts as silent.
 pub(crate) const SPLIT_REPORT_FOR: Duration = Duration::from_millis(500);
+/// A response of the metadata store allows a seal for this long.
+pub(crate) const STORE_RESPONSE_FOR: Duration = Duration::from_millis(20);
 /// A replica repeats a split's request to the metadata store after this time.
 pub(crate) const SPLIT_RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A replica abandons a split if its group is not ready within this time. The plan is the last proof that the

@@ -74,7 +74,7 @@ impl Splits {
             if !split.is_abandoned() {
                 replicas.with_active(node, now, *parent, |replica, node| split.advance(node, now, replica));
             }
-            split.abort_if_stalled(node, now.mono);
+            split.end_iteration(node, now.mono);
         }
     }
 

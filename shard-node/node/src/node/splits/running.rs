@@ -7,7 +7,9 @@ use crate::context::{ForkId, NodeContext};
 use crate::event::{Observation, Output};
 use crate::log::ReplicaFault;
 use crate::node::hosted::HostedReplica;
-use crate::timers::{PREPARE_SPLIT_WITHIN, REPORT_SPLIT_EVERY, SEAL_FOR, SPLIT_REPORT_FOR, SPLIT_RETRY_AFTER};
+use crate::timers::{
+    PREPARE_SPLIT_WITHIN, REPORT_SPLIT_EVERY, SEAL_FOR, SPLIT_REPORT_FOR, SPLIT_RETRY_AFTER, STORE_RESPONSE_FOR,
+};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::leaderless::Clock;
@@ -48,6 +50,8 @@ pub(super) struct RunningSplit {
     sealed_at: Option<Mono>,
     /// When the metadata store last returned the parent's configuration.
     heard_store_at: Option<Mono>,
+    /// That response has arrived in this iteration of the event loop.
+    is_response_new: bool,
     has_led: bool,
     is_abandoned: bool,
     next_report: Mono,
@@ -67,6 +71,7 @@ impl RunningSplit {
             planned_at: now,
             sealed_at: None,
             heard_store_at: None,
+            is_response_new: false,
             has_led: false,
             is_abandoned: false,
             next_report: now,
@@ -97,6 +102,7 @@ impl RunningSplit {
 
     pub(super) fn note_store_response(&mut self, now: Mono) {
         self.heard_store_at = Some(now);
+        self.is_response_new = true;
     }
 
     /// Ends a split that `map` has decided or aborted.
@@ -185,7 +191,9 @@ impl RunningSplit {
         if self.first_unready(now).is_some() {
             return false;
         }
-        let hears_store = self.heard_store_at.is_some_and(|heard| now.since(heard) <= REPORT_SPLIT_EVERY);
+        // A slow iteration must not miss its own response.
+        let lifetime = if self.is_response_new { SPLIT_RETRY_AFTER } else { STORE_RESPONSE_FOR };
+        let hears_store = self.heard_store_at.is_some_and(|heard| now.since(heard) <= lifetime);
         if !hears_store {
             self.request(node, now, Output::ReadConfiguration { group: self.parent });
         }
@@ -247,7 +255,9 @@ impl RunningSplit {
         next.copied().unwrap_or(leader)
     }
 
-    pub(super) fn abort_if_stalled(&mut self, node: &mut NodeContext, now: Mono) {
+    /// Ends an iteration of the event loop. Asks for the abort of a split that has stalled.
+    pub(super) fn end_iteration(&mut self, node: &mut NodeContext, now: Mono) {
+        self.is_response_new = false;
         if !self.is_abandoned
             && let Some(reason) = self.reason_to_abandon(node, now)
         {
@@ -298,8 +308,51 @@ impl RunningSplit {
 
 #[cfg(test)]
 mod tests {
-    use super::Report;
+    use super::*;
+    use crate::NodeSettings;
+    use fulcrum_cluster::keyspace::KeyspaceOptions;
+    use fulcrum_cluster::map::{ClusterId, NodeInfo};
+    use fulcrum_storage::{BatchDone, MemoryDisk, Store};
     use fulcrum_test_support::encodings::Encodings;
+    use fulcrum_types::{BootId, DataId, LogPosition, Mode, SlotSet};
+    use std::sync::Arc;
+
+    const REPLICAS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    fn split_at(stages: [Stage; 2]) -> RunningSplit {
+        let child = GroupId(2);
+        let mut split = RunningSplit::new(GroupId(1), SplitPlan { child, slots: SlotSet::ALL }, &REPLICAS, Mono(0));
+        for (from, stage) in REPLICAS.into_iter().zip(stages) {
+            split.note_report(Mono(0), from, &codec::encode(&Report { child, stage, sealed_clock: None }));
+        }
+        split
+    }
+
+    #[test]
+    fn a_response_of_the_store_allows_a_seal_until_the_end_of_a_slow_iteration() {
+        let (backend, _) = MemoryDisk::new().open(Arc::new(|_: BatchDone| {}));
+        let mut node = NodeContext::new(NodeSettings::new(REPLICAS[0]), BootId(1), Store::new(Box::new(backend)));
+        let mut split = split_at([Stage::Ready, Stage::Ready]);
+        split.note_store_response(Mono(0));
+
+        let now = Mono(0) + 5 * STORE_RESPONSE_FOR;
+        assert!(split.may_seal(&mut node, now));
+        split.end_iteration(&mut node, now);
+        assert!(!split.may_seal(&mut node, now));
+    }
+
+    #[test]
+    fn forks_from_before_and_after_a_forced_start_allow_no_decision() {
+        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+        map.set_node(REPLICAS[0], NodeInfo::new("127.0.0.1:1"));
+        let id = map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+        let forked = |epoch| Stage::Forked(ForkId { position: LogPosition::new(epoch, 7), data: DataId(1) });
+
+        for (epoch, is_decided) in [(1, true), (2, false)] {
+            let split = split_at([forked(1), forked(epoch)]);
+            assert_eq!(split.first_configuration(REPLICAS[0], &map.keyspaces()[&id]).is_some(), is_decided);
+        }
+    }
 
     #[test]
     fn a_report_matches_the_golden_file() {
