@@ -261,3 +261,17 @@ fn a_voter_stays_until_its_group_has_removed_it() {
     // stay to report lost writes.
     assert_eq!(bench.node.status().replicas, 0);
 }
+
+#[test]
+fn a_removed_replica_stays_if_its_log_ends_before_a_forced_start() {
+    for (unverified, replicas) in [(Epoch(1), 0), (Epoch(2), 1)] {
+        let mut bench = Bench::on(MemoryDisk::new(), options(Mode::Sync, Fsync::Always));
+        let configuration = GroupConfiguration { unverified, ..GroupConfiguration::default() };
+        let epoch_starts = vec![(Epoch(1), Index(1))];
+        let state = HardState { data: DataId(5), configuration, epoch_starts, ..HardState::default() };
+        bench.effects(0, vec![Effect::Write { id: WriteId(1), change: LogChange::HardState(state) }]);
+        bench.sync(1);
+        bench.handle(2, elsewhere(6));
+        assert_eq!(bench.node.status().replicas, replicas);
+    }
+}

@@ -1,5 +1,7 @@
 //! Nodes that start on disks from before a split, while the metadata store stays current.
 
+mod hosting;
+
 use super::*;
 use crate::event::{Event, Observation};
 use fulcrum_replication::ordered::Body;

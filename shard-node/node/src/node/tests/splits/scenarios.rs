@@ -211,3 +211,21 @@ fn new_members_copy_only_their_half_and_can_split_it() {
     }
     scene.settle();
 }
+
+#[test]
+fn a_split_waits_for_the_writes_of_a_removed_replica() {
+    let mut scene = Scene::new(0);
+    let mut replicas = scene.world.map().replicas(PARENT).to_vec();
+    replicas.insert(0, (1..=NODES).map(NodeId).find(|node| !replicas.contains(node)).unwrap());
+    scene.world.change_map(|map| map.set_replicas(PARENT, replicas.clone()));
+    scene.until("the new replica has the data", Scene::is_whole);
+
+    let removed = replicas.pop().unwrap();
+    scene.world.drops = Box::new(move |to, _| to == removed);
+    scene.world.change_map(|map| map.set_replicas(PARENT, replicas));
+    let child = scene.plan(PARENT);
+    assert!(!scene.finish(child));
+
+    scene.world.drops = Box::new(|_, _| false);
+    scene.split(PARENT);
+}
