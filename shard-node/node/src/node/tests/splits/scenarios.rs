@@ -20,8 +20,9 @@ impl Scene {
     }
 
     fn until_sealed(&mut self) {
-        let is_sealed =
-            |scene: &Self| scene.world.nodes[&scene.replica(0)].leaderless(PARENT).unwrap().sealed_plan().is_some();
+        let is_sealed = |scene: &Self| {
+            scene.world.nodes[&scene.replica(0)].replicas.leaderless(PARENT).unwrap().sealed_plan().is_some()
+        };
         self.until("the first replica seals", is_sealed);
     }
 }
@@ -47,7 +48,7 @@ fn a_seal_stops_only_the_keys_of_the_child_and_an_abort_ends_it() {
 fn every_fork_has_a_write_that_its_replica_had_missed() {
     let mut scene = Scene::new(0);
     let ([key, _], lagging) = (scene.keys_of_halves(), scene.replica(2));
-    scene.world.drops = Box::new(move |to, body| to == lagging && matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(move |to, body| to == lagging && matches!(body, Body::Leaderless { .. }));
     scene.put(&key, "missed");
     let child = scene.plan(PARENT);
     scene.until_sealed();
@@ -64,7 +65,7 @@ fn a_write_that_inquires_during_the_seal_is_not_applied_to_the_parent() {
     let options = KeyspaceOptions { conflicts: Conflicts::LastWriterWins, ..KeyspaceOptions::of(Mode::Leaderless, 3) };
     let mut scene = Scene::with(0, options, 0);
     let ([key, _], node) = (scene.keys_of_halves(), scene.replica(0));
-    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless { .. }));
     let put = WriteRequest::new(Some(idempotency(1)), vec![WriteOp::new(key, Mutation::put("1"))]);
     let id = scene.world.request(&scene.world.map(), PARENT, node, Operation::Write(vec![put]));
     scene.split(PARENT);
@@ -113,7 +114,7 @@ fn values_expire_on_time_in_a_child_on_a_node_with_a_wrong_clock() {
     scene.world.fast_clock = Some(scene.replica(0));
     let put = Mutation::Put { value: "1".into(), ttl: Some(Duration::from_secs(2)) };
     scene.write(&key, put, &Bytes::new());
-    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless(_)));
+    scene.world.drops = Box::new(|_, body| matches!(body, Body::Leaderless { .. }));
     let child = scene.split(PARENT);
     let local_get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![key.clone().into()])));
     assert_eq!(Found::of(scene.ask(&key, &local_get)).values.len(), 1);
@@ -209,4 +210,22 @@ fn new_members_copy_only_their_half_and_can_split_it() {
         scene.split(group);
     }
     scene.settle();
+}
+
+#[test]
+fn a_split_waits_for_the_writes_of_a_removed_replica() {
+    let mut scene = Scene::new(0);
+    let mut replicas = scene.world.map().replicas(PARENT).to_vec();
+    replicas.insert(0, (1..=NODES).map(NodeId).find(|node| !replicas.contains(node)).unwrap());
+    scene.world.change_map(|map| map.set_replicas(PARENT, replicas.clone()));
+    scene.until("the new replica has the data", Scene::is_whole);
+
+    let removed = replicas.pop().unwrap();
+    scene.world.drops = Box::new(move |to, _| to == removed);
+    scene.world.change_map(|map| map.set_replicas(PARENT, replicas));
+    let child = scene.plan(PARENT);
+    assert!(!scene.finish(child));
+
+    scene.world.drops = Box::new(|_, _| false);
+    scene.split(PARENT);
 }
