@@ -45,15 +45,15 @@ impl CutId {
         self == self.restricted()
     }
 
-    /// Returns the id of a snapshot's reader with this [holder](Self::holder). Its other 48 bits stay.
+    /// Returns the id of a snapshot's reader with this [token id](Self::token_id). Its other 48 bits stay.
     #[must_use]
-    pub const fn with_holder(self, holder: u16) -> Self {
-        Self((self.0 & (u64::MAX >> 16)) | ((holder as u64) << 48))
+    pub const fn with_token_id(self, token_id: u16) -> Self {
+        Self((self.0 & (u64::MAX >> 16)) | ((token_id as u64) << 48))
     }
 
-    /// Equal for the readers of one authentication token. Replicas use it to share their pins fairly.
+    /// The short id of the access token that has created this reader. Replicas use it to share their pins fairly.
     #[must_use]
-    pub const fn holder(self) -> u16 {
+    pub const fn token_id(self) -> u16 {
         (self.0 >> 48) as u16
     }
 }

@@ -126,7 +126,7 @@ impl Snapshots {
         }
 
         let (waiter, result) = oneshot::channel();
-        let reader = CutId(random_u64()).with_holder(caller.short_id());
+        let reader = CutId(random_u64()).with_token_id(caller.short_id());
         queues.entry(keyspaces).or_default().push((reader, waiter));
         Ok(result)
     }

@@ -4,7 +4,7 @@
 //! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
 //! primary without room for a pin rejects the pause. Replicas pin an accepted pause up to twice the limits,
 //! because other pauses can precede it in the log. Beyond that, readers use other replicas. At the limit of
-//! pins, a snapshot displaces only one that seems abandoned, or one of a holder that has more than half of them.
+//! pins, a snapshot displaces only one that seems abandoned, or one of an access token that has more than half of them.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
 //! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
@@ -227,15 +227,15 @@ impl Cuts {
             return Some(abandoned.pause.id);
         }
 
-        let mut by_holder: BTreeMap<u16, Vec<&PinnedCut>> = BTreeMap::new();
+        let mut by_token: BTreeMap<u16, Vec<&PinnedCut>> = BTreeMap::new();
         for pin in self.snapshots() {
-            let Some(holder) = sole_holder(&pin.pause) else { continue };
-            by_holder.entry(holder).or_default().push(pin);
+            let Some(token_id) = sole_token_id(&pin.pause) else { continue };
+            by_token.entry(token_id).or_default().push(pin);
         }
-        let (holder, pins) = by_holder.into_iter().find(|(_, pins)| pins.len() > SNAPSHOT_PINS_MAX / 2)?;
+        let (token_id, pins) = by_token.into_iter().find(|(_, pins)| pins.len() > SNAPSHOT_PINS_MAX / 2)?;
         // The readers of the newest cut lose the least work.
         let newest = pins.into_iter().max_by_key(|pin| pin.point.position.index)?;
-        (sole_holder(pause) != Some(holder)).then_some(newest.pause.id)
+        (sole_token_id(pause) != Some(token_id)).then_some(newest.pause.id)
     }
 
     /// Creates, renews or releases a pin after the replica has applied a step of its cut.
@@ -348,8 +348,8 @@ fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestE
     if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
 }
 
-/// Returns the holder of all readers of a cut, unless they have several.
-fn sole_holder(pause: &CutPause) -> Option<u16> {
-    let holder = pause.readers.first()?.holder();
-    pause.readers.iter().all(|reader| reader.holder() == holder).then_some(holder)
+/// Returns the token id of all readers of a cut, unless they have several.
+fn sole_token_id(pause: &CutPause) -> Option<u16> {
+    let token_id = pause.readers.first()?.token_id();
+    pause.readers.iter().all(|reader| reader.token_id() == token_id).then_some(token_id)
 }

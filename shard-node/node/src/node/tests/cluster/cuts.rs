@@ -258,7 +258,7 @@ fn at_the_limit_only_hoarded_and_abandoned_snapshots_give_way() {
     let last = world.share(1_000, &[1_000]);
     assert!(matches!(world.ask(primary, pause(1_001)), Err(RequestError::TooManySnapshots { .. })));
 
-    let other = CutId(1).with_holder(9).0;
+    let other = CutId(1).with_token_id(9).0;
     let point = world.share(1_002, &[other]);
     assert_eq!(world.pinned(primary, other, point), rows(&[]));
     assert_eq!(world.pinned(primary, 1_000, last), GONE);
