@@ -24,7 +24,7 @@ impl Logged {
         Logged { store, disk, log, machine }
     }
 
-    fn apply(&mut self, time: u64, payload: Payload) -> Index {
+    pub(super) fn apply(&mut self, time: u64, payload: Payload) -> Index {
         let index = self.machine.applied().position.index.next();
         let entry = Entry { position: LogPosition { epoch: Epoch(1), index }, time: ReplicatedTime(time), payload };
         let append = LogChange::Append(vec![entry.clone()]);
@@ -48,7 +48,7 @@ impl Logged {
         self.reported(index)
     }
 
-    fn noted(&self, first: Index, last: Index) -> Vec<AnnotatedEntry> {
+    pub(super) fn noted(&self, first: Index, last: Index) -> Vec<AnnotatedEntry> {
         let entries = self.log.entries(&self.store, first, last).unwrap();
         entries.collect::<Result<_, _>>().unwrap()
     }

@@ -1,5 +1,7 @@
 //! The steps of a split in the state of a parent, and the first entry of its child.
 
+mod ownership;
+
 use super::transactions::{T, committed, fingerprint, here, id, part, prepare_at};
 use super::*;
 use fulcrum_storage::group_range;
@@ -36,16 +38,22 @@ impl Bench {
         self.command(self.machine.time().0.max(T), Command::Split(Box::new(step)))
     }
 
+    /// Returns a copy of the state that belongs to another group.
+    fn copy_to(&self, group: GroupId, limits: Limits) -> Bench {
+        let mut copy = Bench::new(limits);
+        let range = group_range(GROUP);
+        for (key, value) in self.store.range(Space::State, &range.start, &range.end).map(Result::unwrap) {
+            copy.store.put(Space::State, [&group.0.to_be_bytes(), &key[8..]].concat().into(), value);
+        }
+        copy.machine.place.group = group;
+        copy.restart();
+        copy
+    }
+
     /// Seals, and returns the child after its first entry.
     fn fork(&mut self) -> Bench {
         assert_eq!(self.step(seal()), SEALED);
-        let mut child = Bench::new(Limits::default());
-        let range = group_range(GROUP);
-        for (key, value) in self.store.range(Space::State, &range.start, &range.end).map(Result::unwrap) {
-            child.store.put(Space::State, [&CHILD.0.to_be_bytes(), &key[8..]].concat().into(), value);
-        }
-        child.machine.place.group = CHILD;
-        child.restart();
+        let mut child = self.copy_to(CHILD, self.machine.limits.clone());
         assert!(child.machine.served_slots().is_some_and(|served| (served & given()).is_empty()));
         child.apply(T, Payload::Noop).unwrap();
         child

@@ -1,5 +1,7 @@
 //! Groups that are paused for a consistent cut, and reads of that cut.
 
+mod limits;
+
 use super::*;
 use fulcrum_types::{CutId, CutPause, CutPoint, CutStep, CutTransaction, CutVerdict, PausedGroup};
 

@@ -1,0 +1,165 @@
+//! The conditions of a seal, and the states that only a forced start or a late fork reaches.
+
+use super::super::changes::Logged;
+use super::super::transactions::elsewhere;
+use super::*;
+use fulcrum_cluster::{Partitioning, slot_of};
+use fulcrum_types::{Split, Vote};
+
+const LATER_CHILD: GroupId = GroupId(6);
+
+fn slots_of(key: &str) -> SlotSet {
+    SlotSet::from_iter([slot_of(key.as_bytes(), Partitioning::default())])
+}
+
+/// The seal of a later split, whose child gets the key `other`.
+fn later_seal(owned: SlotSet) -> SplitStep {
+    let plan = Some(SplitPlan { child: LATER_CHILD, slots: slots_of("other") });
+    SplitStep { owned, map_version: MapVersion(12), plan, seals: true }
+}
+
+fn is_prepared(outcome: ApplyOutcome) -> bool {
+    matches!(outcome, ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Prepared { .. })))
+}
+
+/// Returns a parent whose seal has found a lock at time `T`. The lock is gone.
+fn waiting_parent() -> Bench {
+    let mut parent = Bench::new(Limits::default());
+    parent.prepare(id(1), part().put("given", "1"));
+    assert_eq!(parent.step(seal()), ApplyOutcome::Noop);
+    parent.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]));
+    parent
+}
+
+/// Returns what the last step tells watches: the split to follow, and whether it has reset the slots.
+fn annotation_after(steps: &[SplitStep]) -> (Option<Split>, bool) {
+    let mut group = Logged::new(MemoryDisk::new());
+    let mut last = Index::ZERO;
+    for step in steps {
+        last = group.apply(T, Payload::Command(Command::Split(Box::new(*step)).encode()));
+    }
+    let entry = &group.noted(last, last)[0];
+    (split_of(entry).unwrap(), resets_slots(entry).unwrap())
+}
+
+#[test]
+fn a_waiting_seal_prevents_locks_only_on_its_slots_and_for_500_ms() {
+    let mut parent = waiting_parent();
+    parent.restart();
+    let mut prepare = |time, number, wanted| {
+        let request = Box::new(prepare_at(id(number), elsewhere(), wanted));
+        parent.command(time, Command::Prepare { request, give_way: None })
+    };
+    assert!(is_prepared(prepare(T, 2, part().put("kept", "2"))));
+    assert_eq!(prepare(T + 500, 3, part().put("given", "3").put("other", "3")), MOVING);
+    assert!(is_prepared(prepare(T + 501, 4, part().put("given", "4"))));
+}
+
+#[test]
+fn an_aborted_seal_allows_locks_at_once() {
+    let mut parent = waiting_parent();
+    assert_eq!(parent.step(seal()), SEALED);
+    parent.step(aborted());
+    assert!(is_prepared(parent.prepare(id(2), part().put("given", "2"))));
+}
+
+#[test]
+fn a_step_that_only_settles_does_not_seal() {
+    let mut parent = Bench::new(Limits::default());
+    assert_eq!(parent.step(SplitStep { seals: false, ..seal() }), ApplyOutcome::Noop);
+    assert_eq!(parent.machine.served_slots(), Some(SlotSet::ALL));
+}
+
+#[test]
+fn a_group_owns_its_sealed_slots_until_the_split_is_decided() {
+    let mut parent = Bench::new(Limits::default());
+    assert!(!parent.machine.ownership().has_split());
+    assert_eq!(parent.machine.ownership().owned_slots(), None);
+    parent.step(seal());
+    assert_eq!(parent.machine.ownership().owned_slots(), Some(SlotSet::ALL));
+    parent.step(decided());
+    assert_eq!(parent.machine.ownership().owned_slots(), Some(decided().owned));
+}
+
+#[test]
+fn a_group_neither_regains_nor_seals_slots_that_it_has_lost() {
+    let mut parent = Bench::new(Limits::default());
+    parent.step(decided());
+    assert_eq!(parent.step(SplitStep { map_version: MapVersion(12), ..seal() }), ApplyOutcome::Noop);
+    assert_eq!(parent.machine.ownership().owned_slots(), Some(decided().owned));
+}
+
+#[test]
+fn the_seal_of_a_later_split_replaces_an_unsettled_one() {
+    let mut parent = Bench::new(Limits::default());
+    parent.step(seal());
+    assert_eq!(parent.step(later_seal(SlotSet::ALL)), ApplyOutcome::Sealed { child: LATER_CHILD });
+    assert_eq!(parent.machine.served_slots(), Some(SlotSet::ALL - slots_of("other")));
+}
+
+#[test]
+fn a_state_is_behind_only_a_current_map_without_its_plan() {
+    let mut parent = Bench::new(Limits::default());
+    assert!(parent.machine.ownership().is_behind(&decided()), "a forced start can lose the seal");
+
+    parent.step(seal());
+    let is_behind =
+        |version, step| parent.machine.ownership().is_behind(&SplitStep { map_version: MapVersion(version), ..step });
+    assert_eq!([9, 10, 11].map(|version| is_behind(version, aborted())), [false, true, true]);
+    assert!(!is_behind(11, seal()));
+    assert!(is_behind(12, later_seal(SlotSet::ALL)));
+}
+
+#[test]
+fn watches_follow_only_a_decided_split() {
+    let split = Split { child: CHILD, slots: given(), position: LogPosition::new(1, 1) };
+    assert_eq!(annotation_after(&[seal(), decided()]), (Some(split), false));
+    assert_eq!(annotation_after(&[seal(), decided(), decided()]), (None, false));
+    assert_eq!(annotation_after(&[seal(), aborted()]), (None, false));
+
+    // The first seal in a keyspace of several groups gives up nothing.
+    assert_eq!(annotation_after(&[later_seal(decided().owned)]), (None, false));
+}
+
+#[test]
+fn watches_reset_if_a_forced_start_has_lost_a_seal() {
+    assert_eq!(annotation_after(&[decided()]), (None, true));
+
+    // The state has the seal of the first split, but not that of the second.
+    let both_decided = SplitStep { owned: decided().owned - slots_of("other"), ..decided() };
+    assert_eq!(annotation_after(&[seal(), both_decided]), (None, true));
+}
+
+#[test]
+fn a_late_fork_takes_the_slots_that_were_sealed_for_its_ancestor() {
+    let mut parent = Bench::new(Limits::default());
+    parent.apply(T, writes(None, vec![put("kept", "1"), put("given", "1")])).unwrap();
+    parent.step(seal());
+
+    let mut grandchild = parent.copy_to(LATER_CHILD, Limits { ancestors: vec![GROUP, CHILD], ..Limits::default() });
+    grandchild.apply(T, Payload::Noop).unwrap();
+    grandchild.restart();
+    assert_eq!(grandchild.machine.served_slots(), Some(given()));
+    assert_eq!((grandchild.get("given"), grandchild.count(StateKind::Value)), (Some(("1".into(), 1)), 1));
+}
+
+#[test]
+fn a_late_fork_ignores_the_seal_for_a_sibling() {
+    let mut parent = Bench::new(Limits::default());
+    parent.apply(T, writes(None, vec![put("other", "1"), put("given", "1")])).unwrap();
+    parent.step(seal());
+
+    let mut sibling = parent.copy_to(LATER_CHILD, Limits { ancestors: vec![GROUP], ..Limits::default() });
+    sibling.step(SplitStep { owned: slots_of("other"), ..decided() });
+    assert_eq!(sibling.machine.served_slots(), Some(slots_of("other")));
+    assert_eq!((sibling.get("other"), sibling.count(StateKind::Value)), (Some(("1".into(), 1)), 1));
+}
+
+#[test]
+fn a_child_finds_a_retry_by_the_partitioning_of_its_keyspace() {
+    let mut parent = Bench::new(Limits { partitioning: Partitioning::Delimiter(b':'), ..Limits::default() });
+    let key = request(1, T, 0);
+    parent.apply(T, writes(key, vec![increment("kept:1", 1), increment("given:1", 2)])).unwrap();
+    let repeated = ApplyOutcome::Repeated(vec![WriteOutcome::Incremented { version: Version(1), value: 2 }]);
+    assert_eq!(parent.fork().write(T, key, increment("given:1", 2)), repeated);
+}
