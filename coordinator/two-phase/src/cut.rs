@@ -119,6 +119,7 @@ impl CutAttempt {
     /// Adds the groups that do not take part yet, and returns their pauses. If there are any, they replace the `Resume`
     /// steps of an attempt that [is paused](Self::is_paused), which the caller must not have sent.
     pub fn add(&mut self, groups: impl IntoIterator<Item = Participant>) -> CutRequests {
+        debug_assert!(self.stage == CutStage::Pausing || self.is_paused(), "no group may join after one has resumed");
         let mut requests = CutRequests::new();
         for at in groups {
             if self.paused.contains_key(&at) {
@@ -160,6 +161,7 @@ impl CutAttempt {
 
     /// Records a group's pause, and pauses the home groups of its transactions. After the last one, resumes all groups.
     fn on_paused(&mut self, at: Participant, group: PausedGroup) -> CutStepResult {
+        debug_assert!(self.paused.contains_key(&at), "only a group of the attempt can pause");
         for transaction in &group.prepared {
             self.verdicts.entry(transaction.home).or_default().insert(transaction.id, None);
         }
@@ -169,6 +171,10 @@ impl CutAttempt {
             return CutStepResult { requests: pauses, ended: None };
         }
 
+        debug_assert!(
+            self.verdicts.keys().all(|home| self.paused.contains_key(home)),
+            "all home groups must be paused"
+        );
         self.stage = CutStage::Resuming(self.paused.keys().copied().collect());
         let resume = |at: &Participant| {
             let transactions = self.verdicts.get(at).into_iter().flat_map(BTreeMap::keys).copied().collect();
@@ -200,6 +206,11 @@ impl CutAttempt {
         }
 
         self.stage = CutStage::Ended;
+        debug_assert!(self.paused.values().all(Option::is_some), "a cut needs the pause of every group");
+        debug_assert!(
+            self.verdicts.values().flat_map(BTreeMap::values).all(Option::is_some),
+            "a cut needs all verdicts"
+        );
         let mut cut = Cut { id: self.pause.id, ..Cut::default() };
         for (at, group) in self.pinned() {
             cut.points.insert(at, group.point);

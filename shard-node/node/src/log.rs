@@ -304,6 +304,7 @@ impl ReplicatedLog {
     }
 
     fn step(&mut self, node: NodeId, now: Now, input: Input) {
+        debug_assert!(self.effects.is_empty(), "the effects of the previous step must have run");
         if matches!(input, Input::Tick { .. }) {
             self.transfers.note_tick();
         }
@@ -336,11 +337,16 @@ impl ReplicatedLog {
     pub(crate) fn next_committed(&mut self) -> Option<Entry> {
         let entry = self.unapplied.pop_front_if(|entry| entry.position.index <= self.commit)?;
         self.unapplied_bytes -= entry.size();
+        debug_assert!(!self.unapplied.is_empty() || self.unapplied_bytes == 0, "the count of unapplied bytes is wrong");
         Some(entry)
     }
 
     /// Takes back the last entry of [`ReplicatedLog::next_committed`], which the service has not applied yet.
     pub(crate) fn put_back(&mut self, entry: Entry) {
+        debug_assert!(
+            self.unapplied.front().is_none_or(|next| next.position.index == entry.position.index.next()),
+            "only the last taken entry may return"
+        );
         self.unapplied_bytes += entry.size();
         self.unapplied.push_front(entry);
     }
@@ -352,6 +358,7 @@ impl ReplicatedLog {
 
     /// Records that the service has applied all entries through this index.
     pub(crate) fn note_applied(&mut self, io: &mut NodeIo, through: Index) {
+        debug_assert!(through <= self.commit, "only committed entries may be applied");
         self.store.note_applied(&mut io.store, through);
         self.input(Input::Applied { through });
     }

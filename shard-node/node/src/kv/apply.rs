@@ -143,6 +143,7 @@ impl KeyValueService {
 
     /// Passes the effects of an applied entry to the parts of the service that wait for them.
     fn on_entry_applied(&mut self, node: &mut NodeContext, now: Now, entry: &Entry, outcome: ApplyOutcome) {
+        debug_assert!(self.replica.applied() == entry.position, "pins and forks need the state right after the entry");
         match &outcome {
             ApplyOutcome::Cut(answer) => {
                 self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer);

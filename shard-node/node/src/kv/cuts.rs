@@ -247,6 +247,10 @@ impl Cuts {
         entry: &Entry,
         answer: &CutAnswer,
     ) {
+        debug_assert!(
+            matches!(&entry.payload, Payload::Command(bytes) if matches!(Command::decode(bytes), Ok(Command::Cut(_)))),
+            "only a step of a cut has such an answer"
+        );
         let Payload::Command(command) = &entry.payload else { return };
         let Ok(Command::Cut(step)) = Command::decode(command) else { return };
 
@@ -284,6 +288,7 @@ impl Cuts {
         let id = PinId { group: log.id(), label: codec::encode(&(&pause, point, log.generation().0)) };
         let state = store.pin(id.clone(), if pause.is_limited { SNAPSHOT_WRITTEN_AFTER } else { Duration::ZERO });
         self.pins.extend(PinnedCut::new(id, state, now));
+        debug_assert!(self.pins.last().is_some_and(|pin| pin.point == point), "the label of a new pin must be valid");
     }
 
     /// Returns whether the replica can pin a pause that its primary has accepted.

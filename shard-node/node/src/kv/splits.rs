@@ -49,6 +49,14 @@ impl KeyValueService {
     pub(super) fn fork(&mut self, node: &mut NodeContext, now: Mono, child: GroupId) {
         self.replica.machine.stage_applied(&mut node.io.store);
         let base = LogBase { position: self.replica.applied(), time: self.replica.machine.time() };
+        debug_assert!(
+            self.replica
+                .machine
+                .ownership()
+                .seal()
+                .is_some_and(|seal| seal.child == child && seal.position == base.position),
+            "a fork must be the state at its seal"
+        );
         let log = &self.replica.log;
         node.forks.begin(&mut node.io.store, log.storage(), child, base, log.history().starts());
         self.next_seal = now;

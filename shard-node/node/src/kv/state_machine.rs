@@ -263,6 +263,8 @@ impl StateMachine {
         entry: &Entry,
         command: Option<&Command>,
     ) -> Result<ApplyOutcome, StorageError> {
+        debug_assert!(entry.position.index == self.position.index.next(), "entries must be applied in order");
+
         // Advance the clocks to the time of the entry.
         let Self { expiry_clock, values, ownership, retries, transactions, pauses, .. } = self;
         expiry_clock.advance(store, entry.position.epoch, entry.time);

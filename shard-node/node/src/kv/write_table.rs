@@ -107,6 +107,7 @@ impl Writes {
 
     /// Keeps the command of the write at `index`, which has changed nothing, for [`Writes::queue_paused`].
     pub(super) fn pause(&mut self, index: Index, command: Bytes) {
+        debug_assert!(self.ordered.contains_key(&index), "only an ordered write can meet a pause");
         let Some(write) = self.take(index) else { return };
         self.unordered.insert(write.id, write.arrived);
         self.paused_bytes += command.len();
@@ -166,6 +167,7 @@ impl Writes {
 
     /// Records the position that the core has given to a proposal.
     pub(super) fn note_ordered(&mut self, id: RequestId, position: LogPosition) {
+        debug_assert!(!self.ordered.contains_key(&position.index), "another write still waits at this index");
         let Some(arrived) = self.remove_unordered(id) else { return };
         let write = PendingWrite { id, arrived, position };
         self.indexes.insert(id, position.index);
@@ -197,6 +199,7 @@ impl Writes {
     /// Records the outcome of applying the write at `index`.
     pub(super) fn set_outcome(&mut self, index: Index, outcome: Result<Answer, RequestError>) {
         if let Some(ordered) = self.ordered.get_mut(&index) {
+            debug_assert!(ordered.outcome.is_none(), "a write must be applied only once");
             ordered.outcome = Some(outcome);
         }
     }
@@ -269,6 +272,7 @@ impl Writes {
     }
 
     fn remove(&mut self, index: Index) -> Option<OrderedWrite> {
+        debug_assert!(self.indexes.len() == self.ordered.len(), "each ordered write must have one index");
         let ordered = self.ordered.remove(&index)?;
         self.indexes.remove(&ordered.write.id);
         Some(ordered)

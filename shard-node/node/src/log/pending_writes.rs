@@ -33,6 +33,11 @@ struct AwaitedParts {
 
 impl PendingWrites {
     pub(super) fn add(&mut self, write: WriteId, batch: BatchId) {
+        debug_assert!(self.is_pending(write), "a new write cannot be durable yet");
+        debug_assert!(
+            self.batches.back().is_none_or(|last| last.0 < write && last.1 <= batch),
+            "writes must be in order"
+        );
         self.batches.push_back((write, batch));
     }
 
@@ -46,6 +51,7 @@ impl PendingWrites {
 
     /// Keeps a message until the write is durable.
     pub(super) fn hold(&mut self, write: WriteId, to: NodeId, message: Message) {
+        debug_assert!(self.batches.back().is_some_and(|(last, _)| write <= *last), "the awaited write must be staged");
         self.held.entry(write).or_default().push((to, message));
     }
 
@@ -63,6 +69,7 @@ impl PendingWrites {
 
     /// Keeps the confirmation of a part. Call it only if [`Self::delays_snapshot_progress`] is true.
     pub(super) fn hold_progress(&mut self, to: NodeId, message: Message) {
+        debug_assert!(self.delays_snapshot_progress(), "no batch would release this confirmation");
         if let Some(parts) = self.awaited_parts.back_mut() {
             parts.progress = Some((to, message));
         }

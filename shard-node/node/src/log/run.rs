@@ -35,7 +35,10 @@ impl ReplicatedLog {
             }
             Effect::Send { to, message, after } => self.send(io, to, message, after),
             Effect::AnnounceCommit { to, message } => io.commit_notices.hold(now.mono, to, group, message),
-            Effect::Commit { through } => self.commit = self.commit.max(through),
+            Effect::Commit { through } => {
+                debug_assert!(through <= self.history.last(), "committed entries must be in the log");
+                self.commit = self.commit.max(through);
+            }
 
             // The metadata store.
             Effect::CompareAndSwap { attempt, expected, proposal } => {
@@ -194,6 +197,10 @@ impl ReplicatedLog {
     }
 
     fn mirror_append(&mut self, entries: &[Entry]) {
+        debug_assert!(
+            entries.first().is_none_or(|first| first.position.index == self.history.last().next()),
+            "appended entries must continue the log"
+        );
         self.history.append(entries);
         self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
         self.unapplied.extend(entries.iter().cloned());

@@ -176,6 +176,10 @@ impl Transfers {
     }
 
     fn next_entries(&mut self, io: &mut NodeIo, store: &GroupStore, to: NodeId) -> Result<Option<Input>, StorageError> {
+        debug_assert!(
+            self.readers.get(&to).is_some_and(|reader| reader.wanted.is_some()),
+            "the core must want entries"
+        );
         let page_bytes = self.page_bytes(io);
         let Some(reader) = self.readers.get_mut(&to) else {
             return Ok(None);
@@ -198,6 +202,7 @@ impl Transfers {
     }
 
     fn next_part(&mut self, io: &mut NodeIo, to: NodeId, transfer: TransferId) -> Result<Option<Input>, StorageError> {
+        debug_assert!(self.snapshots.contains_key(&(to, transfer)), "a due snapshot must exist");
         let page_bytes = self.page_bytes(io);
         let Some(snapshot) = self.snapshots.get_mut(&(to, transfer)) else {
             return Ok(None);

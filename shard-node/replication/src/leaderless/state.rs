@@ -212,6 +212,7 @@ impl DurableState {
 
     /// Records that the writes up to `id` are durable, and advances the durable base of the clock.
     pub fn on_persisted(&mut self, id: WriteId) {
+        debug_assert!(id <= self.last_flushed, "only a requested write can become durable");
         self.persisted = self.persisted.max(id);
         while let Some((_, base)) = self.pending_bases.pop_front_if(|(write, _)| *write <= id) {
             self.durable_base = base;
@@ -245,6 +246,8 @@ impl DurableState {
 impl DurableState {
     /// Takes a newer configuration, which no longer contains the peers `removed`.
     pub fn set_membership(&mut self, membership: Membership, removed: &[NodeId], replication_factor: usize) {
+        debug_assert!(membership.version >= self.membership.version, "the configuration must not go back");
+        debug_assert!(!removed.iter().any(|node| membership.contains(*node)), "a removed replica must not be listed");
         let state = self.modify();
         state.departed.retain(|node| !membership.contains(*node));
         state.departed.extend(removed);
@@ -291,6 +294,7 @@ impl DurableState {
 
     /// Ends the takeover. A ready member makes its timeline active.
     pub fn become_ready(&mut self) {
+        debug_assert!(!self.discarding, "a replica that discards its data must not count for quorums");
         let state = self.modify();
         state.ready = true;
         state.is_resuming = false;
@@ -422,6 +426,7 @@ impl DurableState {
     }
 
     pub fn record_discarded_page(&mut self, has_more: bool) {
+        debug_assert!(self.discarding, "only a discarding replica may empty its store");
         self.modify().discarding = has_more;
     }
 

@@ -37,6 +37,10 @@ struct PendingWrite {
 impl PendingWrite {
     /// The response of the node `own`, once `replicas` have stored the writes.
     fn into_reply(self, own: NodeId, quorum: usize, replicas: Vec<NodeId>) -> Reply {
+        debug_assert!(
+            replicas.len() >= self.requested_quorum.max(quorum),
+            "an acknowledged write must have its quorum"
+        );
         Reply {
             answer: Answer::Written(self.results),
             achieved: Level::Eventual,
@@ -182,6 +186,7 @@ impl Writes {
         if self.open.is_empty() {
             return;
         }
+        debug_assert!(!parts.is_empty(), "a batch without parts would count as stored on every peer");
         let batch = Batch {
             parts,
             // A batch that has changed nothing still needs a local write, because that write completes it.
@@ -247,6 +252,7 @@ impl Writes {
     pub fn abandon_all(&mut self, replica: &mut Replica, step: &mut Step<'_>) {
         self.close_batch(replica, step.now.mono);
         self.abandon_until(step, Mono(u64::MAX));
+        debug_assert!(self.is_empty() && self.waiting == 0, "every write must have its response");
     }
 
     /// Answers the writes whose deadline is at most `until` with an unknown outcome.

@@ -245,12 +245,18 @@ impl LocalState {
 
     /// Writes the last entries of the log in memory to the disk.
     pub(super) fn write_appended(&mut self, entries: Vec<Entry>, effects: &mut Vec<Effect>) {
+        debug_assert!(
+            entries.last().is_some_and(|entry| entry.position == self.log.last()),
+            "the batch must end the log"
+        );
         let id = self.write(LogChange::Append(entries), effects);
         self.disk.note_append(id, self.log.last().index);
     }
 
     /// Removes the entries from `from` on.
     pub(super) fn truncate(&mut self, from: Index, effects: &mut Vec<Effect>) {
+        debug_assert!(from > self.commit, "committed entries must not be truncated");
+        debug_assert!(from <= self.log.last().index, "a truncation must remove an entry");
         self.write(LogChange::Truncate { from }, effects);
         self.log.truncate(from);
         self.disk.note_truncation(from);
@@ -268,11 +274,13 @@ impl LocalState {
         if self.applied >= self.commit {
             self.health.last_apply = now.mono;
         }
+        debug_assert!(to <= self.disk.persisted(), "committed entries must be durable on this replica");
         self.commit = to;
         effects.push(Effect::Commit { through: to });
     }
 
     pub(super) fn raise_applied(&mut self, now: Mono, to: Index) {
+        debug_assert!(self.applied < to && to <= self.commit, "the applied index must rise within the committed log");
         self.applied = to;
         self.health.last_apply = now;
     }
@@ -280,8 +288,10 @@ impl LocalState {
     /// Replaces the state machine by a staged snapshot. If the log holds the snapshot's last entry, it keeps the later
     /// ones, because this replica may have acknowledged them. Otherwise the log becomes empty.
     pub(super) fn install_snapshot(&mut self, transfer: TransferId, meta: SnapshotMeta, effects: &mut Vec<Effect>) {
+        debug_assert!(meta.position.epoch <= self.hard.epoch, "a snapshot must not be from a later epoch");
         let mut kept = Vec::new();
         if self.log.holds(meta.position) {
+            debug_assert!(meta.position.index >= self.applied, "a repair must not undo applied entries");
             kept.extend(self.log.entries_from(meta.position.index.next()).cloned());
         }
 

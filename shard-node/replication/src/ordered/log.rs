@@ -260,6 +260,7 @@ impl Log {
             self.compacted_time = entry.time;
         }
 
+        debug_assert!(self.compacted == through, "an eviction must end at an entry of this log");
         self.bytes -= bytes;
         self.add_evicted(after, bytes);
         self.compacted_time

@@ -82,6 +82,8 @@ impl Primary {
         effects: &mut Vec<Effect>,
     ) -> Self {
         assert!(local.is_member(), "a replica outside the in-sync set must not lead");
+        debug_assert!(local.is_elected() && local.has_claimed_epoch(), "a primary must have won and claimed its epoch");
+        debug_assert!(local.disk().is_hard_state_durable(), "the claim must be durable before the first entry");
         local.confirm_log(effects);
 
         // Each peer starts with a probe at the no-op, because the primary does not know its log yet.

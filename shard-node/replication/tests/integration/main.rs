@@ -16,3 +16,9 @@ mod world;
 /// The searches spend a fifth of their time in the allocator of the system.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Returns the violation that a search finds. A planted bug can fail an assertion of the core before any check.
+#[cfg(planted)]
+fn violation(search: impl FnOnce() -> Option<String>) -> Option<String> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(search)).unwrap_or(Some("an assertion failed".into()))
+}

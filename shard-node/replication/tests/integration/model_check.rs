@@ -110,8 +110,8 @@ fn long_search_the_search_finds_planted_bugs() {
         ("LeadWithLess", Mode::Paxos, RESTARTS),
     ] {
         let _active = fulcrum_types::planted::activate(bug);
-        let found = search(first_state(mode, budget));
+        let found = crate::violation(|| search(first_state(mode, budget)).err());
         println!("{bug}: {found:?}");
-        assert!(found.is_err(), "the search must find {bug}");
+        assert!(found.is_some(), "the search must find {bug}");
     }
 }

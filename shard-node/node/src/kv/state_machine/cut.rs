@@ -99,6 +99,7 @@ impl Pauses {
             CutStep::Resume { id, transactions: ids } => self.resume(writer, transactions, *id, ids)?,
             CutStep::End { id } => self.end(now, *id),
         };
+        debug_assert!(self.debt_at_ms == now.0, "a change of the pauses must update the debt");
         writer.store.put(Space::State, place.key(StateKind::Cut, &[]), codec::encode(self));
         Ok(ApplyOutcome::Cut(answer))
     }
@@ -141,6 +142,7 @@ impl Pauses {
             return self.resting(now);
         }
 
+        debug_assert!(self.recent.iter().all(|pause| pause.id != request.id), "a cut must have only one pause");
         self.recent.push(Pause {
             id: request.id,
             point: group.point,
@@ -168,6 +170,7 @@ impl Pauses {
         else {
             return Ok(CutAnswer::Lapsed);
         };
+        debug_assert!(ids.is_empty() || pause.is_active(now), "verdicts are valid only during the pause");
         let verdicts = ids.iter().map(|id| transactions.cut_verdict(writer.store, *id, now));
         let verdicts = verdicts.collect::<Result<_, _>>()?;
         pause.resumed = true;

@@ -56,6 +56,11 @@ pub(super) fn apply(
     }
     writer.ownership.record.map_version = step.map_version;
     settle(writer, step);
+    debug_assert!(
+        writer.ownership.owned_slots().is_some_and(|owned| owned.is_subset(&step.owned)),
+        "a group must own no slot that the map has taken away"
+    );
+    debug_assert!(writer.ownership.seal().is_none_or(|seal| is_planned(seal, step)), "a seal must end with its plan");
 
     // A child would not be part of the cut for which its parent is paused.
     let may_seal = step.seals && !pauses.is_paused(writer.moment.time);
@@ -91,8 +96,11 @@ fn is_planned(seal: &Split, step: &SplitStep) -> bool {
 
 /// Turns a fork into the state of the child.
 pub(super) fn begin_child(writer: &mut EntryWriter<'_>, transactions: &mut Transactions) {
+    debug_assert!(writer.ownership.is_fork(), "only a fork can become a child");
     let Some(seal) = writer.ownership.record.seal.take() else { return };
     transactions.leave_to_parent(writer);
+    debug_assert!(!transactions.holds_locks(), "locks must stay in the parent");
+    debug_assert!(transactions.unresolved().next().is_none(), "unresolved commits must stay in the parent");
     keep_only(writer, seal.slots);
     writer.ownership.stage(writer.store);
 }
@@ -117,6 +125,7 @@ impl Ownership {
 
     /// Stops serving the slots of a plan, unless they have locks.
     fn try_seal(&mut self, moment: Moment, transactions: &Transactions, plan: SplitPlan) -> ApplyOutcome {
+        debug_assert!(self.has_split(), "a step must settle before it seals");
         let SplitPlan { child, slots } = plan;
         if self.record.seal.is_some() || !slots.is_subset(&self.record.owned.unwrap_or_default()) {
             return ApplyOutcome::Noop;
@@ -129,6 +138,7 @@ impl Ownership {
         }
         self.record.draining = None;
         self.record.seal = Some(Split { child, slots, position: moment.position() });
+        debug_assert!(!slots.iter().any(|slot| self.serves(slot)), "a group must not serve sealed slots");
         ApplyOutcome::Sealed { child }
     }
 

@@ -162,6 +162,10 @@ impl<'a> EntryWriter<'a> {
 
     /// Replaces the record of a key.
     fn replace(&mut self, key: &[u8], replaced: &Summary, record: &ValueRecord) {
+        debug_assert!(
+            self.ownership.serves(self.ownership.slot_of(key)),
+            "a group may change only keys that it serves"
+        );
         let Moment { time: now, expiry_time, .. } = self.moment;
         match record.content {
             Content::Value { .. } => self.values.put(self.store, key, replaced, record, expiry_time),
@@ -200,6 +204,10 @@ impl<'a> EntryWriter<'a> {
     /// Removes an expired value. Its tombstone keeps the value's version. A reader therefore sees an absent key with
     /// that version both before and after the removal.
     fn expire(&mut self, key: Bytes, expired: &Summary, version: Version) {
+        debug_assert!(
+            self.ownership.serves(self.ownership.slot_of(&key)),
+            "a group may expire only keys that it serves"
+        );
         self.values.put_tombstone(self.store, &key, expired, version, self.moment.time);
         self.annotation.expired.push((key, version));
     }

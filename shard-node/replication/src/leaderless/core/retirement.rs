@@ -46,6 +46,8 @@ impl Core {
         let sealed = sealable_below(&replica.state, &reports);
         let retired = retirable_below(&replica.state, &reports);
         let floor = common_base(&replica.state, &reports);
+        debug_assert!(retired <= replica.state.reported_seal(), "actors must be sealed before they are retired");
+        debug_assert!(sealed <= replica.state.era, "a replica must not seal its own actor");
 
         // Take steps 1 to 4, as far as the reports allow.
         if needs_new_era(replica, &reports) {
@@ -65,6 +67,7 @@ impl Core {
         }
         // The objects of the open batch were read under the old floor.
         self.writes.close_batch(&mut self.replica, now);
+        debug_assert!(!self.replica.has_unsent(), "no object may leave under a floor that is newer than its read");
         self.replica.state.add_to_floor(floor);
     }
 
@@ -126,6 +129,7 @@ impl Core {
         if replica.actor.last_dot().counter > 0 {
             replica.actor.begin_era(&mut replica.state);
         }
+        debug_assert!(!replica.state.is_ready_or_resuming(), "a replica must stop serving before it discards data");
         replica.state.start_discarding(missed_era.unwrap_or(DataId::ZERO));
 
         // All work in progress refers to the discarded data. Its messages would leave with a header of the new state.

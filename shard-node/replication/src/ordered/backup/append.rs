@@ -42,6 +42,7 @@ impl Backup {
         message: &Message,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(matches!(message.body, Body::Append { .. }), "the message must be an append");
         let Body::Append { previous, ref entries, commit, held, needed_after, heartbeat } = message.body else {
             return;
         };
@@ -68,6 +69,7 @@ impl Backup {
 
         // The log now matches the primary's log up to the last of these entries.
         let through = Index(previous.index.0 + entries.len() as u64);
+        debug_assert!(through <= local.log().last().index, "matched entries must be in the log");
         self.matched = self.matched.max(through);
 
         // `held` and `needed_after` tell this replica which entries its peers still need.

@@ -57,6 +57,7 @@ impl Backup {
         first: LogPosition,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        debug_assert!(!local.log().holds(first), "a matching entry must not be removed");
         let is_committed = first.index <= local.commit();
         if is_committed || self.may_have_acknowledged(local, first.index, first.epoch) {
             record_divergence(local, first.index, first.epoch, effects);

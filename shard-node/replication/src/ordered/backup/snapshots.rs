@@ -80,6 +80,7 @@ impl Backup {
         message: Message,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(matches!(message.body, Body::Snapshot { .. }), "the message must be a chunk of a snapshot");
         let Body::Snapshot { transfer, chunk, covers } = message.body else { return };
         let source = TransferSource { node: from, boot: message.header.boot, transfer };
         // `next` is the number of the chunk that this replica needs from this source. Only a transfer that has not
@@ -164,6 +165,7 @@ impl Backup {
         chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(self.incoming.is_some(), "a staged chunk must belong to a transfer");
         if let Some(incoming) = &mut self.incoming {
             incoming.note_chunk(now.mono, &chunk, local.options().silent_after);
         }

@@ -144,6 +144,10 @@ impl Backup {
 
     /// Becomes a candidate in the current epoch.
     pub(crate) fn become_candidate(&mut self, local: &LocalState, now: Mono, given_up_at: Option<Mono>) {
+        debug_assert!(
+            local.hard_state().voted == Some((local.epoch(), local.me().node)),
+            "a candidate must vote first"
+        );
         self.promises.set_election_timeout(now + election_duration(local) * 2);
         self.campaign.election =
             Some(Election { epoch: local.epoch(), given_up_at, votes: Vec::new(), next_request: now });
@@ -152,6 +156,7 @@ impl Backup {
     /// Requests a vote from each voter that has not voted yet, at most once per heartbeat interval. The request is sent
     /// only when this replica's own vote and its log are durable, because the other votes depend on both.
     pub(crate) fn request_votes(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        debug_assert!(self.campaign.election.is_some(), "only a candidate may request votes");
         let Some(election) = &mut self.campaign.election else { return };
         if now.mono < election.next_request {
             return;

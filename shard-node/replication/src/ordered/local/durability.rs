@@ -44,10 +44,13 @@ impl Durability {
     }
 
     pub(super) fn note_hard_state(&mut self, write: WriteId) {
+        debug_assert!(write > self.last_durable, "a new hard state cannot be durable yet");
         self.hard_state = write;
     }
 
     pub(super) fn note_append(&mut self, write: WriteId, end: Index) {
+        debug_assert!(end > self.persisted, "an append must not overwrite durable entries");
+        debug_assert!(self.pending.back().is_none_or(|last| last.end < end), "an append must follow those in flight");
         self.pending.push_back(LogWrite { write, end });
     }
 

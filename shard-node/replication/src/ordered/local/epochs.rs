@@ -59,6 +59,9 @@ impl LocalState {
 
     /// Persists a newer configuration. No compare-and-swap on the older one can succeed any more.
     pub(crate) fn install_configuration(&mut self, now: Mono, mut next: GroupConfiguration, effects: &mut Vec<Effect>) {
+        debug_assert!(next.version >= self.hard.configuration.version, "the configuration must not go back");
+        debug_assert!(next.epoch <= self.hard.epoch, "a replica must enter an epoch before its configuration");
+
         // The author of `next` may not know yet that a placeholder was filled.
         placeholders::fill(&mut next, &self.hard.configuration.in_sync);
         if let Some(record) = self.record() {
@@ -96,6 +99,8 @@ impl LocalState {
     /// Records on disk that this replica leads the current epoch. A later incarnation then knows that it needs a new
     /// epoch (rule "new epoch").
     pub(crate) fn claim_epoch(&mut self, effects: &mut Vec<Effect>) {
+        debug_assert!(self.is_elected() && self.is_member(), "only the elected member may claim an epoch");
+        debug_assert!(self.hard.epoch > self.hard.led, "an epoch must be claimed only once");
         self.claims.claimed = self.hard.epoch;
         self.hard.led = self.hard.epoch;
         self.persist_hard_state(effects);

@@ -18,6 +18,10 @@ impl Primary {
     /// Raises the commit index as far as possible. The primary is ready once that includes its no-op.
     pub(super) fn advance_commit(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         let committable = self.committable(local, now.mono);
+        debug_assert!(
+            !local.is_voting() || committable <= local.commit() || committable >= self.noop,
+            "a majority must commit inherited entries only with an entry of this epoch"
+        );
         local.raise_commit(now, committable, effects);
         if local.commit() >= self.noop {
             self.is_ready = true;

@@ -115,6 +115,7 @@ impl Primary {
         given_up_at: Mono,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(self.is_ready && self.hand_over.is_some(), "a primary must drain before it yields");
         let stage = Stage::Yielding { given_up_at, next_message: now.mono + local.options().heartbeat };
         self.hand_over = Some(HandOver { successor, stage });
         local.envelope(now).send(successor, Body::TakeOver { last: local.log().last(), given_up_at }, effects);
@@ -122,6 +123,7 @@ impl Primary {
 
     /// Cancels a hand-over whose successor has not taken over.
     fn resume_leading(&mut self, local: &LocalState, now: Now, effects: &mut Vec<Effect>) {
+        debug_assert!(self.has_given_up_lease(), "only a primary that has yielded can resume");
         self.hand_over = None;
         self.reset_peer_timers(now.mono);
         self.resume_asking(now.mono);

@@ -18,6 +18,8 @@ impl Primary {
 
         assert!(!self.is_ready || commit >= noop, "group {group}: the primary is ready before its no-op is committed");
         assert!(answered <= commit.max(noop), "group {group}: answered index {answered} exceeds commit index {commit}");
+        debug_assert!(self.is_ready || answered == noop, "a primary must answer nothing before it is ready");
+        debug_assert!((noop..=local.log().last().index).contains(&self.barrier), "the barrier must be in this epoch");
     }
 
     /// Checks that this replica may lead, that no peer is ahead of its log, and that its commits are durable.

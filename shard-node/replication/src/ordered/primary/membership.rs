@@ -114,8 +114,16 @@ impl Primary {
             return local.read_configuration(now, effects);
         }
 
+        debug_assert!(in_sync.contains(&local.me()), "a primary must not remove itself");
+        debug_assert!(local.is_async() || self.have_learners_caught_up(local, &in_sync), "a new member lacks commits");
         let proposal = GroupConfiguration { in_sync, ..local.configuration().clone() };
         local.compare_and_swap(now, proposal, effects);
+    }
+
+    /// Whether the learners in a proposed in-sync set have persisted all committed entries.
+    fn have_learners_caught_up(&self, local: &LocalState, proposed: &[Member]) -> bool {
+        let learners = proposed.iter().filter(|member| !local.configuration().is_in_sync(member.node));
+        learners.filter_map(|member| self.progress_of(*member)).all(|peer| peer.persisted >= local.commit())
     }
 
     /// Updates the lag of each peer, and lets commits wait for the learners that could then join.
@@ -254,6 +262,8 @@ impl Primary {
     /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
     /// No other change of the configuration may be unsettled.
     fn propose_mode_change(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        debug_assert!(!local.is_voting(), "voters change their mode without this compare-and-swap");
+        debug_assert!(local.changes().is_settled(), "a mode change must wait for other changes");
         let Some(change) = local.pending_mode_change() else { return };
 
         // A request for the mode that the group already has cancels an earlier request. Such a cancellation must

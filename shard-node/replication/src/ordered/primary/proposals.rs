@@ -50,6 +50,7 @@ impl PendingProposals {
     }
 
     fn mark_answered(&mut self, through: Index) {
+        debug_assert!(through > self.answered, "a proposal must be answered only once");
         self.answered = through;
         self.withheld_since = None;
     }
@@ -147,6 +148,7 @@ impl Primary {
         proposal: Proposal,
         effects: &mut Vec<Effect>,
     ) -> Entry {
+        debug_assert!(self.is_ready && self.hand_over.is_none(), "only a serving primary may order proposals");
         let entry = next_entry(local, now, Payload::Command(proposal.command));
         effects.push(Effect::Proposed { id: proposal.id, position: entry.position });
         local.append_in_memory(entry.clone());
@@ -248,6 +250,10 @@ impl Primary {
 
     /// The nodes that have a committed entry on disk, starting with this one.
     fn holders_of(&self, local: &LocalState, index: Index) -> Vec<NodeId> {
+        debug_assert!(
+            index <= local.disk().persisted(),
+            "a receipt lists the primary, so its disk must have the entry"
+        );
         let peers = self.peers.values().filter(|peer| peer.persisted >= index).map(|peer| peer.node);
         std::iter::once(local.me().node).chain(peers).collect()
     }

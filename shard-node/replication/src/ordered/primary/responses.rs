@@ -20,6 +20,7 @@ impl Primary {
         message: &Message,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(matches!(message.body, Body::Acknowledge { .. }), "the message must be an acknowledgement");
         let Body::Acknowledge {
             persisted,
             matched,
@@ -78,6 +79,7 @@ impl Primary {
         message: &Message,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(matches!(message.body, Body::Mismatch { .. }), "the message must be a mismatch");
         let Body::Mismatch { refused, try_next, heartbeat_ack, awaited_snapshot } = message.body else { return };
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if heartbeat_ack > now.mono || peer.is_outdated(message.header, heartbeat_ack) {

@@ -69,6 +69,7 @@ impl Primary {
             leaving_votes: true,
             ..current.clone()
         };
+        debug_assert!(!current.leaving_votes && local.commit() >= self.barrier, "the last change must be complete");
         self.to_sync.attempt = Some(Attempt { change, since: now.mono, is_proposed: false });
         self.change_voters(local, now, frozen, effects);
     }
@@ -91,6 +92,7 @@ impl Primary {
             return;
         }
 
+        debug_assert!(local.is_frozen(), "a cancelled change must not be proposed");
         self.to_sync.attempt = Some(Attempt { is_proposed: true, ..attempt });
         let proposal = GroupConfiguration {
             mode_change: Some(attempt.change),
@@ -111,6 +113,10 @@ impl Primary {
 
     /// Returns to majorities. The voters stay the same, so this change need not wait for the last barrier.
     fn end_attempt(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        debug_assert!(
+            !(local.is_frozen() && self.to_sync.attempt.is_some_and(|attempt| attempt.is_proposed)),
+            "only the metadata store can cancel a proposed change"
+        );
         self.to_sync = ChangeToSync { next_attempt: now.mono + local.options().lag_after, ..ChangeToSync::default() };
 
         let current = local.configuration();

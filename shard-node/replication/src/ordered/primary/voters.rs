@@ -16,6 +16,7 @@ use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::PLACEHOLDER_GRACES;
 use fulcrum_types::{GroupConfiguration, Member, Mono, NodeId, Now, Payload};
+use std::collections::BTreeSet;
 
 impl Primary {
     /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas
@@ -69,6 +70,13 @@ impl Primary {
         next: GroupConfiguration,
         effects: &mut Vec<Effect>,
     ) {
+        debug_assert!(local.is_voting() && local.mode_of(&next).is_voting(), "other modes need a compare-and-swap");
+        debug_assert!(changed_voters(local.configuration(), &next) <= 1, "old and new majorities must overlap");
+        debug_assert!(
+            next.in_sync == local.configuration().in_sync || local.commit() >= self.barrier,
+            "a change of the voters must wait for the last barrier"
+        );
+
         // Set the barrier first, so that no other change can begin while the replica adopts this configuration.
         self.barrier = local.log().last().index.next();
         local.review_forced_start(&next);
@@ -141,4 +149,9 @@ impl Primary {
             local.write_record(now, effects);
         }
     }
+}
+
+/// Number of voters that only one of two configurations has.
+fn changed_voters(old: &GroupConfiguration, new: &GroupConfiguration) -> usize {
+    BTreeSet::from_iter(&old.in_sync).symmetric_difference(&BTreeSet::from_iter(&new.in_sync)).count()
 }

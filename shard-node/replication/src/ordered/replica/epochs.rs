@@ -39,6 +39,7 @@ impl OrderedReplica {
 
     /// Leaves the current epoch for a newer one. The caller must persist the hard state.
     fn begin_epoch(&mut self, now: Mono, epoch: Epoch, effects: &mut Vec<Effect>) {
+        debug_assert!(epoch > self.local.epoch(), "a new epoch must be higher");
         self.step_down("a newer epoch began", effects);
         record_unused_win(&mut self.local, effects);
         self.local.set_epoch(epoch);
@@ -137,7 +138,8 @@ impl OrderedReplica {
 
         // Placement does not raise the version of a voting group. Without a primary, only the record tells a removed
         // replica that it is placed again, and may thus start by force.
-        let (known, own) = (self.local.configuration(), self.local.me().node);
+        let known = self.local.configuration();
+        let own = self.local.me().node;
         let is_removed = !known.replicas.contains(&own) && !known.is_in_sync(own);
         let is_later_copy = record.version == known.version && record.store_version() > known.store_version();
         if is_removed && is_later_copy && record.replicas.contains(&own) && !known.leaving_votes {
@@ -247,6 +249,7 @@ impl OrderedReplica {
 
     /// Steps down, because this primary cannot commit anything (rule "check quorum").
     pub(super) fn give_up_epoch(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        debug_assert!(self.is_primary(), "only a primary can give up its epoch");
         self.step_down("the primary lost the majority", effects);
         self.local.give_up_claim();
 

@@ -61,6 +61,9 @@ impl OrderedReplica {
 
     /// Casts this replica's own vote in the epoch after `newest`.
     fn begin_election(&mut self, now: Now, newest: Epoch, effects: &mut Vec<Effect>) {
+        debug_assert!(!self.is_primary(), "a primary must not campaign");
+        debug_assert!(self.local.is_member() && !self.local.is_frozen(), "a candidate must be able to vote");
+
         // A new epoch resets the campaign, so this comes first.
         let given_up_at = self.backup.handed_over_at();
         self.skip_forgotten_epochs(now, self.local.epoch(), self.local.log().last(), effects);
@@ -85,6 +88,8 @@ impl OrderedReplica {
         }
 
         let epoch = local.epoch();
+        debug_assert!(local.hard_state().voted == Some((epoch, local.me().node)), "a winner must have its own vote");
+        debug_assert!(local.disk().is_hard_state_durable(), "the vote of a winner must be durable");
         let current = local.configuration();
         // A gap of this size shows that a voter has skipped epochs, because it could not verify its log.
         let is_verified = epoch.0 - current.epoch.0 < FORGOTTEN_EPOCHS;
@@ -164,6 +169,12 @@ impl OrderedReplica {
 
     /// Persists a vote and its epoch in one write.
     fn cast_vote(&mut self, now: Now, epoch: Epoch, candidate: NodeId, effects: &mut Vec<Effect>) {
+        debug_assert!(self.local.is_voting(), "only raft and paxos have votes");
+        debug_assert!(epoch >= self.local.epoch(), "a vote must not be for an ended epoch");
+        debug_assert!(
+            candidate == self.local.me().node || self.local.hard_state().voted.is_none_or(|(last, _)| last < epoch),
+            "a replica must vote only once in an epoch"
+        );
         self.local.set_vote(Some((epoch, candidate)));
         if epoch > self.local.epoch() {
             self.observe_epoch(now, epoch, effects);

@@ -90,6 +90,7 @@ impl Incoming {
 
     /// Records a staged chunk. A wait for it counts as time spent only up to `silent_after`.
     pub(crate) fn note_chunk(&mut self, now: Mono, chunk: &SnapshotChunk, silent_after: Duration) {
+        debug_assert!(chunk.number == self.next_chunk, "chunks must be staged in order");
         self.next_chunk += 1;
         self.is_complete = chunk.last.is_some();
         self.is_disconnected = false;

@@ -463,7 +463,8 @@ fn long_search_simulation_finds_the_planted_bugs() {
     // Scenarios find the remaining bugs at once. This simulation needs hundreds of seeds for one, and repeats no write.
     for bug in planted::of("leaderless").filter(|bug| !["SmallQuorumInChange", "ForgetRequests"].contains(bug)) {
         let _active = planted::activate(bug);
-        let found = (0..3000).find_map(|seed| Run::new(seed).run().err().map(|error| format!("seed {seed}: {error}")));
+        let failure = |seed| crate::violation(|| Run::new(seed).run().err().map(|error| error.to_string()));
+        let found = (0..3000).find_map(|seed| failure(seed).map(|error| format!("seed {seed}: {error}")));
         println!("{bug}: {found:?}");
         missed.extend(found.is_none().then_some(bug));
     }

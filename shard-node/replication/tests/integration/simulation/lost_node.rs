@@ -253,7 +253,7 @@ pub(super) const BUGS: [(&str, Situation, u64); 6] = [
 fn long_search_planted_bugs_are_found() {
     let survives = |(bug, situation, seed): &(&'static str, Situation, u64)| {
         let _active = fulcrum_types::planted::activate(bug);
-        let failure = failures(*situation, [*seed].into_iter().chain(1..=2_000)).next();
+        let failure = crate::violation(|| failures(*situation, [*seed].into_iter().chain(1..=2_000)).next());
         println!("{bug}: {failure:?}");
         failure.is_none()
     };

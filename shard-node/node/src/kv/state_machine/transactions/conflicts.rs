@@ -129,6 +129,7 @@ impl Transactions {
         for id in readers {
             self.abort_prepared(writer, id, AbortCause::Conflict { with: winner })?;
         }
+        debug_assert!(self.holders(keys).next().is_none(), "a transaction must not pass a conflicting lock");
         Ok(())
     }
 

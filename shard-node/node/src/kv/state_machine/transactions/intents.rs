@@ -47,6 +47,7 @@ impl Transactions {
         id: TransactionId,
         write: &KeyWrite,
     ) -> Result<(), StorageError> {
+        debug_assert!(!self.has_intent(&write.key), "a key must have only one intent");
         let moment = writer.moment;
 
         // Only an increment depends on the current value.

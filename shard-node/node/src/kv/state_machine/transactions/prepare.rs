@@ -231,6 +231,8 @@ impl Transactions {
         request: &PrepareRequest,
         keys: LockKeys,
     ) -> Result<(), StorageError> {
+        debug_assert!(!request.decides(), "a home group must take no locks");
+
         // The intents stay invisible until the decision.
         for write in &request.part.writes {
             self.put_intent(writer, request.id, write)?;

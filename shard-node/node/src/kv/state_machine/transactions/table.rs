@@ -76,6 +76,7 @@ impl OpenTransactions {
 
     /// Removes a prepared transaction and releases all its locks.
     pub(super) fn remove_prepared(&mut self, store: &mut Store, id: TransactionId) {
+        debug_assert!(self.prepared.contains_key(&id), "only a prepared transaction can release locks");
         let Some(prepared) = self.prepared.remove(&id) else { return };
         for key in prepared.exclusive.iter().chain(&prepared.shared) {
             self.locks.release(key, id);
@@ -87,6 +88,7 @@ impl OpenTransactions {
     }
 
     pub(super) fn add_unresolved(&mut self, store: &mut Store, id: TransactionId, commit: CommitRecord) {
+        debug_assert!(commit.unresolved, "a restart would reject a resolved commit in the index");
         self.add_to_index(store, id);
         self.unresolved.insert(id, commit);
     }
@@ -110,6 +112,7 @@ impl OpenTransactions {
 
     /// Call it after the transaction has left one of the maps.
     fn remove_from_index(&self, store: &mut Store, id: TransactionId) {
+        debug_assert!(!self.prepared.is_empty() || self.locks.is_empty(), "a lock must not outlive its transaction");
         if !self.contains(id) {
             store.delete(Space::State, self.place.key(StateKind::OpenTransaction, &id_key(id)));
         }
