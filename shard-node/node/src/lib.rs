@@ -19,6 +19,8 @@ mod kv;
 mod leaderless;
 mod log;
 mod node;
+#[cfg(any(test, feature = "simulation"))]
+pub mod simulation;
 mod timers;
 
 pub use kv::state_machine;

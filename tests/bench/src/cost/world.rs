@@ -5,14 +5,13 @@
 use anyhow::{Context, Result, bail, ensure};
 use fulcrum_cluster::map::ClusterId;
 use fulcrum_cluster::{ClusterMap, Keyspace, KeyspaceOptions, NodeInfo};
+use fulcrum_node::NodeSettings;
 use fulcrum_node::event::{Event, Output, RequestId};
-use fulcrum_node::{Boot, Node, NodeSettings};
-use fulcrum_replication::CasOutcome;
-use fulcrum_storage::{MemoryDisk, Store};
+use fulcrum_node::simulation::{Cluster, Environment};
 use fulcrum_two_phase::{CallId, Coordinate, Effect, Input, Options, Reply, TwoPhase};
 use fulcrum_types::{
-    Answer, BootId, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, MapVersion, Mode, Mono, NodeId, Now,
-    Operation, codec,
+    Answer, ConfigVersion, GroupConfiguration, GroupId, GroupRequest, MapVersion, Mode, Mono, NodeId, Now, Operation,
+    codec,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -35,25 +34,40 @@ pub(super) struct Counts {
     pub(super) fsyncs: u64,
 }
 
-struct Host {
-    node: Node,
-    disk: MemoryDisk,
-    inbox: Vec<Event>,
-    has_work: bool,
+/// The clock and the metadata store.
+#[derive(Default)]
+struct Faultless {
+    steps: u64,
+    configurations: BTreeMap<GroupId, GroupConfiguration>,
+}
+
+impl Environment for Faultless {
+    fn now(cluster: &Cluster<Self>, _node: NodeId) -> Now {
+        let nanoseconds = cluster.steps * STEP_NS;
+        Now { mono: Mono(nanoseconds), wall_ms: START_MS + nanoseconds / 1_000_000 }
+    }
+
+    fn stored_configuration(&self, group: GroupId) -> &GroupConfiguration {
+        &self.configurations[&group]
+    }
+
+    fn store_configuration(cluster: &mut Cluster<Self>, group: GroupId, proposal: GroupConfiguration) {
+        let version = cluster.configurations.get(&group).map_or(ConfigVersion(1), |old| old.store_version().next());
+        cluster.configurations.insert(group, proposal.stored_in(version));
+        NODES.into_iter().for_each(|node| cluster.send_configuration(node, 0, group));
+    }
 }
 
 pub(super) struct World {
-    steps: u64,
+    cluster: Cluster<Faultless>,
     map: Arc<ClusterMap>,
     keyspace: Arc<Keyspace>,
-    /// The contents of the metadata store.
-    configurations: BTreeMap<GroupId, GroupConfiguration>,
-    hosts: Vec<Host>,
+    /// Whether each of [`NODES`] must end an iteration in this step.
+    has_work: [bool; NODES.len()],
     outputs: Vec<Output>,
     coordinator: TwoPhase,
     /// The coordinator's requests in flight.
     calls: BTreeMap<RequestId, CallId>,
-    requests: u64,
     answers: Vec<Answer>,
     reply: Option<Reply>,
     counts: Counts,
@@ -69,34 +83,33 @@ impl World {
         let id = map.add_keyspace("data", KeyspaceOptions { groups: GROUPS, ..KeyspaceOptions::of(Mode::Sync, 3) })?;
         let map = Arc::new(map.with_version(MapVersion(1)));
         let mut world = Self {
-            steps: 0,
+            cluster: Cluster::empty(Faultless::default()),
             keyspace: map.keyspace(id).context("the keyspace is missing")?.clone(),
             map: map.clone(),
-            configurations: BTreeMap::new(),
-            hosts: Vec::new(),
+            has_work: [false; NODES.len()],
             outputs: Vec::new(),
             coordinator: TwoPhase::new(Options::default()),
             calls: BTreeMap::new(),
-            requests: 0,
             answers: Vec::new(),
             reply: None,
             counts: Counts::default(),
         };
         for node in NODES {
-            world.boot(node)?;
+            world.cluster.boot(NodeSettings::new(node));
+            world.cluster.send(node, 0, Event::Map(map.clone()));
         }
         for group in map.groups_of(id) {
-            world.publish(group, map.first_configuration(group).stored_in(ConfigVersion(1)));
+            Faultless::store_configuration(&mut world.cluster, group, map.first_configuration(group));
         }
-        world.run_until(|world| world.configurations.values().all(|group| group.in_sync.len() == NODES.len()))?;
+        world
+            .run_until(|world| world.cluster.configurations.values().all(|group| group.in_sync.len() == NODES.len()))?;
         // The primaries commit the first entries of their epochs.
         (0..STEPS_PER_TICK).try_for_each(|_| world.step())?;
         Ok(world)
     }
 
     pub(super) fn now(&self) -> Now {
-        let nanoseconds = self.steps * STEP_NS;
-        Now { mono: Mono(nanoseconds), wall_ms: START_MS + nanoseconds / 1_000_000 }
+        Faultless::now(&self.cluster, NODES[0])
     }
 
     pub(super) fn map(&self) -> &ClusterMap {
@@ -133,17 +146,6 @@ impl World {
         self.reply.take().context("the coordinator has not replied")
     }
 
-    fn boot(&mut self, id: NodeId) -> Result<()> {
-        let disk = MemoryDisk::new();
-        let (backend, clean) = disk.open(Arc::new(|_| {}));
-        let store = Store::new(Box::new(backend));
-        let mut draw = fastrand::Rng::with_seed(id.0);
-        let boot = Boot { id: BootId(id.0), clean };
-        let node = Node::open(NodeSettings::new(id), store, boot, move || draw.u64(..), self.now())?;
-        self.hosts.push(Host { node, disk, inbox: vec![Event::Map(self.map.clone())], has_work: false });
-        Ok(())
-    }
-
     fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
         let until = self.now().mono + DEADLINE;
         while !is_done(self) {
@@ -153,30 +155,34 @@ impl World {
         Ok(())
     }
 
+    /// Runs one iteration of each node. As in a shard-node, all waiting events share it, and thus share one fsync.
     fn step(&mut self) -> Result<()> {
-        self.steps += 1;
-        if self.steps.is_multiple_of(STEPS_PER_TICK) {
-            self.hosts.iter_mut().for_each(|host| host.inbox.push(Event::Tick { disk_healthy: true }));
+        self.cluster.steps += 1;
+        if self.cluster.steps.is_multiple_of(STEPS_PER_TICK) {
+            self.cluster.tick();
             self.feed_coordinator(Input::Tick)?;
         }
 
         let now = self.now();
-        for host in &mut self.hosts {
-            if let Some(done) = host.disk.complete() {
+        for (node, disk) in &self.cluster.disks {
+            if let Some(done) = disk.complete() {
                 self.counts.fsyncs += u64::from(done.sync.is_some());
-                host.inbox.insert(0, Event::BatchDone(done));
+                self.cluster.inbox.push_front((*node, Event::BatchDone(done)));
             }
-            host.has_work |= !host.inbox.is_empty();
-            host.inbox.drain(..).for_each(|event| host.node.handle(now, event));
+        }
+        for (node, event) in self.cluster.inbox.drain(..) {
+            self.has_work[node.0 as usize - 1] = true;
+            self.cluster.nodes.get_mut(&node).context("a node is missing")?.handle(now, event);
         }
 
         let mut outputs = std::mem::take(&mut self.outputs);
-        for node in NODES {
-            let host = self.host(node);
-            if host.has_work {
-                host.has_work = host.node.end_iteration(now, &mut outputs);
-                host.node.send_commit_notices(now.mono, &mut outputs);
+        for (number, node) in NODES.into_iter().enumerate() {
+            if !self.has_work[number] {
+                continue;
             }
+            let running = self.cluster.nodes.get_mut(&node).context("a node is missing")?;
+            self.has_work[number] = running.end_iteration(now, &mut outputs);
+            running.send_commit_notices(now.mono, &mut outputs);
             outputs.drain(..).try_for_each(|output| self.run_output(node, output))?;
         }
         self.outputs = outputs;
@@ -188,7 +194,7 @@ impl World {
             Output::Send { to, group, message } => {
                 self.counts.messages += 1;
                 let message = codec::sharing(&codec::encode_versioned(&message), codec::decode_versioned)?;
-                self.host(to).inbox.push(Event::Peer { from, group, message });
+                self.cluster.send(to, 0, Event::Peer { from, group, message });
             }
             Output::Reply { id, result } => {
                 self.counts.messages += 1;
@@ -197,14 +203,12 @@ impl World {
                     None => self.answers.push(result?.answer),
                 }
             }
-            Output::CompareAndSwap { group, attempt, expected, proposal } => {
-                ensure!(expected == self.configurations[&group].store_version(), "two replicas compete for {group}");
-                let stored = proposal.stored_in(expected.next());
-                let outcome = CasOutcome::Won(stored.clone());
-                self.host(from).inbox.push(Event::CasOutcome { group, attempt, outcome });
-                self.publish(group, stored);
+            Output::CompareAndSwap { group, expected, .. } => {
+                let stored = self.cluster.configurations[&group].store_version();
+                ensure!(expected == stored, "two replicas compete for {group}");
+                self.cluster.output(from, output);
             }
-            Output::ReadConfiguration { group } => self.publish(group, self.configurations[&group].clone()),
+            Output::ReadConfiguration { .. } => self.cluster.output(from, output),
             Output::Call { .. } | Output::Fatal { .. } => bail!("{from} has detected a failure: {output:?}"),
             _ => {}
         }
@@ -229,23 +233,9 @@ impl World {
 
     fn send(&mut self, group: GroupId, operation: Operation) -> Result<RequestId> {
         self.counts.messages += 1;
-        self.requests += 1;
-        let id = RequestId(self.requests);
         let map_version = self.map.version();
         let request = GroupRequest { keyspace: self.keyspace.id, group, map_version, deadline: DEADLINE, operation };
-        let primary = self.configurations[&group].primary.context("a group has no primary")?;
-        self.host(primary).inbox.push(Event::Request { id, request });
-        Ok(id)
-    }
-
-    fn publish(&mut self, group: GroupId, configuration: GroupConfiguration) {
-        for host in &mut self.hosts {
-            host.inbox.push(Event::Configuration { group, configuration: configuration.clone() });
-        }
-        self.configurations.insert(group, configuration);
-    }
-
-    fn host(&mut self, node: NodeId) -> &mut Host {
-        &mut self.hosts[node.0 as usize - 1]
+        let primary = self.cluster.configurations[&group].primary.context("a group has no primary")?;
+        Ok(RequestId(self.cluster.submit(primary, request)))
     }
 }

@@ -24,29 +24,24 @@ mod weak_reads;
 use super::fake::{GROUP, KEYSPACE, at, get, map, options, put, write};
 use crate::event::{CallId, Event, FailoverPhases, Observation, Output, RequestId};
 use crate::node::{Boot, Node, NodeSettings, ScrubSettings};
+use crate::simulation::{Cluster, Environment};
 use fulcrum_cluster::keyspace::KeyspaceOptions;
-use fulcrum_replication::CasOutcome;
 use fulcrum_replication::ordered::Body;
-use fulcrum_storage::{BatchDone, MemoryDisk, SimulatedDisk, Store};
+use fulcrum_storage::{BatchDone, MemoryBackend, MemoryDisk, SimulatedDisk, Store};
 use fulcrum_types::*;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-struct World {
-    ms: u64,
+type World = Cluster<OneGroup>;
+
+/// The metadata of one group, and the faults that a test has set.
+struct OneGroup {
     options: KeyspaceOptions,
     scrub: ScrubSettings,
-    nodes: BTreeMap<NodeId, Node>,
-    disks: BTreeMap<NodeId, MemoryDisk>,
     /// The nodes that run the real engine. Their entry in `disks` is its mirror.
     engines: BTreeMap<NodeId, SimulatedDisk>,
-    boots: u64,
     configuration: GroupConfiguration,
-    inbox: VecDeque<(NodeId, Event)>,
-    replies: BTreeMap<u64, Result<Answered, RequestError>>,
-    observed: Vec<(NodeId, Observation)>,
-    requests: u64,
     /// Calls to other groups that are in flight.
     asked: Vec<(NodeId, CallId, Participant, Operation)>,
     /// All messages to and from this node are lost.
@@ -57,8 +52,51 @@ struct World {
     stalled: Option<NodeId>,
     /// Number of messages between the group's replicas. Node heartbeats do not count.
     group_messages: usize,
-    /// If set, the messages between nodes wait here until the test delivers them.
-    wire: Option<Vec<(NodeId, Event)>>,
+}
+
+impl Environment for OneGroup {
+    fn now(world: &World, _node: NodeId) -> Now {
+        at(world.ms)
+    }
+
+    fn stored_configuration(&self, _group: GroupId) -> &GroupConfiguration {
+        &self.configuration
+    }
+
+    fn store_configuration(world: &mut World, _group: GroupId, proposal: GroupConfiguration) {
+        world.configuration = proposal.stored_in(world.configuration.store_version().next());
+    }
+
+    fn intercept(world: &mut World, from: NodeId, output: Output) {
+        match output {
+            Output::Send { to, .. } if world.isolated.is_some_and(|node| node == from || node == to) => {}
+            Output::Send { message, .. } if world.loses_snapshots && matches!(message.body, Body::Snapshot { .. }) => {}
+            Output::Send { group: GROUP, .. } => {
+                world.group_messages += 1;
+                world.output(from, output);
+            }
+            Output::ReadLease { group, node } if !world.nodes.contains_key(&node) => {
+                world.send(from, 0, Event::LeaseGone { group, node });
+            }
+            Output::Call { call, to, operation, .. } => world.asked.push((from, call, to, operation)),
+            _ => world.output(from, output),
+        }
+    }
+
+    fn open_store(&mut self, node: NodeId, backend: MemoryBackend) -> Store {
+        match self.engines.get_mut(&node) {
+            Some(engine) => Store::new(engine.open(backend)),
+            None => Store::new(Box::new(backend)),
+        }
+    }
+
+    fn complete_batch(&mut self, node: NodeId, disk: &MemoryDisk) -> Option<BatchDone> {
+        if self.stalled == Some(node) {
+            return None;
+        }
+        let done = disk.complete()?;
+        Some(self.engines.get(&node).map_or(done, SimulatedDisk::await_batch))
+    }
 }
 
 /// A request to the group, with a deadline of 5 s.
@@ -77,26 +115,17 @@ impl World {
         let nodes = (1..=3).map(NodeId);
         let configuration =
             GroupConfiguration { version: ConfigVersion(1), replicas: nodes.clone().collect(), ..Default::default() };
-        let mut world = World {
-            ms: 10_000,
+        let mut world = World::empty(OneGroup {
             options,
             scrub: ScrubSettings::default(),
-            nodes: BTreeMap::new(),
-            disks: nodes.clone().map(|n| (n, MemoryDisk::new())).collect(),
             engines: BTreeMap::new(),
-            boots: 0,
             configuration,
-            inbox: VecDeque::new(),
-            replies: BTreeMap::new(),
-            observed: Vec::new(),
-            requests: 0,
             asked: Vec::new(),
             isolated: None,
             loses_snapshots: false,
             stalled: None,
             group_messages: 0,
-            wire: None,
-        };
+        });
         nodes.for_each(|node| world.start(node));
         world
     }
@@ -107,30 +136,14 @@ impl World {
 
     /// Starts a node, and passes it these events before the group's configuration.
     fn start_with(&mut self, id: NodeId, events: impl IntoIterator<Item = Event>) {
-        self.boots += 1;
-        let (backend, clean) = self.disks[&id].open(Arc::new(|_: BatchDone| {}));
-        let mut drawn = id.0 * 1000 + self.boots;
-        let entropy = move || {
-            drawn += 1;
-            drawn
-        };
-        let boot = Boot { id: BootId(self.boots), clean };
-        let store = match self.engines.get_mut(&id) {
-            Some(engine) => Store::new(engine.open(backend)),
-            None => Store::new(Box::new(backend)),
-        };
-        let settings = NodeSettings { scrub: self.scrub, ..NodeSettings::new(id) };
-        let node = Node::open(settings, store, boot, entropy, at(self.ms)).unwrap();
-        self.nodes.insert(id, node);
+        self.boot(NodeSettings { scrub: self.scrub, ..NodeSettings::new(id) });
         self.inbox.extend(events.into_iter().map(|event| (id, event)));
-        let configuration = self.configuration.clone();
-        self.inbox.push_back((id, Event::Configuration { group: GROUP, configuration }));
+        self.send_configuration(id, 0, GROUP);
         self.settle();
     }
 
     fn crash(&mut self, id: NodeId) {
-        self.nodes.remove(&id);
-        self.disks[&id].crash(0);
+        self.cut_power(id);
     }
 
     /// A crash that the other nodes notice by their closed connections.
@@ -140,85 +153,11 @@ impl World {
         self.settle();
     }
 
-    /// Delivers all events and completes all disk writes until nothing is left.
-    fn settle(&mut self) {
-        loop {
-            while let Some((to, event)) = self.inbox.pop_front() {
-                self.iterate(to, event);
-            }
-            for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-                while self.stalled != Some(id)
-                    && let Some(done) = self.disks[&id].complete()
-                {
-                    let done = self.engines.get(&id).map_or(done, SimulatedDisk::await_batch);
-                    self.iterate(id, Event::BatchDone(done));
-                }
-            }
-            if self.inbox.is_empty() {
-                return;
-            }
-        }
-    }
-
-    fn iterate(&mut self, id: NodeId, event: Event) {
-        let now = at(self.ms);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let mut out = Vec::new();
-        node.handle(now, event);
-        while node.end_iteration(now, &mut out) {}
-        for output in out {
-            self.output(id, output);
-        }
-    }
-
-    fn output(&mut self, from: NodeId, output: Output) {
-        match output {
-            Output::Send { to, .. } if self.isolated.is_some_and(|node| node == from || node == to) => {}
-            Output::Send { message, .. } if self.loses_snapshots && matches!(message.body, Body::Snapshot { .. }) => {}
-            Output::Send { to, group, message } => {
-                self.group_messages += usize::from(group == GROUP);
-                let delivery = (to, Event::Peer { from, group, message });
-                match &mut self.wire {
-                    Some(wire) => wire.push(delivery),
-                    None => self.inbox.push_back(delivery),
-                }
-            }
-            Output::Reply { id, result } => {
-                let before = self.replies.insert(id.0, result);
-                assert!(before.is_none(), "request {} was answered twice", id.0);
-            }
-            Output::CompareAndSwap { group, attempt, expected, proposal } => {
-                let won = expected == self.configuration.store_version();
-                if won {
-                    self.configuration = proposal.stored_in(expected.next());
-                }
-                let now = self.configuration.clone();
-                let outcome = if won { CasOutcome::Won(now) } else { CasOutcome::Lost(now) };
-                self.inbox.push_back((from, Event::CasOutcome { group, attempt, outcome }));
-            }
-            Output::ReadConfiguration { group } => {
-                let configuration = self.configuration.clone();
-                self.inbox.push_back((from, Event::Configuration { group, configuration }));
-            }
-            Output::ReadLease { group, node } => {
-                if !self.nodes.contains_key(&node) {
-                    self.inbox.push_back((from, Event::LeaseGone { group, node }));
-                }
-            }
-            Output::Call { call, to, operation, .. } => self.asked.push((from, call, to, operation)),
-            Output::RecordDiskVersion { .. } | Output::EndSplit { .. } => {}
-            Output::Observed(observation) => self.observed.push((from, observation)),
-            Output::Fatal { reason } => panic!("node {from}: {reason}"),
-        }
-    }
-
     fn pass(&mut self, ms: u64) {
         for _ in 0..ms.div_ceil(20) {
-            self.ms += 20;
+            self.advance(20);
             self.engines.values().for_each(|engine| engine.run_for(Duration::from_millis(20)));
-            for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-                self.inbox.push_back((id, Event::Tick { disk_healthy: true }));
-            }
+            self.tick();
             self.settle();
         }
     }
@@ -238,11 +177,7 @@ impl World {
 
     /// Sends a request without waiting for the response.
     fn begin(&mut self, node: NodeId, operation: Operation) -> u64 {
-        self.requests += 1;
-        let id = self.requests;
-        let request = group_request(operation);
-        let id_of = RequestId(id);
-        self.inbox.push_back((node, Event::Request { id: id_of, request }));
+        let id = self.submit(node, group_request(operation));
         self.settle();
         id
     }

@@ -20,7 +20,7 @@ fn send_notices_after(world: &mut World, primary: NodeId, ms: u64) -> usize {
     world.group_messages = 0;
     let mut out = Vec::new();
     world.nodes.get_mut(&primary).unwrap().send_commit_notices(at(world.ms).mono, &mut out);
-    out.into_iter().for_each(|output| world.output(primary, output));
+    out.into_iter().for_each(|output| OneGroup::intercept(world, primary, output));
     world.settle();
     world.group_messages
 }

@@ -158,8 +158,8 @@ fn a_late_fork_has_an_acknowledged_write_above_the_commit_index_of_its_disk() {
         scene.world.start(backup, 0);
         scene.force_all(backup);
         assert_eq!(scene.values(&keys[0]), ["new"], "{mode}");
-        let mut observations = scene.world.observations.iter();
-        assert!(!observations.any(|seen| matches!(seen, Observation::DivergenceRecorded { entries: 1.., .. })));
+        let mut observations = scene.world.observed.iter();
+        assert!(!observations.any(|(_, seen)| matches!(seen, Observation::DivergenceRecorded { entries: 1.., .. })));
     }
 }
 
@@ -311,7 +311,7 @@ fn a_late_fork_with_other_writes_at_the_position_of_the_seal_takes_the_state_of_
     let get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![keys[0].clone().into()])));
     let answer = (0..300).find_map(|_| scene.ask_at(0, Some(other), &keys[0], get.clone()));
     assert_eq!(Found::of(answer.unwrap()).values[0].0, "child");
-    assert!(scene.world.observations.iter().any(|seen| matches!(seen, Observation::Rebuilding { .. })));
+    assert!(scene.world.observed.iter().any(|(_, seen)| matches!(seen, Observation::Rebuilding { .. })));
 }
 
 #[test]

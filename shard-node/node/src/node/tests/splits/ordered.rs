@@ -10,7 +10,7 @@ fn the_first_primary_of_a_child_reports_a_planned_takeover() {
         let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
         let child = scene.split(PARENT);
         scene.pass(500);
-        let is_planned = scene.world.observations.iter().find_map(|observation| match observation {
+        let is_planned = scene.world.observed.iter().find_map(|(_, observation)| match observation {
             Observation::TookOver { group, phases, .. } if *group == child => Some(phases.is_planned),
             _ => None,
         });

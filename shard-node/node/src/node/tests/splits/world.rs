@@ -1,14 +1,14 @@
 //! Four whole nodes and a metadata store, in steps of 10 ms. A seed determines all faults.
 
 use super::super::fake::{KEYSPACE, at};
-use crate::event::{CallId, Event, Observation, Output, RequestId};
-use crate::node::{Boot, Node, NodeSettings};
+use crate::event::{CallId, Event, Observation, Output};
+use crate::node::NodeSettings;
+use crate::simulation::{Cluster, Environment};
 use fastrand::Rng;
 use fulcrum_cluster::keyspace::{Keyspace, KeyspaceOptions};
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
-use fulcrum_replication::CasOutcome;
 use fulcrum_replication::ordered::Body;
-use fulcrum_storage::{BatchDone, MemoryDisk, Store};
+use fulcrum_storage::{BatchDone, MemoryDisk};
 use fulcrum_types::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,10 @@ pub(super) const NODES: u64 = 4;
 /// Whether the network drops a message to this node.
 type Filter = Box<dyn Fn(NodeId, &Body) -> bool>;
 
-pub(super) struct World {
-    pub(super) ms: u64,
+pub(super) type World = Cluster<Seeded>;
+
+/// A metadata store that splits groups, and the faults.
+pub(super) struct Seeded {
     random: Rng,
     /// Whether messages and maps are delayed, lost and repeated.
     pub(super) is_hostile: bool,
@@ -28,15 +30,11 @@ pub(super) struct World {
     pub(super) maps: Vec<Arc<ClusterMap>>,
     revision: u64,
     pub(super) configurations: BTreeMap<GroupId, GroupConfiguration>,
-    pub(super) nodes: BTreeMap<NodeId, Node>,
-    disks: BTreeMap<NodeId, MemoryDisk>,
     /// The replicas that were on a lost disk. Only they may discard data, which they have received while joining.
     lost_replicas: Vec<(NodeId, GroupId)>,
-    /// Events by their time and their order.
-    events: BTreeMap<(u64, u64), (NodeId, Event)>,
-    numbers: u64,
-    pub(super) replies: BTreeMap<u64, Result<Answered, RequestError>>,
     pub(super) drops: Filter,
+    /// The nodes whose disks complete no write in this step.
+    stalled: Vec<NodeId>,
     /// The metadata store ends no split before this time.
     pub(super) store_returns_ms: u64,
     /// A node that receives no new maps.
@@ -50,7 +48,6 @@ pub(super) struct World {
     pub(super) clock_step_ms: u64,
     /// The callers of the requests that nodes have sent, by the number of the request.
     calls: BTreeMap<u64, (NodeId, CallId)>,
-    pub(super) observations: Vec<Observation>,
 }
 
 impl World {
@@ -60,19 +57,13 @@ impl World {
             map.set_node(NodeId(node), NodeInfo::new("127.0.0.1:1"));
         }
         map.add_keyspace("a", KeyspaceOptions { groups: 1, ..options }).unwrap();
-        let mut world = Self {
-            ms: 10_000,
+        let mut world = Self::empty(Seeded {
             random: Rng::with_seed(seed),
             is_hostile: false,
             maps: Vec::new(),
             revision: 0,
             configurations: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            disks: BTreeMap::new(),
             lost_replicas: Vec::new(),
-            events: BTreeMap::new(),
-            numbers: 0,
-            replies: BTreeMap::new(),
             drops: Box::new(|_, _| false),
             store_returns_ms: 0,
             uninformed: None,
@@ -81,8 +72,8 @@ impl World {
             fast_clock: None,
             clock_step_ms: 0,
             calls: BTreeMap::new(),
-            observations: Vec::new(),
-        };
+            stalled: Vec::new(),
+        });
         world.store_map(map);
         (1..=NODES).for_each(|node| world.start(NodeId(node), 0));
         world
@@ -95,11 +86,6 @@ impl World {
     /// Whether a fault with this probability happens.
     fn happens(&mut self, percent: u64) -> bool {
         self.is_hostile && self.below(100) < percent
-    }
-
-    fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
     }
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
@@ -152,47 +138,26 @@ impl World {
     pub(super) fn send_map(&mut self, node: NodeId, delay_ms: u64, map: Arc<ClusterMap>) {
         let groups: Vec<GroupId> = map.groups_on(node).collect();
         self.send(node, delay_ms, Event::Map(map));
-        for group in groups {
-            let configuration = self.configurations[&group].clone();
-            self.send(node, delay_ms, Event::Configuration { group, configuration });
-        }
+        groups.into_iter().for_each(|group| self.send_configuration(node, delay_ms, group));
     }
 
     pub(super) fn store_configuration(&mut self, group: GroupId, proposal: GroupConfiguration) {
         self.revision += 1;
         let configuration = proposal.stored_in(ConfigVersion(self.revision));
-        self.configurations.insert(group, configuration.clone());
-        for node in (1..=NODES).map(NodeId) {
-            let configuration = configuration.clone();
-            self.send(node, 10, Event::Configuration { group, configuration });
-        }
-    }
-
-    pub(super) fn send(&mut self, to: NodeId, delay_ms: u64, event: Event) {
-        let order = self.number();
-        self.events.insert((self.ms + delay_ms, order), (to, event));
+        self.configurations.insert(group, configuration);
+        (1..=NODES).for_each(|node| self.send_configuration(NodeId(node), 10, group));
     }
 
     /// Starts a node. Its first map is `behind` versions old, and the newest one follows later.
     pub(super) fn start(&mut self, id: NodeId, behind: u64) {
-        let (backend, clean) = self.disks.entry(id).or_default().open(Arc::new(|_: BatchDone| {}));
-        let boot = Boot { id: BootId(self.number()), clean };
-        let mut drawn = boot.id.0 << 20;
-        let entropy = move || {
-            drawn += 1;
-            drawn
-        };
-        let store = Store::new(Box::new(backend));
-        let node = Node::open(NodeSettings::new(id), store, boot, entropy, at(self.ms)).unwrap();
-        self.nodes.insert(id, node);
-        self.events.retain(|_, (to, _)| *to != id);
+        self.boot(NodeSettings::new(id));
+        self.drop_events(id);
         self.send_map(id, 0, self.old_map(behind));
         self.send(id, self.newest_map_after_ms, Event::Map(self.map()));
     }
 
     pub(super) fn crash(&mut self, id: NodeId, loses_disk: bool) {
-        self.nodes.remove(&id);
-        self.disks[&id].crash(0);
+        self.cut_power(id);
         if loses_disk {
             self.disks.remove(&id);
             let map = self.map();
@@ -222,91 +187,19 @@ impl World {
             deadline: Duration::from_millis(300),
             operation,
         };
-        let id = RequestId(self.number());
-        self.send(node, 0, Event::Request { id, request });
-        id.0
+        self.submit(node, request)
     }
 
     /// Lets 10 ms pass.
     pub(super) fn step(&mut self) {
-        self.ms += 10;
+        self.advance(10);
         if self.ms.is_multiple_of(20) {
-            (1..=NODES).for_each(|node| self.send(NodeId(node), 0, Event::Tick { disk_healthy: true }));
+            self.tick();
         }
         let mut stalled: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
         stalled.retain(|_| self.happens(10));
-        loop {
-            while let Some(due) = self.events.first_entry().filter(|first| first.key().0 <= self.ms) {
-                let (to, event) = due.remove();
-                self.iterate(to, event);
-            }
-            let running = self.nodes.keys().filter(|node| !stalled.contains(node));
-            let done = running.filter_map(|node| Some((*node, self.disks[node].complete()?)));
-            let done: Vec<_> = done.collect();
-            if done.is_empty() {
-                return;
-            }
-            for (node, done) in done {
-                if let Some((_, copies)) = self.copies.as_mut().filter(|(copied, _)| *copied == node) {
-                    copies.push(self.disks[&node].survivor());
-                }
-                self.iterate(node, Event::BatchDone(done));
-            }
-        }
-    }
-
-    pub(super) fn iterate(&mut self, id: NodeId, event: Event) {
-        let (mut now, mut out) = (at(self.ms), Vec::new());
-        now.wall_ms += self.clock_step_ms + if self.fast_clock == Some(id) { 7_200_000 } else { 0 };
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.handle(now, event);
-        while node.end_iteration(now, &mut out) {}
-        out.into_iter().for_each(|output| self.output(id, output));
-    }
-
-    fn output(&mut self, from: NodeId, output: Output) {
-        match output {
-            Output::Send { to, group, message } => {
-                let delay = if self.happens(10) { self.below(60) } else { 0 };
-                if !self.happens(2) && !(self.drops)(to, &message.body) {
-                    self.send(to, delay, Event::Peer { from, group, message });
-                }
-            }
-            Output::Reply { id, result } => match self.calls.remove(&id.0) {
-                Some((caller, call)) => self.send(caller, 0, Event::Answered { call, result }),
-                None => assert!(self.replies.insert(id.0, result).is_none()),
-            },
-            Output::Call { call, to, operation, .. } => {
-                let configuration = &self.configurations[&to.group];
-                let node = configuration.primary.unwrap_or(configuration.replicas[0]);
-                let id = self.request(&self.map(), to.group, node, operation);
-                self.calls.insert(id, (from, call));
-            }
-            Output::CompareAndSwap { group, attempt, expected, proposal } => {
-                let mut outcome: fn(_) -> _ = CasOutcome::Lost;
-                if expected == self.configurations[&group].store_version() {
-                    self.store_configuration(group, proposal);
-                    outcome = CasOutcome::Won;
-                }
-                let outcome = outcome(self.configurations[&group].clone());
-                let event = Event::CasOutcome { group, attempt, outcome };
-                self.send(from, 0, event);
-            }
-            Output::ReadConfiguration { group } => {
-                let configuration = self.configurations[&group].clone();
-                self.send(from, 0, Event::Configuration { group, configuration });
-            }
-            Output::Observed(Observation::DataDiscarded { group }) => {
-                assert!(self.lost_replicas.contains(&(from, group)), "{from} has discarded {group}")
-            }
-            Output::Observed(Observation::LeaderlessCounts { scrub_differences, .. }) => {
-                assert_eq!(scrub_differences, 0)
-            }
-            Output::Observed(observation) => self.observations.push(observation),
-            Output::ReadLease { .. } | Output::RecordDiskVersion { .. } => {}
-            Output::EndSplit { parent, child, configuration } => self.end_split(parent, child, configuration),
-            Output::Fatal { reason } => panic!("node {from}: {reason}"),
-        }
+        self.stalled = stalled;
+        self.settle();
     }
 
     fn end_split(&mut self, parent: GroupId, child: GroupId, configuration: Option<GroupConfiguration>) {
@@ -316,10 +209,70 @@ impl World {
         match configuration {
             Some(configuration) => {
                 let epoch = configuration.epoch;
-                self.configurations.insert(child, configuration.stored_in(ConfigVersion(self.revision + 1)));
+                let stored = configuration.stored_in(ConfigVersion(self.revision + 1));
+                self.configurations.insert(child, stored);
                 self.change_map(|map| map.decide_split(parent, child, epoch))
             }
             None => self.change_map(|map| map.abort_split(parent, child)),
         };
+    }
+}
+
+impl Environment for Seeded {
+    fn now(world: &World, node: NodeId) -> Now {
+        let mut now = at(world.ms);
+        // A starting node reads the true time.
+        if world.nodes.contains_key(&node) {
+            now.wall_ms += world.clock_step_ms + if world.fast_clock == Some(node) { 7_200_000 } else { 0 };
+        }
+        now
+    }
+
+    fn stored_configuration(&self, group: GroupId) -> &GroupConfiguration {
+        &self.configurations[&group]
+    }
+
+    fn store_configuration(world: &mut World, group: GroupId, proposal: GroupConfiguration) {
+        world.store_configuration(group, proposal);
+    }
+
+    fn intercept(world: &mut World, from: NodeId, output: Output) {
+        match output {
+            Output::Send { to, group, message } => {
+                let delay = if world.happens(10) { world.below(60) } else { 0 };
+                if !world.happens(2) && !(world.drops)(to, &message.body) {
+                    world.send(to, delay, Event::Peer { from, group, message });
+                }
+            }
+            Output::Reply { id, result } => match world.calls.remove(&id.0) {
+                Some((caller, call)) => world.send(caller, 0, Event::Answered { call, result }),
+                None => world.output(from, Output::Reply { id, result }),
+            },
+            Output::Call { call, to, operation, .. } => {
+                let configuration = &world.configurations[&to.group];
+                let node = configuration.primary.unwrap_or(configuration.replicas[0]);
+                let id = world.request(&world.map(), to.group, node, operation);
+                world.calls.insert(id, (from, call));
+            }
+            Output::Observed(Observation::DataDiscarded { group }) => {
+                assert!(world.lost_replicas.contains(&(from, group)), "{from} has discarded {group}")
+            }
+            Output::Observed(Observation::LeaderlessCounts { scrub_differences, .. }) => {
+                assert_eq!(scrub_differences, 0)
+            }
+            Output::EndSplit { parent, child, configuration } => world.end_split(parent, child, configuration),
+            _ => world.output(from, output),
+        }
+    }
+
+    fn complete_batch(&mut self, node: NodeId, disk: &MemoryDisk) -> Option<BatchDone> {
+        if self.stalled.contains(&node) {
+            return None;
+        }
+        let done = disk.complete()?;
+        if let Some((_, copies)) = self.copies.as_mut().filter(|(copied, _)| *copied == node) {
+            copies.push(disk.survivor());
+        }
+        Some(done)
     }
 }
