@@ -75,7 +75,9 @@ impl HistorySchedule {
                 service.change_history().count_as_watched(node, now, Duration::from_millis(remaining_ms));
             }
             BackfillMessage::Probe { last } => service.history_transfer().answer_probe(node, from, last),
-            BackfillMessage::ProbeReply { last, has_entry } => service.history_transfer().note_probe_reply(from, last, has_entry),
+            BackfillMessage::ProbeReply { last, has_entry } => {
+                service.history_transfer().note_probe_reply(from, last, has_entry)
+            }
             BackfillMessage::Request(_) if self.requests.len() >= WAITING_REQUESTS_MAX => {}
             BackfillMessage::Request(entries) => {
                 self.requests.push_back(PageRequest { from, group, entries, fetch: Fetch::default() });
