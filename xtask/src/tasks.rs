@@ -49,7 +49,8 @@ pub(crate) fn verify() -> Result<u8> {
     Ok(report.finish())
 }
 
-fn tidy() -> Result<u8> {
+/// Checks module docs, file lengths, unfinished work, version numbers and manifests.
+pub(crate) fn tidy() -> Result<u8> {
     let tree = tidy::Tree::load(root())?;
     Ok(print_findings(&tidy::check(&tree)))
 }

@@ -68,7 +68,7 @@ mod kept_on_disk {
 
 #[tokio::test]
 async fn a_watch_that_is_too_slow_ends_with_an_error() {
-    let Embedded { store, .. } = in_memory().await.unwrap();
+    let Embedded { store, .. } = in_memory().await;
     let mut slow = store.watch("/", Revision(1)).await.unwrap();
     fill(&store, "/").await;
     let Err(WatchError::Compacted { compacted }) = next(&mut slow).await else {
@@ -84,7 +84,7 @@ async fn a_watch_that_is_too_slow_ends_with_an_error() {
 
 #[tokio::test]
 async fn leases_expire_exactly_on_time() {
-    let Embedded { store, clock, .. } = in_memory().await.unwrap();
+    let Embedded { store, clock, .. } = in_memory().await;
     let lease = store.grant_lease(Duration::from_secs(10)).await.unwrap();
     succeeded(store.txn(vec![], vec![leased("/n/1", lease)]).await);
     for _ in 0..5 {
@@ -101,7 +101,7 @@ async fn leases_expire_exactly_on_time() {
 
 #[tokio::test]
 async fn an_outage_ends_calls_and_watches_but_no_leases() {
-    let Embedded { store, clock, .. } = in_memory().await.unwrap();
+    let Embedded { store, clock, .. } = in_memory().await;
     let lease = store.grant_lease(Duration::from_secs(10)).await.unwrap();
     let revision = succeeded(store.txn(vec![], vec![leased("/n/1", lease)]).await);
     let before = store.list("").await.unwrap();

@@ -140,7 +140,11 @@ impl<'a> GroupWatcher<'a> {
 
     /// Passes the entry at which a page has ended. Returns the groups in which the watch continues.
     pub(super) async fn pass_split(&self, entry: SplitEntry) -> Vec<GroupId> {
-        self.watch.update_token(|token| token.pass_split(self.group, entry.position, &entry.split, token.slot)).await
+        let pass = |token: &mut WatchToken| {
+            let slot = token.slot;
+            token.pass_split(self.group, entry.position, &entry.split, slot)
+        };
+        self.watch.update_token(pass).await
     }
 
     /// Sends the changes of a poll, except those that a later page of current values covers. Returns the entry

@@ -386,7 +386,7 @@ mod tests {
         let resume = |token, selection| resumed(token, &map, keyspace, &selection);
 
         for (token, owner) in [(token_of(&[1, 2]), first), (token_of(&[1, 2, 4]), GroupId(4))] {
-            assert!(resume(token, Selection::Key("a".into())).unwrap().groups.into_keys().eq([owner]));
+            assert!(resume(token, Selection::Key("a".into())).unwrap().groups.keys().eq([&owner]));
         }
         let all = resume(loading_after(&[""]), Selection::All).unwrap();
         assert_eq!(all.groups[&first].loading[&Bytes::new()], before.slots.set_of(first));
