@@ -221,14 +221,14 @@ impl ActiveCall {
         let failed_at = Instant::now();
         self.span.event(|| format!("attempt failed: {failure:?}").into());
         client.routers.observe_failure(router, &failure, self.until);
-        if let RetryDecision::Fail(error) = self.retries.record_failure(failure) {
-            return Err(error);
-        }
 
         // Give up now if the pause would outlast the deadline.
-        let pause = backoff::pause_after(self.retries.failures());
+        let pause = backoff::pause_after(self.retries.failures() + 1);
         if failed_at + pause >= self.until {
-            return Err(self.retries.last_error());
+            return Err(self.retries.record_last_failure(failure));
+        }
+        if let RetryDecision::Fail(error) = self.retries.record_failure(failure) {
+            return Err(error);
         }
         tokio::time::sleep(pause).await;
 

@@ -119,14 +119,15 @@ impl<T> Pages<T> {
         }
 
         self.span.event(|| format!("attempt failed: {failure:?}").into());
-        if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
-            return Err(self.fail(final_error));
-        }
 
         // Give up at once if the pause would reach the deadline.
-        let pause = backoff::pause_after(self.retries.failures());
+        let pause = backoff::pause_after(self.retries.failures() + 1);
         if Instant::now() + pause >= self.until {
-            return Err(self.fail(self.retries.last_error()));
+            let final_error = self.retries.record_last_failure(failure);
+            return Err(self.fail(final_error));
+        }
+        if let RetryDecision::Fail(final_error) = self.retries.record_failure(failure) {
+            return Err(self.fail(final_error));
         }
         tokio::time::sleep(pause).await;
         Ok(())

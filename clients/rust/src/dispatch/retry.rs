@@ -144,6 +144,22 @@ impl Retries {
         decision
     }
 
+    /// Records the failure of the last attempt that the deadline allows, and returns the result.
+    ///
+    /// That attempt can begin too late for a response. A read then reports the rejection that made it try again.
+    pub(crate) fn record_last_failure(&mut self, failure: AttemptError) -> FinalError {
+        let was_rejected = matches!(self.last_failure, Some(AttemptError::Rejected(_)));
+        let has_response = matches!(failure, AttemptError::Rejected(_));
+        if was_rejected && !has_response && !self.is_write {
+            return self.last_error();
+        }
+
+        match self.record_failure(failure) {
+            RetryDecision::Fail(error) => error,
+            RetryDecision::Again => self.last_error(),
+        }
+    }
+
     fn record_cause(&mut self, failure: &AttemptError) {
         let cause = match failure {
             AttemptError::NotSent(reason) | AttemptError::Lost(reason) => reason.clone(),
@@ -203,6 +219,16 @@ mod tests {
 
     fn lost() -> AttemptError {
         AttemptError::Lost("reset".into())
+    }
+
+    #[test]
+    fn an_attempt_that_the_deadline_ends_hides_no_rejection_of_a_read() {
+        let result = |mut retries: Retries| {
+            assert_eq!(retries.record_failure(AttemptError::Rejected(RequestError::NotReady)), AGAIN);
+            retries.record_last_failure(lost())
+        };
+        assert_eq!(result(Retries::for_read()), FinalError::Rejected(RequestError::NotReady));
+        assert!(matches!(result(Retries::for_write()), FinalError::Unknown(_)));
     }
 
     #[test]
