@@ -35,12 +35,13 @@ fn replicas_on(world: &World, node: usize) -> usize {
 #[ignore = "needs etcd"]
 async fn a_clone_does_not_displace_a_paused_node_but_a_moved_node_returns() {
     let mut world = cluster(1);
-    let copy = world.data_dir(98);
-    assert!(Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status().unwrap().success());
-
     world.node(1).signal(Signal::STOP);
     let alive_key = async || world.metadata().get("/fulcrum/test/nodes/1").await.unwrap();
     eventually!("the lease has expired", alive_key().await.is_none());
+
+    // A running node would rename files during the copy.
+    let copy = world.data_dir(98);
+    assert!(Command::new("cp").arg("-r").arg(world.data_dir(1)).arg(&copy).status().unwrap().success());
     let mut clone = world.shard_node(1, "test", &copy);
     eventually!("the clone waits", clone.log().contains("before replacing n1"));
     world.node(1).signal(Signal::CONT);
