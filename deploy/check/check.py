@@ -50,7 +50,7 @@ def check():
 def write():
     (chart.FOLDER / "README.md").write_text(readme.written(chart.FOLDER))
     kustomize.write_base()
-    print("written: deploy/helm/fulcrum/README.md and files, k8s/base")
+    print("written: deploy/helm/fulcrum/README.md, k8s/base")
 
 
 if __name__ == "__main__":

@@ -1,17 +1,19 @@
 //! The commands `verify`, `workflows` and `fix`, and the commands that run a program of the simulation.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, bail};
 use fulcrum_test_support::process::on_path;
 
 use crate::report::Report;
-use crate::workspace::{cargo, root};
+use crate::workspace::{cargo, root, target};
 use crate::{dependencies, mutants, process, site, tidy};
 
 /// `cargo xtask sim` and `cargo xtask conformance`
 pub(crate) fn simulate(program: &str, flags: &[String]) -> Result<u8> {
-    process::run(simulation(program).args(flags))
+    process::succeeds(&mut build_simulation(program))?;
+    process::run(built_simulation(&target(), program).args(flags))
 }
 
 /// `cargo xtask mutants`
@@ -21,11 +23,18 @@ pub(crate) fn mutants(flags: &[String]) -> Result<u8> {
         println!("{}", mutants::copy().display());
         return Ok(0);
     }
-    process::run(mutants::in_copy(simulation("mutants")).args(flags))
+    process::succeeds(&mut mutants::in_copy(build_simulation("mutants")))?;
+    process::run(built_simulation(&mutants::build_folder(), "mutants").args(flags))
 }
 
-fn simulation(program: &str) -> Command {
-    cargo(&["run", "--locked", "--profile", "sim", "--package", "fulcrum-sim", "--bin", program, "--"])
+/// With `--examples`, Cargo selects the features of the tests. A replay then reuses the build of `cargo xtask test`.
+fn build_simulation(program: &str) -> Command {
+    cargo(&["build", "--locked", "--profile=sim", "--package=fulcrum-sim", "--examples", "--bin", program])
+}
+
+/// Returns the command for a program of `tests/sim` that Cargo has just built in the folder `target`.
+pub(crate) fn built_simulation(target: &Path, program: &str) -> Command {
+    Command::new(target.join("sim").join(program))
 }
 
 /// `cargo xtask verify`

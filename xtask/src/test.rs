@@ -2,22 +2,24 @@
 //!
 //! `.config/nextest.toml` selects most of them.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
 use crate::report::Report;
+use crate::tasks::built_simulation;
 use crate::tools::NEXTEST;
 use crate::workspace::{cargo, root, target};
 use crate::{etcd, mutants, process};
 
 /// The benchmarks enable other features of some libraries, so with them Cargo would compile the tests again.
 const WITH_TOOLS: [&str; 3] = ["--workspace", "--exclude", "fulcrum-bench"];
-/// The crates whose long searches take longer than an optimised build.
-const OPTIMISED: [&str; 5] =
-    ["fulcrum-sim", "fulcrum-replication", "fulcrum-two-phase", "fulcrum-checker", "fulcrum-cluster"];
+/// The test programs of the simulations. Their searches take longer than an optimised build.
+const SIMULATIONS: [&str; 4] =
+    ["--test=integration", "--package=fulcrum-sim", "--package=fulcrum-replication", "--package=fulcrum-two-phase"];
+/// The unit tests that also need that build.
+const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-cluster"];
 
 #[derive(Args)]
 pub(crate) struct TestArgs {
@@ -68,29 +70,36 @@ fn simulation(report: &mut Report) -> Result<()> {
 
     let slow = ["--", "--ignored", "--skip=long_search"];
     report.step("slow tests of the simulation", || process::run(cargo(&tests).args(slow)))?;
-    report.step("seeds", || simulate(&target(), "sim", &["--all-kinds", "--require-all", "--seeds=100"]))?;
+    report.step("seeds", || {
+        process::run(built_simulation(&target(), "sim").args(["--all-kinds", "--require-all", "--seeds=100"]))
+    })?;
     // The seeds above already run the checks of the conformance suite, so 10 seeds suffice.
-    report.step("conformance", || simulate(&target(), "conformance", &["--seeds=10"]))
+    report.step("conformance", || process::run(built_simulation(&target(), "conformance").args(["--seeds=10"])))
 }
 
 /// `cargo xtask nightly`. Everything runs in the copy, whose planted bugs are inactive until a test activates one.
 pub(crate) fn nightly() -> Result<u8> {
     mutants::plant()?;
-    let optimised = || {
-        let mut tests = mutants::in_copy(cargo(&["test", "--locked", "--profile=sim", "--tests", "--no-fail-fast"]));
-        tests.args(OPTIMISED.map(|name| format!("--package={name}")));
-        tests
-    };
-    process::succeeds(optimised().arg("--no-run"))?;
+    process::succeeds(&mut optimised_tests(&SIMULATIONS, &["--no-run"]))?;
 
     let mut report = Report::new("nightly");
-    report.step("planted bugs", || simulate(&mutants::build_folder(), "mutants", &["--quick"]))?;
-    report.step("optimised searches", || process::run(optimised().args(["--", "--include-ignored"])))?;
+    report.step("planted bugs", || {
+        process::run(built_simulation(&mutants::build_folder(), "mutants").args(["--quick"]))
+    })?;
+    for (name, tests) in
+        [("searches of the protocols", &SIMULATIONS[..]), ("searches of checkers and placement", &SEARCHING_UNITS)]
+    {
+        report.step(name, || process::run(&mut optimised_tests(tests, &["--", "--include-ignored"])))?;
+    }
     report.step("other searches, and the upgrade", || {
         let mut tests = mutants::in_copy(nextest("nightly")?);
         process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
     })?;
     Ok(report.finish())
+}
+
+fn optimised_tests(tests: &[&str], flags: &[&str]) -> Command {
+    mutants::in_copy(cargo(&[&["test", "--locked", "--profile=sim", "--no-fail-fast"], tests, flags].concat()))
 }
 
 /// Returns the command that runs a profile of `.config/nextest.toml`. Installs cargo-nextest and etcd if necessary.
@@ -99,9 +108,4 @@ fn nextest(profile: &str) -> Result<Command> {
     command.args(["nextest", "run", "--locked", "--profile", profile]);
     command.env(etcd::VARIABLE, etcd::required(root())?);
     Ok(command)
-}
-
-/// Runs a program of `tests/sim` that Cargo has just built in the folder `target`.
-fn simulate(target: &Path, program: &str, flags: &[&str]) -> Result<u8> {
-    process::run(Command::new(target.join("sim").join(program)).args(flags))
 }

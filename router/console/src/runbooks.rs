@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn the_runbook_of_every_alert_is_embedded() {
-        let alerts = include_str!("../../../deploy/prometheus/rules/alerts.yml");
+        let alerts = include_str!("../../../deploy/helm/fulcrum/files/rules/alerts.yml");
         let names = alerts.lines().filter_map(|line| line.split_once("runbook_url: docs/runbooks/"));
         let names: Vec<&str> = names.map(|(_, name)| name).collect();
         assert!(!names.is_empty());

@@ -49,8 +49,7 @@ fn exists(metric: &str, registered: &BTreeSet<&str>, rules: &str) -> bool {
 fn rust_tests() -> String {
     let mut tests = String::new();
     for path in crate::tidy::listed(root()).unwrap() {
-        // Git still lists a deleted file until the deletion is staged.
-        if !path.ends_with(".rs") || !root().join(&path).exists() {
+        if !path.ends_with(".rs") {
             continue;
         }
         let text = read(&path);

@@ -50,9 +50,10 @@ fn signal(child: &Child, signal: Signal) {
 
 #[test]
 fn flags_and_exit_codes_pass_through() {
-    let output = Xtask::new(&["sim", "--seeds", "5"]).replace("cargo", "echo $*; exit 7").output();
+    let output =
+        Xtask::new(&["sim", "--seeds", "5"]).replace("cargo", "true").replace("sim/sim", "echo $*; exit 7").output();
     assert_eq!(output.status.code(), Some(7));
-    assert!(output.stdout.ends_with(b" --bin sim -- --seeds 5\n"), "{output:?}");
+    assert_eq!(output.stdout, b"--seeds 5\n");
 }
 
 #[test]
