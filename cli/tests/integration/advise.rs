@@ -26,6 +26,7 @@ fn advice_when(router: &str, is_ready: impl Fn(&Advice) -> bool) -> Advice {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_advice_names_a_faster_choice_whose_command_works() {
     let logs = tempfile::tempdir().unwrap();
     let mut command = Command::new(FULCRUM);

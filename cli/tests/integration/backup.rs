@@ -68,6 +68,7 @@ fn total(dev: &DevProcess, keyspaces: [&str; 2]) -> (usize, i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups_during_transfers_contain_all_the_money() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
@@ -184,6 +185,7 @@ fn a_changed_byte(dev: &DevProcess, backup: &Path) {
 /// The read-back check after a restore must see all restored writes, even if the keyspace's default read level is
 /// `eventual`. A restore must reject an existing keyspace whose settings do not match.
 #[test]
+#[ignore = "slow"]
 fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
     const KEYS: usize = 3_000;
     let folder = tempfile::tempdir().unwrap();

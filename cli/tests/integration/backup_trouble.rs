@@ -130,6 +130,7 @@ fn the_next_backup_succeeds(dev: &DevProcess, backup: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_backup_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), KEYS);
@@ -198,6 +199,7 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow"]
 fn a_killed_restore_continues_and_keeps_newer_writes() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);
@@ -236,6 +238,7 @@ fn a_killed_restore_continues_and_keeps_newer_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_restore_brings_no_deleted_key_back_unless_the_user_asks_for_it() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
@@ -268,6 +271,7 @@ fn a_killed_restore_brings_no_deleted_key_back_unless_the_user_asks_for_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_that_a_signal_has_stopped_sends_no_record_again() {
     let folder = tempfile::tempdir().unwrap();
     let dev = filled(folder.path(), MANY);

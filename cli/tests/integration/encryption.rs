@@ -118,6 +118,7 @@ async fn certificates_have_names_permissions_and_are_not_overwritten() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, other) = (folder.path().join("certs"), folder.path().join("other"));

@@ -97,6 +97,7 @@ impl World {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     let mut world = World::new().await;
     let output = world.replay(&[]).await;

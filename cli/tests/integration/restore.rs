@@ -19,6 +19,7 @@ fn import(dev: &DevProcess, line: &str, records: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_the_others() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
@@ -55,6 +56,7 @@ fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restores_and_imports_outlast_missing_replicas_and_newer_leaderless_writes_stay() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let router = cluster.router_address().to_string();

@@ -18,6 +18,7 @@ fn siblings(dev: &DevProcess, keyspace: &str, key: &str) -> Vec<(String, Option<
 }
 
 #[test]
+#[ignore = "slow"]
 fn leaderless_keyspaces_work_with_all_commands() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));

@@ -159,6 +159,7 @@ async fn controls_break_and_heal_the_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_topology_delays_requests_and_a_lost_zone_loses_no_write() {
     let controls = start().await;
     let lab = &controls.lab;

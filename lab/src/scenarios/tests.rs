@@ -94,6 +94,7 @@ fn check_curves(curves: &[Curve]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
     let cases = Mutex::new(cases());
     // A lab takes the largest of the remaining scenarios that fit it.

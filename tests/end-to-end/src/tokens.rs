@@ -430,6 +430,7 @@ async fn the_client_library_sends_its_token_with_every_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn secrets_are_not_stored() {
     let world = World::new().await;
     let app = world.token("app", &["a:write"]).await;

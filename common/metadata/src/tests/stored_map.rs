@@ -73,6 +73,7 @@ async fn a_map_holds_10000_groups_and_rejects_more() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_map_holds_4000_keyspaces_and_rejects_more() {
     let (metadata, _) = memory();
     let store = cluster(metadata.clone(), 3).await;

@@ -36,6 +36,7 @@ fn damaged_copy(intact: &Path, file: &Path, damage: impl FnOnce(&mut Vec<u8>)) -
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_scrub_finds_a_flipped_bit_or_a_bad_sector_and_parity_repairs_it() {
     let (intact, file) = one_file();
     for seed in 0..20 {

@@ -14,6 +14,7 @@ fn has_problem(state: &Value, id: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_page_shows_a_dead_node_its_failover_and_the_loss_certificate() {
     let mut cluster = support::cluster(3).await;
     let client = support::client(&cluster, None).await;

@@ -176,6 +176,7 @@ async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_console_that_hides_values_lists_no_lost_entries() {
     let mut cluster = support::cluster(3).await;
     let client = support::client(&cluster, None).await;

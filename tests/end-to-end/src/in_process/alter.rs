@@ -20,6 +20,7 @@ pub async fn alter(client: &Client, name: &str, spec: KeyspaceSpec) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_read_at_the_default_level_fails_during_changes_to_async() {
     let world = World::new().await;
     let is_over = std::cell::Cell::new(false);
@@ -38,6 +39,7 @@ async fn no_read_at_the_default_level_fails_during_changes_to_async() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
     let world = World::new().await;
     let both = |name: &str| writes(vec![put("accounts", name, "1"), put("stock", name, "1")]);
@@ -70,6 +72,7 @@ async fn transactions_finish_and_keep_their_outcomes_after_a_change_to_async() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lower_min_in_sync_lets_a_group_accept_writes_again() {
     let mut world = World::new().await;
     let min = |min| KeyspaceSpec { min_in_sync: Some(min), ..KeyspaceSpec::default() };
@@ -83,6 +86,7 @@ async fn a_lower_min_in_sync_lets_a_group_accept_writes_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_replication_factor_grows_and_shrinks() {
     let world = World::new().await;
     let admin = world.client.admin();

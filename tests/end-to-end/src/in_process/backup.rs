@@ -30,6 +30,7 @@ async fn read_all(cut: &Cut) -> Result<BTreeMap<Bytes, Bytes>, fulcrum_client::E
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_cut_survives_a_node_crash_and_is_deleted_at_its_end() {
     let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
     let client = connect(&cluster).await;

@@ -1,10 +1,11 @@
-//! A watch resumes from its first token after a split, the replacement of all nodes and their restart.
+//! Watches that resume from old changes.
 
 use crate::in_process::support::connect;
 use fulcrum_client::{ChangeKind, KeyspaceSpec, NodeId, WatchEvent};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_shard_node::config::TimesConfig;
 use fulcrum_test_support::eventually;
+use fulcrum_types::RequestError;
 use futures::TryStreamExt;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ const KEYS: u8 = 8;
 const WRITES_PER_ROUND: u8 = 112;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_history_survives_a_split_new_nodes_and_restarts() {
     let times = TimesConfig { node_lease: Duration::from_secs(2), ..TimesConfig::default() };
     let mut cluster = LocalCluster::start(LocalClusterOptions { times, ..Default::default() }).await.unwrap();
@@ -59,4 +61,31 @@ async fn the_history_survives_a_split_new_nodes_and_restarts() {
         assert_eq!(put.value[0], *next);
         *next += KEYS;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_watch_waits_for_an_unavailable_replica_before_it_fails_as_compacted() {
+    let mut cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
+    let client = connect(&cluster).await;
+    let spec = KeyspaceSpec { groups: Some(1), history_bytes: Some(1), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace("feed", spec).await.unwrap();
+    let feed = client.keyspace("feed");
+    let mut first_watch = feed.watch().events();
+    first_watch.try_next().await.unwrap();
+    let token = first_watch.token().unwrap();
+    drop(first_watch);
+
+    for number in 0..2 * WRITES_PER_ROUND {
+        feed.put("k", vec![number; 100_000]).await.unwrap();
+    }
+    // A watch protects the last 30 s, so a wait that polls with watches would keep the changes.
+    tokio::time::sleep(Duration::from_secs(40)).await;
+
+    assert!(cluster.crash_node(NodeId(3)).await);
+    let began = tokio::time::Instant::now();
+    let events = feed.watch().from(token).events().try_for_each(async |_| Ok(()));
+    let error = tokio::time::timeout(Duration::from_secs(60), events).await.expect("the watch fails").unwrap_err();
+    assert!(matches!(error.request_error(), Some(RequestError::Compacted { .. })), "{error}");
+    assert!(began.elapsed() >= Duration::from_secs(20), "{:?}", began.elapsed());
 }

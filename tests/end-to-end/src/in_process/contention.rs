@@ -11,6 +11,7 @@ const READERS: usize = 32;
 const PUTS: usize = 10;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn puts_succeed_while_many_transactions_read_their_key() {
     let world = World::new().await;
     let (client, is_over) = (&world.client, Cell::new(false));
@@ -50,6 +51,7 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn slow_transactions_commit_beside_steady_increments() {
     let world = World::new().await;
     let client = &world.client;

@@ -75,6 +75,7 @@ fn refused_with(reason: &'static str) -> impl Fn(&Result<GroupPrimary, Error>) -
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
     let (mut cluster, client) = start_without_minimum(Duration::from_secs(3)).await;
     let users = client.keyspace("users");
@@ -125,6 +126,7 @@ async fn a_lone_survivor_serves_weak_reads_and_all_reads_after_a_forced_start() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
     // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
     let (mut cluster, client) = start_without_minimum(Duration::from_secs(8)).await;
@@ -189,6 +191,7 @@ async fn without_majority() -> (LocalCluster, Client, NodeId, Vec<NodeId>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
     let (mut cluster, client, _, gone) = without_majority().await;
     let users = client.keyspace("users");

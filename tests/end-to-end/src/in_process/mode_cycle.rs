@@ -77,6 +77,7 @@ async fn first_primary(world: &World) -> Option<NodeId> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
     let mut world = World::new().await;
     world.in_sync().await;
@@ -140,6 +141,7 @@ async fn crash_during_change(world: &mut World, mode: Mode, writers: &Writers) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_crash_during_each_change_loses_exactly_the_certified_async_writes() {
     let mut world = World::new().await;
     let writers = Writers::start(&world.client);

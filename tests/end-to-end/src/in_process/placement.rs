@@ -74,11 +74,13 @@ fn key(i: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_lost_node_is_replaced_without_data_loss() {
     lose_and_drain_nodes("sync").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_voters_are_replaced_without_data_loss() {
     lose_and_drain_nodes("raft").await;
 }

@@ -69,6 +69,7 @@ async fn until_in_sync(client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_older_copy_causes_no_loss_when_all_nodes_restart() {
     let (data, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data, copies) = (data.path(), copies.path());

@@ -49,26 +49,31 @@ async fn a_sync_keyspace_scales_without_errors() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_async_keyspace_scales_without_errors() {
     scale_under_load(Mode::Async).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_raft_keyspace_scales_without_errors() {
     scale_under_load(Mode::Raft).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_paxos_keyspace_scales_without_errors() {
     scale_under_load(Mode::Paxos).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leaderless_keyspace_scales_without_errors() {
     scale_under_load(Mode::Leaderless).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn groups_split_for_their_size_without_a_command() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
     let load = scene.load().await;
@@ -142,6 +147,7 @@ impl RepeatedWrites {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn retried_writes_get_their_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let repeated = RepeatedWrites::new(&scene).await;
@@ -164,6 +170,7 @@ async fn retried_writes_get_their_first_outcome_from_the_child() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let transactions = Transactions::at(scene.cluster.router_address());
@@ -202,6 +209,7 @@ async fn a_repeated_commit_gets_its_first_outcome_from_the_child() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn scans_resume_and_values_expire_after_a_split() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let brief = Mutation::Put { value: Bytes::from_static(b"value"), ttl: Some(Duration::from_secs(3)) };
@@ -220,6 +228,7 @@ async fn scans_resume_and_values_expire_after_a_split() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_session_from_before_several_splits_reads_its_writes() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
     let session = Session::new();
@@ -237,6 +246,7 @@ async fn a_session_from_before_several_splits_reads_its_writes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn commits_of_increments_succeed_once_during_splits() {
     let scene = Scene::new(3, Mode::Sync, 2).await;
     let keys = || (0..8).map(|number| format!("counter/{number}"));

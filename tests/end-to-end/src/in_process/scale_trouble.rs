@@ -18,6 +18,7 @@ fn rejected<T: std::fmt::Debug>(result: Result<T, Error>, phrases: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scale_waits_for_a_dead_replica_and_can_be_cancelled() {
     let mut scene = Scene::new(3, Mode::Sync, 2).await;
     let admin = scene.client.admin();
@@ -48,6 +49,7 @@ async fn a_scale_waits_for_a_dead_replica_and_can_be_cancelled() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_sealed_slots_wait_for_the_metadata_store() {
     let scene = Scene::new(3, Mode::Raft, 1).await;
     let load = scene.load().await;
@@ -88,11 +90,13 @@ async fn crash_primaries_during_a_split(mode: Mode) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_sync_group_survives_crashes_of_its_primary_before_and_after_the_decision() {
     crash_primaries_during_a_split(Mode::Sync).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_raft_group_survives_crashes_of_its_primary_before_and_after_the_decision() {
     crash_primaries_during_a_split(Mode::Raft).await;
 }
@@ -116,6 +120,7 @@ async fn check_cut(scene: &Scene, load: &Load, cut: Cut) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_backup_succeeds_during_a_series_of_splits() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
     let load = scene.load().await;
@@ -137,6 +142,7 @@ async fn every_backup_succeeds_during_a_series_of_splits() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_drop_during_a_split_removes_the_parent_and_the_plan() {
     let scene = Scene::new(3, Mode::Sync, 1).await;
     scene.hold_seal().await;

@@ -102,6 +102,7 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_mode_scans_in_reverse_counts_and_deletes_ranges() {
     let cluster = start(3).await;
     let client = connect(&cluster).await;
@@ -153,6 +154,7 @@ async fn a_range_delete_counts_each_key_once_across_a_failover_and_a_split() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_range_within_one_partition_key_follows_its_slot_and_needs_no_other_group() {
     let mut cluster = start(2).await;
     let client = connect(&cluster).await;

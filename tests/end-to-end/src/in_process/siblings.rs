@@ -166,6 +166,7 @@ async fn requests_use_the_other_replicas_while_one_is_down() {
 
 /// A group returns a row above the router's byte limit only when the router asks for its key.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scan_returns_rows_of_the_largest_size_between_small_ones() {
     let cluster = start(3).await;
     for mode in [Mode::Sync, Mode::Leaderless] {

@@ -25,6 +25,7 @@ async fn check_fixed(snapshot: &Snapshot, fixed: &[Row]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
     let mut scene = Scene::new(3, Mode::Sync, 2).await;
     let second = scene.cluster.add_router().await.unwrap();
@@ -51,6 +52,7 @@ async fn readers_at_two_routers_see_whole_transfers_and_starve_no_split() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
     let mut scene = Scene::new(3, Mode::Raft, 1).await;
     let first = scene.cluster.add_router().await.unwrap();
@@ -71,6 +73,7 @@ async fn a_snapshot_survives_splits_a_failover_and_the_loss_of_its_router() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_snapshot_ends_alone_and_needs_a_log_but_no_metadata_store() {
     let scene = Scene::new(3, Mode::Async, 2).await;
     create(&scene.client, "carts", "leaderless", 1).await;

@@ -60,6 +60,7 @@ impl MeasuredKeyspace {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cut_off_replica_looks_stale_in_every_mode_and_idle_groups_stay_quiescent() {
     let cluster = start_in_regions().await;
     let modes = ["sync", "async", "raft", "paxos", "leaderless"];

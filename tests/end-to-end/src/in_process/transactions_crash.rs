@@ -288,6 +288,7 @@ async fn transactions_stay_atomic_if_a_primary_crashes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn transactions_stay_atomic_if_a_coordinator_and_a_primary_crash() {
     let mut world = World::new().await;
     let map = world.map().await;

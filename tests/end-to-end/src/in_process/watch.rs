@@ -64,6 +64,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_watch_reports_only_the_selected_keys() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -97,6 +98,7 @@ async fn a_watch_reports_only_the_selected_keys() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_connection_holds_ten_thousand_watches() {
     let (cluster, client) = cluster("raft", 1).await;
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.router_address())).unwrap();
@@ -120,6 +122,7 @@ async fn one_connection_holds_ten_thousand_watches() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches() {
     let (_cluster, client) = cluster("raft", 4).await;
     let keys = client.keyspace("k");
@@ -141,6 +144,7 @@ async fn the_token_of_an_idle_watch_advances_in_all_groups_beside_many_watches()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     let (_cluster, client) = cluster("async", 3).await;
     let keys = client.keyspace("k");
@@ -173,6 +177,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
 
 /// Applying all later changes to the initial rows must give the same result as a scan.
 #[tokio::test]
+#[ignore = "slow"]
 async fn current_values_and_changes_add_up_to_the_state() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -277,6 +282,7 @@ async fn apply_next(events: &mut WatchEvents, copy: &mut BTreeMap<String, String
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_copy_that_resumes_among_the_current_values_misses_no_delete_and_no_expiry() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
@@ -346,6 +352,7 @@ async fn a_watch_continues_without_gaps_after_failovers() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     let (_cluster, client) = cluster("async", 1).await;
     let keys = client.keyspace("k");
@@ -390,6 +397,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
 /// A watch must not repeat an initial value as a change. This is a risk for cross-group transactions, which become
 /// visible in a group only when that group resolves them, after the client has received the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;
     let names = ["x", "y", "z"];
@@ -453,6 +461,7 @@ async fn changes_name_their_transaction_and_the_end_of_their_entry() {
 
 /// Takes snapshots until three of them include a transaction that some group has not resolved yet.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_watch_after_a_snapshot_continues_each_counter() {
     let (_cluster, client) = cluster("sync", 3).await;
     let counters: Vec<String> = (0..32).map(|n| n.to_string()).collect();

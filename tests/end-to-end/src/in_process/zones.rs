@@ -42,6 +42,7 @@ pub(super) async fn start_in_regions() -> LocalCluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn weak_reads_stay_in_their_zone_and_primaries_return_to_theirs() {
     let mut cluster = start_in_regions().await;
     let far = Client::connect(config_in(&cluster, Zone::A)).await.unwrap();

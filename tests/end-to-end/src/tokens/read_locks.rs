@@ -9,6 +9,7 @@ use tokio::time::sleep;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_reads_without_the_right_to_write_do_not_starve() {
     let world = World::new().await;
     let root = world.client(&world.root).await;

@@ -3,6 +3,7 @@
 use crate::story::{Story, scripts};
 
 #[test]
+#[ignore = "slow"]
 fn anomaly_scripts_print_their_expected_output() {
     let scripts = scripts("anomalies");
     scripts.check(Story::new);

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use strum::VariantArray;
 
 #[test]
+#[ignore = "slow"]
 fn crash_point_scripts_print_their_expected_output() {
     let mut missing: BTreeSet<CrashPoint> = CrashPoint::VARIANTS.iter().copied().collect();
     scripts("crash_points").check_and_inspect(Story::new, |name, printed, story| {

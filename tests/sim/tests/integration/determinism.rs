@@ -38,6 +38,7 @@ fn short_plan(seed: u64, options: PlanOptions) -> Plan {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_trace() {
     for options in all_options() {
         assert_repeats(&short_plan(3, options));

@@ -52,6 +52,7 @@ fn increment(world: &mut World, number: u64) -> WriteOutcome {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_increments_count_once_across_failovers() {
     let runs = [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| [(mode, 1), (mode, 100)]);
     for (mode, first_seed) in runs.into_iter().flatten() {

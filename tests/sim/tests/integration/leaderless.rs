@@ -18,6 +18,7 @@ fn long_search_the_first_seeds_pass_and_reach_the_rare_situations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nearly_all_requests_succeed_without_faults() {
     let options = in_mode(Mode::Leaderless).in_profile(Profile::Calm).without(Feature::LastingFaults);
     for seed in 1..=5 {

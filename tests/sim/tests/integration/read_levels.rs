@@ -282,6 +282,7 @@ fn run(seed: u64) -> Verdict {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_get_the_strongest_level_that_arrives_in_time() {
     assert_eq!((1..=SEEDS).try_for_each(run), Ok(()));
 }

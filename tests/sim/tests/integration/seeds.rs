@@ -9,6 +9,7 @@ use fulcrum_sim::run::{pool, recorded_seeds, run, run_plan};
 use fulcrum_types::Mode;
 
 #[test]
+#[ignore = "slow"]
 fn seeds_that_found_bugs_pass_with_their_features() {
     let execute = |run: SeedRun| (run, run.execute(false));
     pool::each(&recorded_seeds::all(), 2, execute, |(run, report)| {

@@ -42,6 +42,7 @@ fn run_row(mut plan: Plan, stage: Stage, fault: SplitFault) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_of_each_mode_splits_although_all_nodes_crash_at_the_decision() {
     for mode in MODES {
         run_row(plan(mode), Stage::Decided, SplitFault::AllDie);

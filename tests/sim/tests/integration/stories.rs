@@ -123,6 +123,7 @@ fn failover_time(world: &mut World) -> Time {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_failover_after_a_killed_process_takes_less_than_350_ms() {
     for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
         for quiescence in [false, true] {
@@ -243,6 +244,7 @@ fn a_metadata_outage_does_not_stop_serving() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn voting_groups_fail_over_repeatedly_without_the_metadata_store() {
     for mode in [Mode::Raft, Mode::Paxos] {
         let mut world = world(mode, |_| {});

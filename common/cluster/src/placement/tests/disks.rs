@@ -119,6 +119,7 @@ fn assert_within_a_fifth_of_the_mean(values: &[u64]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unequal_disks_fill_evenly_also_under_load() {
     for (create, requests) in KINDS.into_iter().zip([0, 5_000, 5_000]) {
         let mut cluster = Cluster::new(create(3, 0, 48, 3), &[60, 90, 120], 1);

@@ -305,6 +305,7 @@ fn new_nodes_relieve_short_disks_before_the_foreign_keys_are_gone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nine_new_nodes_get_their_shares_of_a_growing_keyspace() {
     for (create, seconds_between_joins) in KINDS.into_iter().flat_map(|create| [(create, 0), (create, 100)]) {
         let mut model = Model::new(create(3, 0, 8, 3));

@@ -95,6 +95,7 @@ async fn breaking() -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn writes_that_may_have_arrived_have_an_unknown_outcome() {
     for endpoint in [silent().await, breaking().await] {
         let store = at(&[endpoint]);

@@ -338,6 +338,7 @@ fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
 /// Compares a state machine that is reopened after every write with one that is not. Both must stay equal, including
 /// the removal of old records.
 #[test]
+#[ignore = "slow"]
 fn restarts_do_not_change_the_state() {
     for seed in 0..10 {
         let mut random = Rng::with_seed(seed);

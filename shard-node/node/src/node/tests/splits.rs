@@ -236,6 +236,7 @@ fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_write_is_lost_or_returns_while_faults_strike_splits() {
     let seeds = std::env::var("SPLIT_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let failed = (0..seeds).filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());

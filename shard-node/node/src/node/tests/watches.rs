@@ -230,6 +230,7 @@ fn a_poll_wakes_at_a_split_and_fails_where_slots_change_without_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn polls_whose_wait_ends_together_are_spread_over_iterations() {
     let mut bench = applied(2_000);
     for id in 1..=200 {

@@ -347,8 +347,8 @@ fn repair_costs_the_difference() {
 }
 
 #[test]
-#[ignore = "writes 1 million keys on 3 replicas"]
-fn repair_of_1000_differences_in_a_million_keys_moves_less_than_2_mb() {
+#[ignore = "long search"]
+fn long_search_repair_of_1000_differences_in_a_million_keys_moves_less_than_2_mb() {
     let bytes = cost_of_repair(1_000_000);
     println!("{bytes} bytes");
     assert!(bytes < 2_000_000);

@@ -152,6 +152,7 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
 
 /// Replaying the changes must produce the visible state after each entry.
 #[test]
+#[ignore = "slow"]
 fn replayed_changes_produce_the_state() {
     const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
     for seed in 0..60 {

@@ -170,6 +170,7 @@ fn new_clients_are_accepted_forever_and_leave_whatever_times_they_send() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_retention_period_has_room_for_60_000_clients() {
     let mut bench = Bench::new(Limits::default());
     for second in 1..=60 {

@@ -378,6 +378,7 @@ fn damaged_without_room(mode: Mode) -> (World, NodeId) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_without_room_for_its_repair_is_rebuilt() {
     for mode in ORDERED_MODES {
         let (mut world, damaged) = damaged_without_room(mode);

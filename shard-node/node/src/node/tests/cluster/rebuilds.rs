@@ -102,6 +102,7 @@ fn the_writes_during_a_rebuild_wait_on_disk_and_need_no_second_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_learner_installs_received_tables_and_starts_over_after_malformed_parts() {
     for (mode, mut malformed_parts, snapshots) in [(Mode::Sync, 0, 1), (Mode::Raft, 30, 2)] {
         let mut rebuild = Rebuild::new(mode);
@@ -152,6 +153,7 @@ fn the_start_of_a_snapshot_does_not_wait_for_the_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_was_away_catches_up_from_the_disk_unless_a_snapshot_is_cheaper() {
     for (mode, (missed, snapshots)) in ORDERED.into_iter().flat_map(|mode| [(mode, (KEYS / 4, 0)), (mode, (KEYS, 1))]) {
         let mut rebuild = Rebuild::with_intact_disk(mode);

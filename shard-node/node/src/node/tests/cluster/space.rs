@@ -45,6 +45,7 @@ fn write_beside_learner(rebuild: &mut Rebuild) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_deletes_its_old_state_first_only_if_the_snapshot_does_not_fit_beside_it() {
     for mode in ORDERED {
         for (capacity, expected) in [(DATA_BYTES * 3 / 2, 1), (DATA_BYTES * 3, 0)] {

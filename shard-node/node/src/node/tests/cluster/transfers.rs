@@ -147,6 +147,7 @@ fn data_bytes(body: &Body) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rebuild_continues_after_a_stall_of_either_side_and_after_a_partition() {
     for mode in ORDERED.into_iter().chain([Mode::Leaderless]) {
         let mut run = CatchUp::under_way(mode);
@@ -242,6 +243,7 @@ fn a_rolling_restart_of_the_primaries_needs_no_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_distant_transfer_fills_its_memory_in_each_round_trip_and_repairs_a_loss() {
     const MEMORY: usize = 2 << 20;
     for has_disk in [false, true] {

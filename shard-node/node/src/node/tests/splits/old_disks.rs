@@ -114,6 +114,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forced_starts_recover_the_keys_of_all_descendants() {
     for (mode, (survivors, behind)) in MODES.into_iter().flat_map(|mode| [(mode, (3, 0)), (mode, (1, 5))]) {
         let Copied { mut scene, keys, disks } = Copied::new(mode, 3);
@@ -342,6 +343,7 @@ fn a_relocated_child_starts_from_a_spare_that_replaces_its_replica() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_relocated_parent_or_unsplit_group_starts_from_its_old_replica() {
     let cases = [(false, false), (false, true), (true, false), (true, true)];
     for (mode, (splits, restarts)) in MODES.into_iter().flat_map(|mode| cases.map(|case| (mode, case))) {

@@ -143,6 +143,7 @@ fn a_snapshot_contains_intents_and_transaction_records() {
 /// Compares a state machine that is reopened after every command with one that is never reopened. A repeated command
 /// must get the same answer as the original.
 #[test]
+#[ignore = "slow"]
 fn restarts_and_repeated_commands_change_nothing() {
     for seed in 0..30 {
         let mut random = Rng::with_seed(seed);

@@ -228,6 +228,7 @@ fn a_prepare_that_was_aborted_while_it_waited_is_rejected() {
 /// Many writers and transactions compete for three keys during a failover. All requests are answered, and no lock is
 /// left.
 #[test]
+#[ignore = "slow"]
 fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
     for seed in 0..12 {
         let mut random = Rng::with_seed(seed);
