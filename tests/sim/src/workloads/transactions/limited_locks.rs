@@ -162,7 +162,7 @@ impl World {
             let id = self.greedy_id();
             self.send_detached(target.participant, target.lock(id, Priority(id), true));
             self.run_until(self.now + STEP);
-            samples.push(self.has_read_locks(group, primary));
+            samples.push(self.has_greedy_read_locks(group, primary));
         }
 
         // A new primary starts without a debt.
@@ -186,10 +186,10 @@ impl World {
         Some((configuration.primary?, configuration.epoch))
     }
 
-    /// Read locks name their own group as their home.
-    fn has_read_locks(&self, group: GroupId, node: NodeId) -> bool {
+    /// Read locks name their own group as their home. A delayed request of the load can have a longer lifetime.
+    fn has_greedy_read_locks(&self, group: GroupId, node: NodeId) -> bool {
         let unfinished = self.unfinished_at(group, node).unwrap_or_default();
-        unfinished.prepared.iter().any(|(_, home)| home.group == group)
+        unfinished.prepared.iter().any(|(id, home)| id.client.0 == GREEDY_CLIENT && home.group == group)
     }
 }
 
