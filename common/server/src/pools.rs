@@ -156,6 +156,7 @@ impl Pools {
     /// Meets a demand at once, or not at all.
     fn try_take(&self, call: &Arc<Call>, demand: &Demand, urgency: Urgency) -> Option<Charge> {
         let mut ledger = self.ledger.lock();
+        ledger.find_largest_holding(demand.pool);
         if !ledger.pool(demand.pool).admits(call, demand, urgency) {
             return None;
         }

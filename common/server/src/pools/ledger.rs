@@ -86,6 +86,15 @@ impl Ledger {
         self.pools.iter().map(PoolState::used).sum()
     }
 
+    /// Finds the largest holding of a pool that has filled since the last tick. Without it, the pool would also reject
+    /// its small holders until the next tick.
+    pub(super) fn find_largest_holding(&mut self, pool: Pool) {
+        if self.pool(pool).lacks_largest_holding() {
+            let largest = self.holders(pool).first().map_or(0, |holder| holder.bytes);
+            self.pool_mut(pool).set_largest_holding(largest);
+        }
+    }
+
     /// Meets a demand without a check.
     pub(super) fn charge(&mut self, call: &Arc<Call>, demand: &Demand) -> Charge {
         let reservation = Reservation {

@@ -61,7 +61,7 @@ pub(super) struct PoolState {
     limit: usize,
     used: usize,
     used_by_class: Vec<usize>,
-    /// The most that one connection held at the last tick. It is 0 while the pool is within its limit.
+    /// The most that one connection held at the last tick, or when the pool filled. A tick with room resets it to 0.
     largest_holding: usize,
     /// The waiters of each call, by the call's id. No queue is empty.
     queues: BTreeMap<u64, VecDeque<Waiter>>,
@@ -143,6 +143,10 @@ impl PoolState {
     pub(super) fn remove(&mut self, class: usize, bytes: usize) {
         self.used -= bytes;
         self.used_by_class[class] -= bytes;
+    }
+
+    pub(super) fn lacks_largest_holding(&self) -> bool {
+        self.used >= self.limit && self.largest_holding == 0
     }
 
     pub(super) fn set_largest_holding(&mut self, bytes: usize) {

@@ -115,6 +115,14 @@ fn a_pool_far_above_its_limit_evicts_its_largest_holder_at_once() {
 }
 
 #[test]
+fn a_pool_that_fills_between_two_ticks_rejects_only_its_large_holders() {
+    let pools = pools();
+    let [small, large] = [1, 2].map(|port| client(&pools, port));
+    let _held = [small.take(Pool::Calls, MIB), large.take(Pool::Calls, 70 * MIB)];
+    assert!(small.admit(1).is_ok() && large.admit(1).is_err());
+}
+
+#[test]
 fn a_response_is_charged_until_its_last_slice_is_dropped() {
     let pools = pools();
     let slice = client(&pools, 1).charge_response(vec![0; MIB].into()).slice(..1);
