@@ -122,7 +122,7 @@ pub(super) fn message(message: &Message) -> Vec<Content> {
         Body::Damaged { .. } => content(Kind::Heartbeat, "damaged"),
         Body::Backfill(_) => content(Kind::Heartbeat, "history"),
         Body::Intact => content(Kind::Heartbeat, "intact"),
-        Body::DiskFull { .. } => content(Kind::Heartbeat, "disk full"),
+        Body::Room(_) | Body::StateSize(_) | Body::SnapshotRequest => content(Kind::Heartbeat, "disk space"),
         Body::Scrub(_) | Body::Scrubbed { .. } => content(Kind::Heartbeat, "scrub"),
         Body::Split(_) | Body::Spare => Content { kind: Kind::Split, ..heartbeat() },
         _ => content(Kind::Other, ""),

@@ -103,7 +103,9 @@ fn is_exempt_from_fencing(kind: Kind, message: &Message) -> bool {
                 | Body::Backfill(_)
                 | Body::Scrub(_)
                 | Body::Scrubbed { .. }
-                | Body::DiskFull { .. }
+                | Body::Room(_)
+                | Body::StateSize(_)
+                | Body::SnapshotRequest
                 | Body::Damaged { .. }
                 | Body::Intact
         )

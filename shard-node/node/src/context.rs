@@ -3,6 +3,7 @@
 
 mod forks;
 mod requests;
+mod rooms;
 mod settings;
 
 pub(crate) use forks::ForkId;
@@ -15,13 +16,11 @@ use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message, ProposalId};
-use fulcrum_storage::{Fullness, Store};
+use fulcrum_storage::Store;
 use fulcrum_types::budget::{Budget, Share};
-use fulcrum_types::{
-    Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, Mutation, NodeId, RequestError,
-};
+use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, NodeId, RequestError};
 use requests::{PendingCalls, Requests};
-use std::collections::BTreeMap;
+use rooms::RoomReports;
 use std::sync::Arc;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
@@ -34,17 +33,6 @@ const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 const WORK_PER_ITERATION: usize = 32_768;
 /// Each replica may do this much work in every iteration, so that other groups cannot starve it.
 const WORK_RESERVED: usize = 64;
-/// The journal may lag by the spare disk space divided by this number, so that the admitted writes fit.
-const STAGED_SPACE_DIVISOR: u64 = 4;
-/// It may always lag by this many bytes.
-const STAGED_BYTES_MIN: u64 = 256 * 1024;
-
-/// A peer's report that its disk is full.
-pub(crate) struct FullPeer {
-    /// When the report expires.
-    pub(crate) until: Mono,
-    pub(crate) is_exhausted: bool,
-}
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
@@ -67,8 +55,7 @@ pub(crate) struct NodeContext {
     pub(crate) reply_shares: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
-    /// The peers whose disks are full.
-    pub(crate) full_peers: BTreeMap<NodeId, FullPeer>,
+    pub(crate) room_reports: RoomReports,
     /// The work of the entries and reads of this iteration.
     pub(crate) work: usize,
 }
@@ -94,7 +81,7 @@ impl NodeContext {
             forks: Forks::default(),
             internal_ids: 0,
             work: 0,
-            full_peers: BTreeMap::new(),
+            room_reports: RoomReports::default(),
             read_results: Budget::new(READ_RESULT_BYTES),
             reply_shares: Vec::new(),
         }
@@ -122,56 +109,6 @@ impl NodeContext {
             return Err(RequestError::Overloaded);
         }
         Ok(())
-    }
-
-    /// Rejects writes that add data while this node or one of `members` has a full disk, and deletes while that
-    /// disk is exhausted. Rejects all writes while the journal lags.
-    pub(crate) fn check_room<'a>(
-        &self,
-        members: &[NodeId],
-        mutations: impl Iterator<Item = &'a Mutation>,
-    ) -> Result<(), RequestError> {
-        if let Some(node) = self.full_node(members) {
-            // A full disk still accepts renewals and deletes.
-            let mut has_deletes = false;
-            for mutation in mutations {
-                match mutation {
-                    Mutation::Renew { .. } => {}
-                    Mutation::Delete => has_deletes = true,
-                    _ => return Err(RequestError::DiskFull { node }),
-                }
-            }
-            // Merges usually make room within seconds, so the client should retry.
-            if has_deletes && self.has_exhausted_node(members) {
-                return Err(RequestError::Overloaded);
-            }
-        }
-
-        if self.is_journal_behind() { Err(RequestError::Overloaded) } else { Ok(()) }
-    }
-
-    /// Whether the writes that are not durable yet exceed their limit in memory, or their share of the free disk space.
-    fn is_journal_behind(&self) -> bool {
-        let pending = self.io.store.pending_bytes();
-        if pending > self.settings.staged_bytes_max {
-            return true;
-        }
-        let is_large = pending as u64 > STAGED_BYTES_MIN;
-        is_large && pending as u64 > self.io.store.spare_bytes() / STAGED_SPACE_DIVISOR
-    }
-
-    /// Whether this node or a member lacks the disk space even for deletes.
-    fn has_exhausted_node(&self, members: &[NodeId]) -> bool {
-        self.io.store.fullness() == Fullness::Exhausted
-            || self.full_peers.iter().any(|(node, peer)| peer.is_exhausted && members.contains(node))
-    }
-
-    /// Returns this node or a member, if its disk is full.
-    fn full_node(&self, members: &[NodeId]) -> Option<NodeId> {
-        if self.io.store.fullness() != Fullness::Normal {
-            return Some(self.io.node);
-        }
-        self.full_peers.keys().copied().find(|peer| members.contains(peer))
     }
 
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.

@@ -68,9 +68,9 @@ use calls::CallPurpose;
 use cuts::Cuts;
 use expiry_tick::ExpiryTicker;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::ordered::Body;
-use fulcrum_replication::{Input, Message, RETAIN_BYTES};
-use fulcrum_storage::{BatchId, Fullness};
+use fulcrum_replication::ordered::{Body, StateSize};
+use fulcrum_replication::{Input, Message, RETAIN_BYTES, Rooms};
+use fulcrum_storage::{BatchId, Fullness, Store};
 use fulcrum_types::{Answered, NodeId, Now, RequestError, TransactionId};
 use late_forks::{check_late_fork, detect_late_fork};
 use read_table::Reads;
@@ -101,6 +101,8 @@ pub(crate) struct KeyValueService {
     transactions: TransactionTasks,
     hot_slots: HotSlots,
     scrub: Scrub,
+    /// The rooms that the core knows.
+    rooms: Rooms,
 }
 
 /// One tick of the node.
@@ -143,6 +145,7 @@ impl KeyValueService {
             cuts: Cuts::default(),
             hot_slots: HotSlots::default(),
             scrub: Scrub::default(),
+            rooms: Rooms::default(),
         }
     }
 
@@ -167,6 +170,10 @@ impl KeyValueService {
     /// Runs the timers of the core and of the service.
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         self.limit_log_memory(node, tick.replicas);
+        if self.rooms != *node.room_reports.rooms() {
+            self.rooms = node.room_reports.rooms().clone();
+            self.replica.log.input(Input::Rooms(self.rooms.clone()));
+        }
         self.control(node, now, Input::Tick { disk_healthy: tick.disk_healthy })?;
         if !self.replica.log.is_halted() {
             self.run_background_tasks(node, now, tick)?;
@@ -211,6 +218,12 @@ impl KeyValueService {
 
     pub(crate) fn log(&self) -> &ReplicatedLog {
         &self.replica.log
+    }
+
+    pub(crate) fn state_size(&self, store: &Store) -> StateSize {
+        // The size of the data ignores compression.
+        let stored_bytes = store.state_bytes(self.replica.id);
+        StateSize { data_bytes: self.replica.machine.applied().size.with_overhead().min(stored_bytes), stored_bytes }
     }
 
     /// Handles a message from another replica.

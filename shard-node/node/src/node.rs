@@ -19,7 +19,7 @@
 //! decides which ones the node has, `splits` divides their groups, and `disk_space` admits their transfers.
 //!
 //! **Faults.** A damaged replica is repaired from its peers (`damage`). A replica that cannot apply an entry stops. A
-//! full disk stops only the writes that add data (`disk_space`). If the node's disk fails, the node answers all
+//! group goes on without a full disk if it can (`disk_space`). If the node's disk fails, the node answers all
 //! requests with errors, acknowledges nothing more and asks to be stopped ([`Output::Fatal`]).
 
 mod change_history;
@@ -280,6 +280,7 @@ impl Node {
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire_requests(now);
         self.tick_quiescence(now, disk_healthy);
+        self.disk_budget.update_rooms(&mut self.context, &mut self.replicas, now);
         self.replicas.measure_logs(&mut self.context);
 
         self.ticks = self.ticks.wrapping_add(1);
@@ -326,7 +327,9 @@ impl Node {
             _ if self.hosting.pauses(group) => return,
             Body::Backfill(bytes) => return self.history.receive(node, replicas, now.mono, from, group, &bytes),
             Body::Intact => return self.note_intact_peer(now.mono, group),
-            Body::DiskFull { is_exhausted } => return disk_space::note_full_peer(node, now.mono, from, is_exhausted),
+            Body::Room(room) => return node.room_reports.note(now.mono, from, room),
+            Body::StateSize(size) => return self.disk_budget.note_size(node, replicas, now.mono, from, group, size),
+            Body::SnapshotRequest => return self.control(now, group, Input::SnapshotRequested { by: from }),
             _ if node.forks.has_begun(group) => return self.splits.hold_early_message(from, group, message),
             _ => {}
         }

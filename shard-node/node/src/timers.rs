@@ -86,15 +86,20 @@ const _: () = assert!((LEASE_TICK_MS as u128) < ms(*LEASE_TTL.start()), "the sho
 
 /// Interval at which a damaged replica tells its peers.
 pub(crate) const ANNOUNCE_DAMAGE_EVERY: Duration = Duration::from_millis(500);
-/// A peer's report that it is damaged or intact counts for this long.
+/// A peer's report on its damage or its size counts for this long.
 pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(2);
-/// Interval at which a node repeats that its disk is full.
-pub(crate) const ANNOUNCE_FULL_EVERY: Duration = Duration::from_millis(250);
-/// A peer counts as full for this long after its last message. A node that is down thus blocks no write.
-pub(crate) const FULL_FOR: Duration = Duration::from_secs(1);
+/// Interval at which a node repeats that its disk lacks ample room.
+pub(crate) const ANNOUNCE_ROOM_EVERY: Duration = Duration::from_millis(250);
+/// Such a report counts for this long.
+pub(crate) const ROOM_LIFETIME: Duration = Duration::from_secs(1);
+/// A group usually goes on without a full replica within this time. Until then, routers retry its writes.
+pub(crate) const LEAVE_BEHIND_WITHIN: Duration = Duration::from_secs(2);
+/// Interval at which a primary reports the size of its state to suspended replicas.
+pub(crate) const REPORT_SIZE_EVERY: Duration = Duration::from_millis(500);
 
 const _: () = assert!(3 * ms(ANNOUNCE_DAMAGE_EVERY) < ms(REPORT_LIFETIME), "a report must survive two lost messages");
-const _: () = assert!(3 * ms(ANNOUNCE_FULL_EVERY) < ms(FULL_FOR), "a report must survive two lost messages");
+const _: () = assert!(3 * ms(REPORT_SIZE_EVERY) < ms(REPORT_LIFETIME), "a report must survive two lost messages");
+const _: () = assert!(3 * ms(ANNOUNCE_ROOM_EVERY) < ms(ROOM_LIFETIME), "a report must survive two lost messages");
 
 /// A replica reports its stage of a split at this interval.
 pub(crate) const REPORT_SPLIT_EVERY: Duration = Duration::from_millis(20);

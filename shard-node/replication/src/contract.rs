@@ -7,6 +7,7 @@ mod input;
 mod message;
 mod options;
 mod quiescence;
+mod rooms;
 mod status;
 
 pub use effect::{Divergence, Effect, LogChange, ProposalError, ReadAnswer, ReadError, ReadPermit};
@@ -17,6 +18,7 @@ pub use input::{
 pub use message::{Header, Message, Seal};
 pub use options::{Options, RETAIN_BYTES, SlowLimits};
 pub use quiescence::{Contact, Idle, IdleState, ListedGroup, NodeHeartbeat};
+pub use rooms::{Room, Rooms};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, NodeId, Now, ReplicatedTime};

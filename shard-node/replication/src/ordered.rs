@@ -104,5 +104,5 @@ mod timers;
 mod wall;
 mod window;
 
-pub use body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange};
+pub use body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange, StateSize};
 pub use replica::OrderedReplica;

@@ -325,6 +325,10 @@ impl<B: Backend> Backend for WatchedBackend<B> {
         self.backend.spare_bytes()
     }
 
+    fn missing_bytes(&self) -> u64 {
+        self.backend.missing_bytes()
+    }
+
     fn limits(&self) -> fulcrum_storage::DiskLimits {
         self.backend.limits()
     }

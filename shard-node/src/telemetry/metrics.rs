@@ -311,6 +311,7 @@ mod tests {
             peers: Vec::new(),
             waits_for: Vec::new(),
             missing_members: Vec::new(),
+            suspended: Vec::new(),
             probed: Vec::new(),
         };
         GroupStatus {

@@ -142,6 +142,9 @@ pub trait Backend: Reader + Send {
     /// The bytes that new data can take until the disk is full.
     fn spare_bytes(&self) -> u64;
 
+    /// The bytes that a full disk must free until it accepts new data again. 0 if it is not full.
+    fn missing_bytes(&self) -> u64;
+
     /// The sizes for this disk. The default suits a disk in memory.
     fn limits(&self) -> DiskLimits {
         DiskLimits { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX }

@@ -327,6 +327,10 @@ impl Backend for DiskBackend {
         self.engine.reserve.spare_bytes()
     }
 
+    fn missing_bytes(&self) -> u64 {
+        self.engine.reserve.missing_bytes()
+    }
+
     fn limits(&self) -> DiskLimits {
         let reserve = &self.engine.reserve;
         DiskLimits { reserve_bytes: reserve.bytes(), checkpoint_bytes: reserve.checkpoint_bytes() }

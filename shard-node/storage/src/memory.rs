@@ -489,6 +489,15 @@ impl Backend for MemoryBackend {
         self.disk.lock().spare_bytes()
     }
 
+    fn missing_bytes(&self) -> u64 {
+        let disk = self.disk.lock();
+        match disk.capacity {
+            _ if disk.fullness != Fullness::Normal => u64::MAX,
+            Some(capacity) => (disk.state_bytes(&KeyRange::default()) + 1).saturating_sub(capacity),
+            None => 0,
+        }
+    }
+
     fn state_bytes(&self, group: GroupId) -> u64 {
         self.disk.lock().state_bytes(&group_range(group))
     }

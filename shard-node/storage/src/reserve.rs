@@ -194,6 +194,16 @@ impl Reserve {
         if self.is_full() { 0 } else { self.available_bytes().saturating_sub(self.bytes) }
     }
 
+    /// The space that a full disk must gain until it accepts new data again, in bytes.
+    pub(super) fn missing_bytes(&self) -> u64 {
+        if self.is_full() { self.resume_bytes().saturating_sub(self.available_bytes()) } else { 0 }
+    }
+
+    /// The available space at which writes resume. It exceeds the reserve, so that they do not stop again at once.
+    fn resume_bytes(&self) -> u64 {
+        self.bytes + self.bytes / 2
+    }
+
     /// The space for one kind of write, in bytes.
     pub(super) fn room_for(&self, claim: Claim) -> u64 {
         let state = self.state();
@@ -225,10 +235,9 @@ impl Reserve {
         let Some(DiskSpace { free, .. }) = space(&self.directory) else { return };
         let available = free + self.ballast.bytes();
 
-        // Writes resume a little later than they stop, so that they do not alternate.
         let mut state = self.state.lock();
         let was_full = state.is_full;
-        let is_full = available < if was_full { self.bytes + self.bytes / 2 } else { self.bytes };
+        let is_full = available < if was_full { self.resume_bytes() } else { self.bytes };
         state.available_bytes = available;
         state.is_full = is_full;
         drop(state);

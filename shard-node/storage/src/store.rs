@@ -378,6 +378,12 @@ impl Store {
         self.backend.spare_bytes()
     }
 
+    /// See [`Backend::missing_bytes`].
+    #[must_use]
+    pub fn missing_bytes(&self) -> u64 {
+        self.backend.missing_bytes()
+    }
+
     /// The disk space that no new data may use.
     #[must_use]
     pub fn reserve_bytes(&self) -> u64 {

@@ -88,6 +88,7 @@ impl LeaderlessService {
             peers: status.peers.iter().map(peer).collect(),
             waits_for: Vec::new(),
             missing_members: Vec::new(),
+            suspended: Vec::new(),
             probed: Vec::new(),
         }
     }

@@ -27,6 +27,8 @@ pub(crate) struct CoreStatus {
     /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
     pub(crate) in_sync: Vec<NodeId>,
+    /// See [`Status::suspended`].
+    pub(crate) suspended: Vec<NodeId>,
     waits_after_restart: bool,
     /// The core has changed its hard state since this status was read.
     pub(super) is_outdated: bool,
@@ -47,6 +49,7 @@ impl CoreStatus {
             missing_voters: Vec::new(),
             waits_after_restart: !status.waits_for.is_empty(),
             in_sync: status.configuration.in_sync.iter().map(|member| member.node).collect(),
+            suspended: status.suspended.clone(),
             is_outdated: false,
         }
     }

@@ -4,21 +4,22 @@
 //! [`copies`] of leaderless replicas wait until they fit. The change history gives way to all of them ([`margin`]).
 
 mod copies;
+mod deleted_data;
 mod full_disk;
 mod margin;
 mod shortage;
 mod snapshots;
 
-pub(super) use full_disk::note_full_peer;
-
 use super::replicas::Replicas;
 use crate::context::NodeContext;
 use copies::{CopyAdmission, PendingCopy};
+use deleted_data::DeletedData;
 use fulcrum_cluster::space::Fit;
 use fulcrum_replication::Message;
+use fulcrum_replication::ordered::StateSize;
 use fulcrum_storage::Store;
 use fulcrum_types::{GroupId, Mono, NodeId, Now};
-use full_disk::FullDiskAnnouncer;
+use full_disk::RoomAnnouncer;
 use margin::HistoryMargin;
 use shortage::{ADMIT_TIGHT_AFTER, ShortageTimer};
 use snapshots::{Admission, Offer, SnapshotAdmission};
@@ -26,7 +27,8 @@ use snapshots::{Admission, Offer, SnapshotAdmission};
 /// The reservations of disk space, and the waits for it.
 #[derive(Default)]
 pub(super) struct DiskBudget {
-    announcer: FullDiskAnnouncer,
+    announcer: RoomAnnouncer,
+    deleted_data: DeletedData,
     snapshots: SnapshotAdmission,
     copies: CopyAdmission,
     margin: HistoryMargin,
@@ -34,9 +36,29 @@ pub(super) struct DiskBudget {
 }
 
 impl DiskBudget {
-    /// Announces a full disk, and decides which transfers continue.
+    /// Announces the room on this disk, and resumes the replicas that must react to a full one.
+    pub(super) fn update_rooms(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+        self.announcer.tick(node, replicas, now);
+    }
+
+    /// Records the size of the state that the primary of a suspended replica has.
+    pub(super) fn note_size(
+        &mut self,
+        node: &NodeContext,
+        replicas: &Replicas,
+        now: Mono,
+        from: NodeId,
+        group: GroupId,
+        size: StateSize,
+    ) {
+        if let Some(service) = replicas.service(group) {
+            self.deleted_data.note(&node.io.store, service, now, from, size);
+        }
+    }
+
+    /// Decides which transfers continue.
     pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
-        self.announcer.tick(node, now.mono);
+        self.deleted_data.tick(node, replicas, now.mono);
         self.snapshots.tick(node, replicas, now);
         self.admit_copies(node, replicas, now);
     }
@@ -51,7 +73,7 @@ impl DiskBudget {
         group: GroupId,
         message: &Message,
     ) -> bool {
-        if !full_disk::has_room_for(node, &message.body) {
+        if !full_disk::has_room_for(node, group, &message.body) {
             return false;
         }
         match self.snapshots.inspect(replicas, now.mono, from, group, message) {

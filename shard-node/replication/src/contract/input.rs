@@ -243,6 +243,13 @@ pub enum Input {
         /// The chunk.
         chunk: SnapshotChunk,
     },
+    /// The room on a disk has changed. A primary goes on without full replicas if it can (rule "full disks").
+    Rooms(super::Rooms),
+    /// A suspended peer needs a snapshot, because only a smaller state can give its disk room again.
+    SnapshotRequested {
+        /// The peer.
+        by: NodeId,
+    },
     /// The disk has no room for a snapshot beside the current state. The core deletes that state if the group can
     /// spare it.
     MakeRoom {

@@ -105,6 +105,8 @@ pub struct Status {
     /// At a `sync` primary: the members that do not answer, if fewer than `min_in_sync` do. They stay in the in-sync
     /// set, so the group commits nothing.
     pub missing_members: Vec<NodeId>,
+    /// At a primary: the peers that receive no entries, because their disks are full.
+    pub suspended: Vec<NodeId>,
     /// The primary's view of its peers. Empty at other replicas.
     pub peers: Vec<PeerStatus>,
     /// Log positions that other replicas have reported within the last two `grace` periods. Replicas report them only

@@ -2,7 +2,7 @@
 //!
 //! The order of the variants and of their fields is part of the encoding.
 
-use crate::contract::{NodeHeartbeat, Seal, SnapshotChunk, TransferId};
+use crate::contract::{NodeHeartbeat, Room, Seal, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -86,6 +86,15 @@ pub struct RangeChecksum {
     pub position: LogPosition,
     /// XXH3 of the records.
     pub hash: u64,
+}
+
+/// The disk space that the state of a replica takes, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateSize {
+    /// The estimated part of the live keys and values.
+    pub data_bytes: u64,
+    /// The whole state, with its garbage.
+    pub stored_bytes: u64,
 }
 
 /// Contents of the messages between replicas.
@@ -250,11 +259,8 @@ pub enum Body {
     },
     /// An encoded report of how far the sender is with the group's split. The runner handles this message.
     Split(bytes::Bytes),
-    /// Node to node: the sender's disk is full. The runner handles this message.
-    DiskFull {
-        /// Whether the disk has no room for deletes either.
-        is_exhausted: bool,
-    },
+    /// Node to node: the room on the sender's disk. The runner handles this message.
+    Room(Room),
     /// The sender's replica has an unreadable table, so it cannot rebuild another. The runner handles this message.
     Damaged {
         /// Whether the replica has stopped applying entries, so that it could serve nothing as primary.
@@ -280,4 +286,8 @@ pub enum Body {
     Backfill(#[serde(deserialize_with = "fulcrum_types::codec::shared")] bytes::Bytes),
     /// The sender has a spare: an old copy of the group's keys outside its replicas. The runner handles this message.
     Spare,
+    /// Primary to a suspended replica: the size of the primary's state. The runner handles this message.
+    StateSize(StateSize),
+    /// Answers [`Body::StateSize`]: the smaller state would give the sender's disk room. The runner handles this message.
+    SnapshotRequest,
 }

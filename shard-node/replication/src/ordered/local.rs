@@ -27,7 +27,7 @@ use super::replicated_time::GroupTime;
 use super::snapshot::Transfers;
 use super::wall::WallClocks;
 use crate::contract::{
-    Effect, HardState, Header, LogChange, Message, Options, RestoredState, SnapshotMeta, TransferId,
+    Effect, HardState, Header, LogChange, Message, Options, RestoredState, Rooms, SnapshotMeta, TransferId,
 };
 use durability::Durability;
 use epochs::EpochClaims;
@@ -57,6 +57,7 @@ pub(crate) struct LocalState {
     metadata: MetadataView,
     restart: Restart,
 
+    pub(super) rooms: Rooms,
     pub(super) wall_clocks: WallClocks,
     pub(super) time: GroupTime,
     pub(super) transfers: Transfers,
@@ -126,6 +127,7 @@ impl LocalState {
             claims: EpochClaims::default(),
             metadata: MetadataView::default(),
             restart,
+            rooms: Rooms::default(),
             wall_clocks: WallClocks::new(now, &options),
             time,
             transfers: Transfers::default(),

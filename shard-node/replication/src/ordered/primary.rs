@@ -7,6 +7,7 @@
 //! A new primary first appends a no-op. It is *ready* to serve clients once that entry is committed.
 
 mod commit;
+mod full_disks;
 mod hand_over;
 mod idle;
 mod in_flight;
@@ -51,6 +52,8 @@ pub(crate) struct Primary {
     next_heartbeat: Mono,
     /// Earliest time at which this primary asks the metadata store again whether it was deposed.
     next_read: Mono,
+    /// Earliest time at which this primary hands over because its disk is full.
+    next_full_hand_over: Mono,
 
     /// Index of this epoch's no-op. Once it is committed, all inherited entries are committed as well (rule
     /// "new epoch").
@@ -93,6 +96,7 @@ impl Primary {
             since: now.mono,
             next_heartbeat: now.mono + local.options().heartbeat,
             next_read: now.mono,
+            next_full_hand_over: now.mono,
             noop,
             is_ready: false,
             barrier: noop,
@@ -110,6 +114,8 @@ impl Primary {
         if let Some(peer) = silent_predecessor.and_then(|node| primary.peers.get_mut(&node)) {
             peer.note_disconnected(Mono::default());
         }
+
+        primary.tend_full_peers(local, now.mono, effects);
 
         // Append the no-op, and announce the new epoch.
         primary.tend_time(local, now);
@@ -159,12 +165,14 @@ impl Primary {
             self.reset_peer_timers(now.mono);
         }
 
+        self.tend_full_peers(local, now.mono, effects);
         if now.mono >= self.next_heartbeat {
             self.next_heartbeat = now.mono + local.options().heartbeat;
             self.send_heartbeats(local, now, effects);
             self.check_if_deposed(local, now, effects);
         }
 
+        self.tend_own_room(local, now, effects);
         self.tend_pace(local, now, effects);
         self.advance(local, now, effects);
     }
@@ -234,6 +242,10 @@ impl Primary {
             peer.send_configuration(local, now, effects);
         }
         self.advance(local, now, effects);
+    }
+
+    pub(super) fn suspended_peers(&self, local: &LocalState) -> Vec<NodeId> {
+        self.peers.values().filter(|peer| peer.is_suspended(local)).map(|peer| peer.node).collect()
     }
 
     pub(super) fn peer_status(&self, local: &LocalState, now: Mono) -> Vec<PeerStatus> {

@@ -64,6 +64,8 @@ impl OrderedReplica {
             (Input::SnapshotPart { to, transfer, chunk }, _) => {
                 self.on_snapshot_part(now, to, transfer, chunk, effects)
             }
+            (Input::Rooms(rooms), _) => local.rooms = rooms,
+            (Input::SnapshotRequested { by }, Some(primary)) => primary.offer_snapshot(local, now.mono, by, effects),
             (Input::MakeRoom { from, offer }, None) => self.backup.make_room(local, from, &offer, effects),
             (Input::AbandonSnapshot, _) => self.backup.abandon_snapshot(),
             (Input::DiskChecked { reverted }, _) => self.on_disk_checked(reverted, effects),
@@ -87,7 +89,8 @@ impl OrderedReplica {
 
             // The role or the configuration has changed since the runner decided on these inputs.
             (Input::ExpiryTick { .. } | Input::Entries { .. } | Input::HandOver { .. }, None) => {}
-            (Input::ForcePromotion { .. } | Input::MakeRoom { .. }, _) | (Input::Repair { .. }, None) => {}
+            (Input::ForcePromotion { .. } | Input::MakeRoom { .. }, _) => {}
+            (Input::Repair { .. } | Input::SnapshotRequested { .. }, None) => {}
         }
     }
 
@@ -225,6 +228,7 @@ impl OrderedReplica {
             needs_forced_start: false,
             waits_for: if trusts_primary { Vec::new() } else { local.waits_for(now) },
             missing_members: Vec::new(),
+            suspended: Vec::new(),
             peers: Vec::new(),
             probed: Vec::new(),
         }
@@ -252,6 +256,7 @@ impl Replica for OrderedReplica {
             status.ready = primary.is_ready();
             status.lease_left = primary.lease_until(local, now.mono).map(|until| until.since(now.mono));
             status.missing_members = primary.missing_members(local, now.mono);
+            status.suspended = primary.suspended_peers(local);
             status.peers = primary.peer_status(local, now.mono);
             if primary.serving_lease(local, now.mono).is_some() {
                 status.staleness = Some(Duration::ZERO);

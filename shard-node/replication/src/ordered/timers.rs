@@ -50,6 +50,8 @@ pub(super) const REPORT_LIFETIME_GRACES: u32 = 2;
 pub(super) const GRACES_BEFORE_SNAPSHOT: u32 = 2;
 /// A replica that answers the primary has this many `grace` periods to fill its placeholder.
 pub(super) const PLACEHOLDER_GRACES: u32 = 3;
+/// A full primary begins a hand-over at most once in this many `grace` periods. A failed one stops reads for one period.
+pub(super) const FULL_HAND_OVER_GRACES: u32 = 3;
 /// A peer's reading of its wall clock counts for this many `grace` periods.
 pub(super) const READING_GRACES: u32 = 4;
 /// A candidate with a suspect wall clock waits for this many more `grace` periods.

@@ -249,6 +249,10 @@ impl Backend for MirroredBackend {
         self.process.enter().spare_bytes()
     }
 
+    fn missing_bytes(&self) -> u64 {
+        self.process.enter().missing_bytes()
+    }
+
     fn limits(&self) -> crate::DiskLimits {
         self.process.enter().limits()
     }

@@ -139,6 +139,10 @@ impl Backend for Mirror {
         self.disk.spare_bytes()
     }
 
+    fn missing_bytes(&self) -> u64 {
+        self.disk.missing_bytes()
+    }
+
     fn state_bytes(&self, group: GroupId) -> u64 {
         self.disk.state_bytes(group)
     }

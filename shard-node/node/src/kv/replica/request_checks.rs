@@ -6,7 +6,11 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
-use fulcrum_types::{Feature, LogPosition, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest};
+use fulcrum_replication::Room;
+use fulcrum_types::{
+    Feature, LogPosition, Mutation, NodeId, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
+};
+use std::borrow::Cow;
 use std::collections::HashSet;
 
 impl LocalReplica {
@@ -81,7 +85,38 @@ impl LocalReplica {
             }
         }
 
-        node.check_room(&self.log.last_status().in_sync, ops.map(|op| &op.mutation))
+        self.check_room(node, ops.map(|op| &op.mutation))
+    }
+
+    /// Checks that the members which would receive these writes have room for them.
+    pub(super) fn check_room<'a>(
+        &self,
+        node: &NodeContext,
+        mutations: impl Iterator<Item = &'a Mutation>,
+    ) -> Result<(), RequestError> {
+        let status = self.log.last_status();
+        let mut receivers = Cow::from(&status.in_sync);
+        if !status.suspended.is_empty() {
+            receivers.to_mut().retain(|member| !status.suspended.contains(member));
+        }
+
+        match node.check_room(&receivers, mutations) {
+            // Only the primary knows without which members the group goes on.
+            Err(_) if !self.log.is_primary() => Err(self.not_primary(node)),
+            Err(RequestError::DiskFull { node: full }) if self.will_go_on_without(node, full) => {
+                Err(RequestError::NotReady)
+            }
+            checked => checked,
+        }
+    }
+
+    /// Whether the group is probably about to suspend a full member, so that a retry can succeed.
+    fn will_go_on_without(&self, node: &NodeContext, full: NodeId) -> bool {
+        let members = &self.log.last_status().in_sync;
+        let needed =
+            if self.mode().is_voting() { members.len() / 2 + 1 } else { self.keyspace.options.min_in_sync as usize };
+        let ample = members.iter().filter(|member| node.room_of(**member) == Room::Ample).count();
+        ample >= needed && node.room_reports.has_just_filled(full)
     }
 
     /// Rejects a write if its session has seen a log position that this replica's history lacks (rule

@@ -136,7 +136,7 @@ impl LocalReplica {
         if written.len() < part.writes.len() {
             return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
         }
-        node.check_room(&self.log.last_status().in_sync, part.writes.iter().map(|write| &write.mutation))
+        self.check_room(node, part.writes.iter().map(|write| &write.mutation))
     }
 
     /// Checks that the ranges are within the limits, and that each lies in one slot of this group.

@@ -5,6 +5,7 @@ mod cuts;
 mod damage;
 mod expiry;
 mod failovers;
+mod full_disks;
 mod history;
 mod leaderless;
 mod memory;

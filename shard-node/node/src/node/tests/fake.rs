@@ -84,6 +84,7 @@ pub(super) fn status(role: Role) -> Status {
         peers: Vec::new(),
         waits_for: Vec::new(),
         missing_members: Vec::new(),
+        suspended: Vec::new(),
         probed: Vec::new(),
     }
 }

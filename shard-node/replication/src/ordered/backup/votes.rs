@@ -90,6 +90,11 @@ impl Backup {
             return now.mono >= turn + local.options().grace;
         }
 
+        // So does a voter with a full disk. It would have to hand over, and in `paxos` to fetch entries first.
+        if local.rooms.of(local.me().node).is_full() {
+            return now.mono >= turn + local.options().grace;
+        }
+
         // After a failed election, only the rank counts. One probe can trigger two candidates, which would split the
         // vote again each time if their messages are slow.
         now.mono >= turn || (self.campaign.is_triggered_by_peer && self.campaign.election.is_none())

@@ -134,13 +134,10 @@ impl Primary {
 /// Whether a member may be the successor.
 fn can_succeed(local: &LocalState, now: Mono, peer: &PeerProgress, requested: Option<NodeId>) -> bool {
     // Silent voters stay in the configuration, and so do the silent members that `min_in_sync` needs.
-    if !peer.is_responsive(now, local.options()) {
+    if !peer.is_responsive(now, local.options()) || peer.is_leaving || peer.is_left_behind() {
         return false;
     }
 
-    match requested {
-        // Writes pause until the successor has all entries. A voter can be far behind, as when its zone has returned.
-        Some(node) => node == peer.node && (!local.is_voting() || peer.has_small_lag(local)),
-        None => !peer.is_leaving,
-    }
+    // Writes pause until the successor has all entries. A voter can be far behind, as when its zone has returned.
+    requested.is_none_or(|node| node == peer.node && (!local.is_voting() || peer.has_small_lag(local)))
 }

@@ -19,7 +19,8 @@ impl Primary {
     pub(crate) fn idle_until(&self, local: &LocalState, now: Now, silent_after: Duration) -> Option<Mono> {
         // Any pending work needs ticks.
         let has_lease = self.serving_lease(local, now.mono).is_some();
-        if !has_lease || self.has_work(local) || !is_fully_placed(local) || !is_on_time(local, now) {
+        let has_work = self.has_work(local) || self.should_yield_for_room(local, now.mono);
+        if !has_lease || has_work || !is_fully_placed(local) || !is_on_time(local, now) {
             return None;
         }
 
@@ -85,6 +86,6 @@ fn is_on_time(local: &LocalState, now: Now) -> bool {
 /// Whether a peer is a member that has applied the whole log, and has no reason to leave the in-sync set.
 fn is_peer_idle(local: &LocalState, peer: &PeerProgress) -> bool {
     let has_caught_up = peer.is_following(local) && peer.persisted == local.commit() && peer.applied == local.commit();
-    let may_be_removed = peer.is_leaving || peer.is_disconnected() || peer.pace.is_delaying();
+    let may_be_removed = peer.is_leaving || peer.is_left_behind() || peer.is_disconnected() || peer.pace.is_delaying();
     peer.is_member(local) && has_caught_up && !may_be_removed
 }

@@ -7,7 +7,7 @@
 //! - It lags too far (`async`) or is slow (`sync`).
 //! - Its data id differs from the listed one.
 //! - It is no longer a replica of the group.
-//! - Its node is about to stop.
+//! - Its node is about to stop, or its [disk is full](super::full_disks).
 //!
 //! In `sync`, a member that is silent, slow or stopping stays unless `min_in_sync` other members remain (rule "minimum
 //! in sync"). It has every committed entry, so the group can continue with it if this primary is lost.
@@ -81,7 +81,7 @@ impl Tolerance {
         // A member that answers must also keep up.
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
-        let delays_commits = peer.is_leaving || peer.pace.is_slow(now, &options.slow);
+        let delays_commits = peer.is_leaving || peer.is_left_behind() || peer.pace.is_slow(now, &options.slow);
         !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
     }
 }

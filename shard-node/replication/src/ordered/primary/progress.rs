@@ -113,6 +113,8 @@ struct Lag {
     snapshots: u32,
     /// Whether the peer has needed evicted entries since then.
     reads_evicted: bool,
+    /// Since when the group should go on without the peer, because its disk is full.
+    left_behind_since: Option<Mono>,
 }
 
 impl PeerProgress {
@@ -379,9 +381,11 @@ impl PeerProgress {
         is_alive && self.is_following(local) && self.has_small_lag(local)
     }
 
-    /// Whether the peer needs no snapshot, and lacks few enough entries to receive them during a short pause.
+    /// Whether the peer could receive all that it lacks during a short pause.
     pub(super) fn has_small_lag(&self, local: &LocalState) -> bool {
-        self.missing_entries(local) <= local.options().lag_entries / 4 && !self.receives_snapshot()
+        self.missing_entries(local) <= local.options().lag_entries / 4
+            && !self.receives_snapshot()
+            && !self.is_left_behind()
     }
 
     /// Lets commits wait for this learner, at most once per `lag_after`.
@@ -397,6 +401,42 @@ impl PeerProgress {
         let Some(since) = self.lag.awaited_since else { return false };
         let two_heartbeats = options.heartbeat * 2;
         now.since(since) < two_heartbeats + self.round_trip().min(two_heartbeats)
+    }
+
+    // ---- a full disk ----
+
+    /// Whether the group should go on without the peer. See [`super::full_disks`].
+    pub(super) fn is_left_behind(&self) -> bool {
+        self.lag.left_behind_since.is_some()
+    }
+
+    pub(super) fn left_behind_for(&self, now: Mono) -> Duration {
+        now.since(self.lag.left_behind_since.unwrap_or(now))
+    }
+
+    pub(super) fn set_left_behind(&mut self, now: Mono, is_left_behind: bool, effects: &mut Vec<Effect>) {
+        if is_left_behind == self.is_left_behind() {
+            return;
+        }
+        self.lag.left_behind_since = is_left_behind.then_some(now);
+        self.pace.cancel_sample();
+
+        // An offer would make a full peer delete its state. A peer with room may be able to continue from the log.
+        if matches!(&self.flow, Flow::Snapshot(outgoing) if !outgoing.has_begun()) {
+            self.withdraw_offer(effects);
+        }
+    }
+
+    /// Whether the peer receives no entries. It is left behind, and no commit needs it.
+    pub(super) fn is_suspended(&self, local: &LocalState) -> bool {
+        if !self.is_left_behind() {
+            return false;
+        }
+        if local.is_voting() {
+            return !local.configuration().leaving_votes;
+        }
+        let mut sets = local.changes().proposals().chain([local.configuration()]);
+        !sets.any(|configuration| configuration.is_in_sync(self.node))
     }
 
     // ---- catching up ----
@@ -445,7 +485,7 @@ impl PeerProgress {
     }
 
     /// Whether the peer receives a snapshot, from this primary or from a former one.
-    fn receives_snapshot(&self) -> bool {
+    pub(super) fn receives_snapshot(&self) -> bool {
         match self.flow {
             Flow::Snapshot(_) => true,
             Flow::Probe { .. } => self.awaited_snapshot.is_some(),

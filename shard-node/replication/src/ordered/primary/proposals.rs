@@ -180,6 +180,7 @@ impl Primary {
         if missing > 0 {
             return Err(ProposalError::NotEnoughReplicas { have, need });
         }
+        self.check_writable_majority(local, now)?;
 
         if !self.is_ready || !local.time.is_anchored() {
             return Err(ProposalError::NotReady);

@@ -64,7 +64,7 @@ impl Primary {
         let writes_wait = self.awaits_catch_up(local, now.mono);
         let Some(sender) = self.begin_sending(local, now) else { return };
         let Some(peer) = self.peers.get_mut(&to) else { return };
-        if peer.next != first || !matches!(peer.flow, Flow::Stream) {
+        if peer.next != first || !matches!(peer.flow, Flow::Stream) || peer.is_suspended(local) {
             return;
         }
 
@@ -129,6 +129,7 @@ impl Sender<'_> {
         match peer.flow {
             Flow::Snapshot(_) | Flow::Probe { sent_at: Some(_) } => {}
             Flow::Probe { sent_at: None } => self.send_probe(peer, effects),
+            Flow::Stream if peer.is_suspended(self.local) => {}
             Flow::Stream => {
                 self.stream(peer, effects);
                 self.announce_commit(peer, effects);
@@ -202,7 +203,11 @@ impl Sender<'_> {
 
         let previous = peer.next.prev();
         let is_evicted = peer.next <= log.compacted().index;
-        let entries = if is_evicted { Vec::new() } else { log.batch(previous, self.local.options().append_bytes) };
+        let entries = if is_evicted || peer.is_suspended(self.local) {
+            Vec::new()
+        } else {
+            log.batch(previous, self.local.options().append_bytes)
+        };
         self.send_append(peer, previous, entries, effects);
     }
 

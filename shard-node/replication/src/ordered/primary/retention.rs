@@ -9,6 +9,7 @@ use super::Primary;
 use super::progress::PeerProgress;
 use crate::ordered::local::LocalState;
 use fulcrum_types::{Index, Mono};
+use std::time::Duration;
 
 impl Primary {
     /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
@@ -23,7 +24,7 @@ impl Primary {
         for peer in self.peers.values() {
             let follows_log = peer.silence(now) <= options.silent_after && peer.next > local.log().stored_after();
             let limit = options.catch_up_log_bytes(peer.snapshot_count());
-            if follows_log && local.log().may_keep(peer.persisted, limit) {
+            if follows_log && !peer.is_left_behind() && local.log().may_keep(peer.persisted, limit) {
                 held = held.min(peer.persisted);
             }
         }
@@ -51,13 +52,16 @@ impl Primary {
 fn kept_for(local: &LocalState, now: Mono, peer: &PeerProgress) -> Option<Index> {
     let options = local.options();
     let after = peer.needs_entries_after(local.log().stored_after())?;
+    // A peer with a full disk counts as absent.
     let silence = peer.silence(now);
-    if silence > options.absence_max() {
+    let full_for = if peer.receives_snapshot() { Duration::ZERO } else { peer.left_behind_for(now) };
+    if silence.max(full_for) > options.absence_max() {
         return None;
     }
 
     // A peer that answers, or has begun to catch up, may keep a longer log than an absent one.
-    let limit = if silence <= options.silent_after || peer.is_catching_up() {
+    let is_present = silence <= options.silent_after || peer.is_catching_up();
+    let limit = if is_present && !peer.is_left_behind() {
         options.catch_up_log_bytes(peer.snapshot_count())
     } else {
         options.absence_log_bytes()

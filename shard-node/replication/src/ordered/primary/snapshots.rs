@@ -42,6 +42,7 @@ impl Primary {
         for peer in self.peers.values_mut() {
             let silence = peer.silence(now.mono);
             let needs_new_snapshot = peer.data.is_some() && peer.needs_entries_after(stored_after).is_none();
+            let is_left_behind = peer.is_left_behind();
 
             match &mut peer.flow {
                 Flow::Snapshot(outgoing) => {
@@ -57,12 +58,22 @@ impl Primary {
                     }
                 }
                 // Only a peer that answers gets a snapshot, because the snapshot occupies this node's disk.
-                Flow::Probe { .. } if needs_new_snapshot && silence <= silent_after => {
+                Flow::Probe { .. } if needs_new_snapshot && silence <= silent_after && !is_left_behind => {
                     let transfer = local.transfers.next_id();
                     peer.begin_snapshot(Outgoing::begin(now.mono, peer.node, transfer, local.applied(), effects));
                 }
                 Flow::Probe { .. } | Flow::Stream => {}
             }
+        }
+    }
+
+    /// Begins a snapshot for a suspended peer that has requested one.
+    pub(crate) fn offer_snapshot(&mut self, local: &mut LocalState, now: Mono, to: NodeId, effects: &mut Vec<Effect>) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let is_outdated = peer.data.is_some() && peer.persisted < local.applied();
+        if is_outdated && peer.is_suspended(local) && !peer.receives_snapshot() {
+            let transfer = local.transfers.next_id();
+            peer.begin_snapshot(Outgoing::begin(now, to, transfer, local.applied(), effects));
         }
     }
 
@@ -134,10 +145,7 @@ impl Primary {
 
     /// Whether the members that follow the log in memory can commit without `node`.
     pub(crate) fn commits_without(&self, local: &LocalState, now: Mono, node: NodeId) -> bool {
-        let compacted = local.log().compacted().index;
-        let follows_log = |peer: &PeerProgress| {
-            peer.node != node && peer.is_responsive(now, local.options()) && peer.next > compacted
-        };
+        let follows_log = |peer: &PeerProgress| peer.node != node && follows_log(local, now, peer);
         if local.is_voting() {
             return self.has_quorum(local, follows_log);
         }
@@ -149,9 +157,7 @@ impl Primary {
 
     /// Whether the members that follow the log in memory can commit.
     fn has_quorum_on_log(&self, local: &LocalState, now: Mono) -> bool {
-        let compacted = local.log().compacted().index;
-        let follows_log = |peer: &PeerProgress| peer.is_responsive(now, local.options()) && peer.next > compacted;
-        self.has_quorum(local, follows_log)
+        self.has_quorum(local, |peer| follows_log(local, now, peer))
     }
 
     /// Size of the snapshot chunks or evicted entries that a peer has not confirmed, in bytes.
@@ -165,4 +171,10 @@ impl Primary {
             _ => 0,
         }
     }
+}
+
+/// Whether a peer receives the entries that are in memory.
+fn follows_log(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+    let receives_entries = !matches!(peer.flow, Flow::Snapshot(_)) && !peer.is_suspended(local);
+    receives_entries && peer.is_responsive(now, local.options()) && peer.next > local.log().compacted().index
 }

@@ -133,8 +133,8 @@ impl Primary {
     }
 
     fn is_voter_alive(&self, local: &LocalState, now: Mono, voter: Member) -> bool {
-        voter == local.me()
-            || self.progress_of(voter).is_some_and(|peer| peer.silence(now) <= local.options().prompt_within())
+        let Some(peer) = self.progress_of(voter) else { return voter == local.me() };
+        peer.silence(now) <= local.options().prompt_within() && !peer.is_left_behind()
     }
 
     /// Copies the configuration of a ready primary to the metadata store, if the record is older and no change of the

@@ -154,7 +154,9 @@ impl OrderedReplica {
             | Body::Backfill(_)
             | Body::Scrub(_)
             | Body::Scrubbed { .. }
-            | Body::DiskFull { .. }
+            | Body::Room(_)
+            | Body::StateSize(_)
+            | Body::SnapshotRequest
             | Body::Damaged { .. }
             | Body::Intact => {}
         }

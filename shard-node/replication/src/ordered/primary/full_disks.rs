@@ -1,0 +1,124 @@
+//! Lets a group go on without the replicas whose disks are full (rule "full disks").
+//!
+//! The primary *suspends* a full peer if the members with ample room suffice for writes. A suspended peer receives
+//! heartbeats, but no entries. A voter stays a voter. In `sync` and `async`, [`super::membership`] first removes the
+//! peer from the in-sync set. A full primary hands over, and its successor suspends it.
+//!
+//! If too few members have ample room, all of them keep following the log, and the runner rejects new data.
+//!
+//! No decision here affects safety, because a peer counts only for the entries that it has acknowledged.
+
+use super::Primary;
+use super::progress::PeerProgress;
+use crate::contract::{Effect, ProposalError, Room};
+use crate::ordered::limits::majority_of;
+use crate::ordered::local::LocalState;
+use crate::ordered::timers::FULL_HAND_OVER_GRACES;
+use fulcrum_types::{Mono, Now};
+
+/// A full peer can take entries of this size from the reserve of its disk.
+const SMALL_LAG_BYTES: usize = 64 * 1024;
+
+impl Primary {
+    /// Decides without which peers the group goes on.
+    pub(super) fn tend_full_peers(&mut self, local: &LocalState, now: Mono, effects: &mut Vec<Effect>) {
+        if !local.rooms.has_full_disk() && !self.peers.values().any(PeerProgress::is_left_behind) {
+            return;
+        }
+
+        let has_ample_quorum = self.has_ample_quorum(local, now);
+        for peer in self.peers.values_mut() {
+            let is_left_behind = should_leave_behind(local, now, peer, has_ample_quorum);
+            peer.set_left_behind(now, is_left_behind, effects);
+        }
+    }
+
+    /// Hands over to a member with ample room, if this disk is full and the group could go on without it.
+    pub(super) fn tend_own_room(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+        let is_due = self.is_ready && self.hand_over.is_none() && now.mono >= self.next_full_hand_over;
+        if !is_due || !self.should_yield_for_room(local, now.mono) {
+            return;
+        }
+        // Without the metadata store, the successor could not take over, and the attempt would only stop reads.
+        if !local.is_voting() && !local.hears_store(now.mono) {
+            return local.read_configuration(now, effects);
+        }
+
+        let candidates = self.backups(local).filter(|peer| has_ample_room(local, now.mono, peer));
+        let best = candidates.max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
+        let Some(successor) = best.map(|peer| peer.node) else { return };
+        self.begin_hand_over(local, now, Some(successor), effects);
+        if self.hand_over.is_some() {
+            self.next_full_hand_over = now.mono + local.options().grace * FULL_HAND_OVER_GRACES;
+        }
+    }
+
+    pub(super) fn should_yield_for_room(&self, local: &LocalState, now: Mono) -> bool {
+        local.rooms.of(local.me().node).is_full() && self.has_ample_quorum(local, now)
+    }
+
+    /// Fails if a majority answers only with the help of suspended voters, so that no proposal could commit.
+    pub(super) fn check_writable_majority(&self, local: &LocalState, now: Mono) -> Result<(), ProposalError> {
+        if !local.is_voting() || !self.backups(local).any(PeerProgress::is_left_behind) {
+            return Ok(());
+        }
+
+        let is_writable = |peer: &&PeerProgress| !peer.is_left_behind() && peer.is_responsive(now, local.options());
+        let have = 1 + self.backups(local).filter(is_writable).count();
+        let need = members_for_writes(local);
+        if have < need { Err(ProposalError::NotEnoughReplicas { have, need }) } else { Ok(()) }
+    }
+
+    /// Whether the members with ample room suffice for writes.
+    fn has_ample_quorum(&self, local: &LocalState, now: Mono) -> bool {
+        // A new primary trusts the members that have had no time to answer. It would otherwise flood a full peer.
+        let members = local.configuration().in_sync.iter().filter(|member| match self.peers.get(&member.node) {
+            Some(peer) => !peer.has_other_data_than(**member) && has_ample_room(local, now, peer),
+            None => local.rooms.of(member.node) == Room::Ample,
+        });
+        members.count() >= members_for_writes(local)
+    }
+}
+
+/// The smallest number of members with which the group accepts writes.
+fn members_for_writes(local: &LocalState) -> usize {
+    let majority = if local.is_voting() { majority_of(local.configuration().in_sync.len()) } else { 1 };
+    majority.max(local.options().min_in_sync)
+}
+
+/// Whether a peer can store the next writes, and many more.
+fn has_ample_room(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+    let is_available = peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.receives_snapshot();
+    is_available && local.rooms.of(peer.node) == Room::Ample
+}
+
+fn should_leave_behind(local: &LocalState, now: Mono, peer: &PeerProgress, has_ample_quorum: bool) -> bool {
+    let room = local.rooms.of(peer.node);
+    if !room.is_full() {
+        // A node that is down reports nothing, and probably returns with the same disk.
+        return peer.is_left_behind() && !peer.is_responsive(now, local.options());
+    }
+    if has_ample_quorum {
+        return true;
+    }
+
+    // The disks fill together, so the peer must receive the deletes. But many entries would exhaust its reserve, and an
+    // exhausted member pauses all deletes.
+    let is_stuck = room == Room::Exhausted && peer.stalled_for(now) > local.options().lag_after;
+    (peer.is_left_behind() || is_stuck) && lacks_many_commits(local, peer)
+}
+
+fn lacks_many_commits(local: &LocalState, peer: &PeerProgress) -> bool {
+    if peer.persisted < local.log().compacted().index {
+        return true;
+    }
+
+    let mut bytes = 0;
+    for entry in local.log().entries_from(peer.persisted.next()) {
+        if entry.position.index > local.commit() || bytes > SMALL_LAG_BYTES {
+            break;
+        }
+        bytes += entry.size();
+    }
+    bytes > SMALL_LAG_BYTES
+}
