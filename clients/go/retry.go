@@ -15,7 +15,7 @@ import (
 
 var (
 	// The routers have already waited for replicas before they return these errors.
-	finalCodes = []string{"NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM"}
+	finalCodes = []string{"NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "AWAITS_NODES", "NO_QUORUM"}
 	// Groups store these errors as the outcome of a request, so they also settle its earlier attempts.
 	outcomeCodes = []string{"ABORTED", "NOT_INCREMENTED"}
 	// The router is silent, is stopping, or gets no response from the nodes.

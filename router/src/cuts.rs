@@ -49,6 +49,7 @@ impl CutFailure {
     pub(crate) fn into_error(self, advice: &str) -> RequestError {
         match self {
             Self::Attempt(CutError::Rejected { error: error @ RequestError::TooManySnapshots { .. }, .. }) => error,
+            Self::Silent { error: error @ RequestError::AwaitsNodes { .. }, .. } => error,
             other => RequestError::Unreachable { reason: format!("{other}; {advice}") },
         }
     }

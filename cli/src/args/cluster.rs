@@ -322,12 +322,18 @@ pub enum FailoverCommand {
     /// Start a group from one node's data after the group has lost in-sync members that it needs (sync, async) or a
     /// majority of its voters (raft, paxos). A leaderless group merges the data that its members have left. Can lose
     /// acknowledged writes
-    #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss")]
+    #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss\n  fulcrum failover force --all")]
     Force {
         /// The group, for example g3
-        group: String,
+        #[arg(required_unless_present = "all")]
+        group: Option<String>,
         /// The node to start from, for example n2
-        node: String,
+        #[arg(required_unless_present = "all")]
+        node: Option<String>,
+        /// Start every group that cannot start by itself, from its most advanced running replica. Without
+        /// --accept-loss, only show the plan
+        #[arg(long, conflicts_with_all = ["group", "node"])]
+        all: bool,
         /// Confirm that acknowledged writes may be lost
         #[arg(long)]
         accept_loss: bool,

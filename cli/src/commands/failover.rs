@@ -5,6 +5,8 @@
 //!
 //! `promote` transfers the primary role without loss. `force` starts a group from one replica, whatever it lacks.
 
+mod force_all;
+
 use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
@@ -23,7 +25,10 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
         FailoverCommand::Replay(args) => super::replay::run(context, args).await,
         FailoverCommand::Dismiss { groups, epoch } => super::replay::dismiss(context, groups, *epoch).await,
         FailoverCommand::Promote { group, node } => promote(context, group, node.as_deref()).await,
-        FailoverCommand::Force { group, node, accept_loss } => force(context, group, node, *accept_loss).await,
+        FailoverCommand::Force { group: Some(group), node: Some(node), accept_loss, .. } => {
+            force(context, group, node, *accept_loss).await
+        }
+        FailoverCommand::Force { accept_loss, .. } => force_all::run(context, *accept_loss).await,
     }
 }
 

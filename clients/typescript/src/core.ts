@@ -8,7 +8,7 @@ import { ClientId, type Session } from './session.js';
 import { hasCode, type Method, notSent, numberOf, type Receipt, rpc, type v1 } from './wire.js';
 
 /** The routers have already waited for replicas before they return these errors. */
-const FINAL_CODES = ['NOT_ENOUGH_REPLICAS', 'NO_MAJORITY', 'NO_QUORUM'];
+const FINAL_CODES = ['NOT_ENOUGH_REPLICAS', 'NO_MAJORITY', 'AWAITS_NODES', 'NO_QUORUM'];
 /** Groups store these errors as the outcome of a request, so they also settle its earlier attempts. */
 const OUTCOME_CODES = ['ABORTED', 'NOT_INCREMENTED'];
 /** The router is silent, is stopping, or gets no response from the nodes. */
@@ -23,6 +23,7 @@ const GROUP_UNAVAILABLE_CODES = [
   'FENCED',
   'NOT_ENOUGH_REPLICAS',
   'NO_MAJORITY',
+  'AWAITS_NODES',
   'NO_QUORUM',
 ];
 /**

@@ -224,6 +224,14 @@ pub enum RequestError {
         /// The node of that replica.
         node: NodeId,
     },
+    /// The group cannot elect a primary until absent members return, because they may have writes that the running
+    /// replicas lack. Nothing was applied.
+    AwaitsNodes {
+        /// The group.
+        group: GroupId,
+        /// The nodes of those members.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl RequestError {
@@ -257,6 +265,7 @@ impl RequestError {
             | RequestError::Fenced
             | RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
+            | RequestError::AwaitsNodes { .. }
             | RequestError::NoQuorum { .. }
             | RequestError::Overloaded
             | RequestError::Throttled { .. }
@@ -305,6 +314,7 @@ impl RequestError {
             RequestError::Fenced => "FENCED",
             RequestError::NotEnoughReplicas { .. } => "NOT_ENOUGH_REPLICAS",
             RequestError::NoMajority { .. } => "NO_MAJORITY",
+            RequestError::AwaitsNodes { .. } => "AWAITS_NODES",
             RequestError::NoQuorum { .. } => "NO_QUORUM",
             RequestError::Overloaded | RequestError::Throttled { .. } => "OVERLOADED",
             RequestError::DeadlineExceeded => "DEADLINE_EXCEEDED",
@@ -404,6 +414,11 @@ impl fmt::Display for Cause<'_> {
             RequestError::NoMajority { group, have, need } => {
                 write!(f, "no majority of the voters of {group} is reachable (reachable: {have}, needed: {need})")
             }
+            RequestError::AwaitsNodes { group, nodes } => {
+                write!(f, "{group} has no primary and waits for")?;
+                nodes.iter().try_for_each(|node| write!(f, " {node}"))?;
+                f.write_str(", which may have writes that the running replicas lack")
+            }
             RequestError::NoQuorum { reachable, required } => write!(
                 f,
                 "too few replicas are reachable for the quorum (reachable: {reachable}, required: {required})"
@@ -495,6 +510,9 @@ impl fmt::Display for RequestError {
             }
             RequestError::NotEnoughReplicas { .. } => {
                 "the write was not applied; restart the missing replicas (see `fulcrum status`)"
+            }
+            RequestError::AwaitsNodes { .. } => {
+                "the request was not applied; start these nodes, or run `fulcrum failover force --all` if they are lost"
             }
             RequestError::NoMajority { .. } | RequestError::NoQuorum { .. } => {
                 "the request was not applied; start the missing nodes or repair their network (see `fulcrum status`)"

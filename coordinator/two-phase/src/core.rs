@@ -302,7 +302,7 @@ pub fn is_final(error: &RequestError) -> bool {
     match error {
         // This error is unexpected, because groups report an abort as a vote or a decision. Treat it as retryable.
         RequestError::Aborted { .. } => false,
-        RequestError::WrongGroup { .. } | RequestError::DiskFull { .. } => true,
+        RequestError::WrongGroup { .. } | RequestError::DiskFull { .. } | RequestError::AwaitsNodes { .. } => true,
         error => error.action() == ErrorAction::FixRequest,
     }
 }

@@ -8,7 +8,7 @@
 //! the attempt can no longer commit.
 
 use crate::contract::{Observation, Phase};
-use crate::core::{GroupResponse, TwoPhase};
+use crate::core::{GroupResponse, TwoPhase, is_final};
 use crate::outbox::PendingCall;
 use crate::timers::{Timer, TransactionKey, Wait};
 use crate::transaction::{Evidence, LookUpCause, Outcome, Stage, Transaction};
@@ -64,6 +64,10 @@ impl TwoPhase {
         match result {
             Ok((TransactionAnswer::Decision(decision), receipt)) => self.on_decision(key, decision, receipt),
             Ok((TransactionAnswer::State(state), receipt)) => self.on_home_state(key, state, receipt),
+            Err(error) if is_final(&error) => {
+                transaction.home_error = Some(error);
+                self.call_home_again(key);
+            }
             Ok(_) | Err(_) => self.call_home_again(key),
         }
     }

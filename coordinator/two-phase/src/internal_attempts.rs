@@ -163,7 +163,7 @@ fn cause_of_failure(reply: &Result<Reply, RequestError>, home: GroupId) -> Optio
 pub fn unknown_outcome(error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { .. } => error,
-        other => RequestError::Unknown { reason: format!("cannot confirm the outcome ({})", other.code()) },
+        other => RequestError::Unknown { reason: format!("cannot confirm the outcome ({})", other.why()) },
     }
 }
 

@@ -49,6 +49,8 @@ pub(crate) struct Transaction {
     // The decision.
     /// The call in flight to the home group, or the time of its next retry.
     pub(crate) home_wait: Wait,
+    /// The last error of the home group that a retry will not end soon. It explains an unknown outcome.
+    pub(crate) home_error: Option<RequestError>,
     /// Proof that this attempt can no longer commit, if there is any.
     pub(crate) evidence: Option<Evidence>,
     /// The response to the clients, once it is known.
@@ -148,6 +150,7 @@ impl Transaction {
             stage: Stage::Preparing,
             stage_began: now,
             home_wait: Wait::Nothing,
+            home_error: None,
             evidence: None,
             outcome: None,
             receipts: BTreeMap::new(),

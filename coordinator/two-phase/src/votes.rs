@@ -298,7 +298,10 @@ impl TwoPhase {
 
     /// Answers a caller after its deadline passed without a known outcome.
     pub(crate) fn on_caller_deadline(&mut self, key: TransactionKey, request: RequestId) {
-        let reason = "the deadline passed before the home group confirmed the outcome".into();
+        let mut reason = "the deadline passed before the home group confirmed the outcome".to_owned();
+        if let Some(error) = self.transactions.get(&key).and_then(|transaction| transaction.home_error.as_ref()) {
+            reason = format!("{reason}; last error: {}", error.why());
+        }
         self.reply(request, Err(RequestError::Unknown { reason }));
         self.remove_caller(key, request, Ending::Unknown);
     }

@@ -102,6 +102,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         role: role_to_wire(core.role, is_damaged).into(),
         epoch: core.epoch.0,
         last_index: core.last.index.0,
+        last_epoch: core.last.epoch.0,
         commit_index: core.commit.0,
         applied_index: core.applied.0,
         staleness_us: core.staleness.map(micros),

@@ -24,7 +24,7 @@ LONGEST_PAUSE = 0.2
 # While one caller renews the client id, others use the old one for at most this many seconds.
 ID_RENEWAL_GRACE = 5
 # The servers have already waited for the missing replicas, or they complete the change themselves.
-FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "NO_QUORUM", "UNFINISHED")
+FINAL_CODES = ("NOT_ENOUGH_REPLICAS", "NO_MAJORITY", "AWAITS_NODES", "NO_QUORUM", "UNFINISHED")
 # These errors state the outcome of all attempts, even if an earlier response was lost.
 OUTCOME_CODES = ("ABORTED", "NOT_INCREMENTED", "UNFINISHED")
 # The router is silent, is stopping, or gets no response from the nodes.
@@ -39,6 +39,7 @@ GROUP_UNAVAILABLE_CODES = (
     "FENCED",
     "NOT_ENOUGH_REPLICAS",
     "NO_MAJORITY",
+    "AWAITS_NODES",
     "NO_QUORUM",
 )
 # A timeout counts against a router only if its deadline was at least this many seconds after the last switch. A retry

@@ -151,6 +151,7 @@ fn is_group_unavailable(failure: &AttemptError) -> bool {
             | RequestError::Fenced
             | RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
+            | RequestError::AwaitsNodes { .. }
             | RequestError::NoQuorum { .. }
     )
 }

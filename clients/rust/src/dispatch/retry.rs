@@ -200,12 +200,15 @@ impl Retries {
     }
 }
 
-/// Whether to retry after this error. The servers have already waited for missing replicas, so
-/// [`RequestError::NotEnoughReplicas`], [`RequestError::NoMajority`] and [`RequestError::NoQuorum`] are final.
+/// Whether to retry after this error. The servers have already waited for missing replicas, so the errors that report
+/// them are final.
 fn is_worth_repeating(error: &RequestError) -> bool {
     let replicas_missing = matches!(
         error,
-        RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoQuorum { .. }
+        RequestError::NotEnoughReplicas { .. }
+            | RequestError::NoMajority { .. }
+            | RequestError::AwaitsNodes { .. }
+            | RequestError::NoQuorum { .. }
     );
     !replicas_missing && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect)
 }

@@ -35,6 +35,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::Fenced
         | RequestError::NotEnoughReplicas { .. }
         | RequestError::NoMajority { .. }
+        | RequestError::AwaitsNodes { .. }
         | RequestError::NoQuorum { .. }
         | RequestError::TransactionsPaused
         | RequestError::SlotMoving
@@ -115,6 +116,10 @@ fn add_details(wire: &mut v1::Error, error: &RequestError) {
             wire.group = group.0;
             wire.have = *have;
             wire.need = *need;
+        }
+        RequestError::AwaitsNodes { group, nodes } => {
+            wire.group = group.0;
+            wire.nodes = nodes.iter().map(|node| node.0).collect();
         }
         RequestError::NoQuorum { reachable, required } => {
             wire.have = *reachable;
@@ -209,6 +214,10 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "FENCED" => RequestError::Fenced,
         "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: error.have, need: error.need },
         "NO_MAJORITY" => RequestError::NoMajority { group: GroupId(error.group), have: error.have, need: error.need },
+        "AWAITS_NODES" => RequestError::AwaitsNodes {
+            group: GroupId(error.group),
+            nodes: error.nodes.iter().copied().map(NodeId).collect(),
+        },
         "NO_QUORUM" => RequestError::NoQuorum { reachable: error.have, required: error.need },
 
         // Writes that the keyspace cannot apply.
@@ -362,6 +371,7 @@ mod tests {
             RequestError::Fenced,
             RequestError::NotEnoughReplicas { have: 1, need: 2 },
             RequestError::NoMajority { group: GroupId(4), have: 1, need: 2 },
+            RequestError::AwaitsNodes { group: GroupId(4), nodes: vec![NodeId(2), NodeId(3)] },
             RequestError::NoQuorum { reachable: 1, required: 2 },
             RequestError::NotInMode { feature: Feature::OutcomeLookups, mode: Mode::Leaderless },
             RequestError::TooManySiblings,

@@ -159,6 +159,10 @@ struct Round {
     failed_nodes: Vec<NodeId>,
     /// A `NoMajority` or lasting `NoQuorum` error. The request fails with it if no replica gives a different response.
     too_few_replicas: Option<Box<RequestError>>,
+    /// The nodes that have rejected the request, and are therefore running.
+    responders: Vec<NodeId>,
+    /// Whether a replica has returned `AwaitsNodes`.
+    has_waiting_replica: bool,
     /// Whether a replica has responded with an error other than `NoMajority`.
     has_other_response: bool,
     /// Whether a replica could not prove the level of the read, so that it has not looked for the data.
@@ -332,6 +336,10 @@ impl Attempts {
             return Next::Fail(error);
         }
 
+        if !self.round.responders.contains(&node) {
+            self.round.responders.push(node);
+        }
+
         match error {
             RequestError::Throttled { bytes } => self.after_throttle(node, bytes as usize),
             // Another replica may still have the requested data: replicas remove old data at different times.
@@ -343,6 +351,13 @@ impl Attempts {
             // This replica may be cut off by a partition, and the majority on the other side may have a primary.
             RequestError::NoMajority { .. } => {
                 self.round.too_few_replicas = Some(Box::new(error.clone()));
+                self.record_error(error);
+                self.try_another(view, node)
+            }
+            // The awaited nodes may run, out of this replica's reach.
+            RequestError::AwaitsNodes { .. } => {
+                self.round.has_waiting_replica = true;
+                self.round.has_stale_replica = true;
                 self.record_error(error);
                 self.try_another(view, node)
             }
@@ -545,6 +560,12 @@ impl Attempts {
             let may_find_data = self.round.has_stale_replica && self.waits.pauses < STALE_REPLICA_PAUSES;
             return (!may_find_data).then_some(*data_removed_error);
         }
+        if self.round.has_waiting_replica
+            && let Some(error @ RequestError::AwaitsNodes { nodes, .. }) = self.history.last_error.as_deref()
+            && !nodes.iter().any(|node| self.round.responders.contains(node))
+        {
+            return Some(self.finally(error.clone()));
+        }
         let too_few_replicas = self.round.too_few_replicas.take()?;
         if self.round.has_other_response {
             return None;
@@ -608,8 +629,13 @@ impl Attempts {
         !self.suspects.contains(&node)
     }
 
+    /// Stores the last error. `AwaitsNodes` stays if the new error is only a symptom of that wait.
     fn record_error(&mut self, error: RequestError) {
-        self.history.last_error = Some(Box::new(error));
+        use RequestError::{AwaitsNodes, CannotServe, NotPrimary, Unknown, Unreachable};
+        let is_symptom = matches!(error, NotPrimary { .. } | CannotServe { .. } | Unreachable { .. } | Unknown { .. });
+        if !is_symptom || !matches!(self.history.last_error.as_deref(), Some(AwaitsNodes { .. })) {
+            self.history.last_error = Some(Box::new(error));
+        }
     }
 
     fn send(&mut self, node: NodeId) -> Next {

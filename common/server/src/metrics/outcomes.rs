@@ -62,6 +62,7 @@ impl Cause {
         match error {
             RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
+            | RequestError::AwaitsNodes { .. }
             | RequestError::NoQuorum { .. }
             | RequestError::NoDataLeft => Self::NoQuorum,
             RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => Self::Fenced,

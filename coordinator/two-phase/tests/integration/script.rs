@@ -261,6 +261,9 @@ impl Script {
         Ok(match *code {
             "LOCKED" => RequestError::Locked { by: self.id(words.get(3))? },
             "SLOT_MOVING" => RequestError::SlotMoving,
+            "AWAITS_NODES" => {
+                RequestError::AwaitsNodes { group: fulcrum_types::GroupId(1), nodes: vec![fulcrum_types::NodeId(3)] }
+            }
             "NOT_READY" => RequestError::NotReady,
             "TRANSACTIONS_PAUSED" => RequestError::TransactionsPaused,
             "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: 1, need: 2 },

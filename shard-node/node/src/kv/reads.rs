@@ -70,7 +70,8 @@ impl<'a> ReadPath<'a> {
     /// Answers a read with the error that tells the router where or when to retry.
     fn reject_read(&self, node: &mut NodeContext, id: RequestId, read: &Read, reason: &ReadError) {
         let hint = self.replica.log.hint(&node.io);
-        let cannot_serve = |bound| RequestError::CannotServe { level: read.level, bound, hint };
+        let cannot_serve =
+            |bound| self.replica.explain_wait(RequestError::CannotServe { level: read.level, bound, hint });
 
         let error = match reason {
             ReadError::NotPrimary => self.replica.not_primary(node),

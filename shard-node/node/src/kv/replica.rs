@@ -129,8 +129,14 @@ impl LocalReplica {
         }
         match status.lost_majority() {
             Some((have, need)) => RequestError::NoMajority { group: self.id, have, need },
-            None => RequestError::NotPrimary { hint: self.log.hint(&node.io) },
+            None => self.explain_wait(RequestError::NotPrimary { hint: self.log.hint(&node.io) }),
         }
+    }
+
+    /// Replaces a redirect if the group waits for absent members, so that the client learns their names.
+    pub(super) fn explain_wait(&self, redirect: RequestError) -> RequestError {
+        let nodes = &self.log.last_status().awaited_members;
+        if nodes.is_empty() { redirect } else { RequestError::AwaitsNodes { group: self.id, nodes: nodes.clone() } }
     }
 }
 

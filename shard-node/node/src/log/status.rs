@@ -26,6 +26,8 @@ pub(crate) struct CoreStatus {
     pub(crate) needs_forced_start: bool,
     /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
+    /// The members without which the group elects no primary, once that wait is longer than a normal start.
+    pub(crate) awaited_members: Vec<NodeId>,
     pub(crate) in_sync: Vec<NodeId>,
     /// See [`Status::suspended`].
     pub(crate) suspended: Vec<NodeId>,
@@ -47,6 +49,7 @@ impl CoreStatus {
             ready: status.ready,
             needs_forced_start: status.needs_forced_start,
             missing_voters: Vec::new(),
+            awaited_members: Vec::new(),
             waits_after_restart: !status.waits_for.is_empty(),
             in_sync: status.configuration.in_sync.iter().map(|member| member.node).collect(),
             suspended: status.suspended.clone(),
@@ -132,6 +135,7 @@ impl ReplicatedLog {
         let status = self.core.status(now);
         let new = CoreStatus {
             missing_voters: self.missing_voters(io.node, &status, now.mono),
+            awaited_members: self.awaited_members(io.node, &status, now.mono),
             ..CoreStatus::of(&status, self.last_status.mode)
         };
         let old = std::mem::replace(&mut self.last_status, new);
@@ -158,6 +162,21 @@ impl ReplicatedLog {
         } else {
             Vec::new()
         }
+    }
+
+    /// A restarted member waits to compare logs. A learner waits if the whole in-sync set is silent.
+    fn awaited_members(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
+        if status.role != Role::Learner {
+            return status.waits_for.clone();
+        }
+
+        let configuration = &status.configuration;
+        let hears_member = status.probed.iter().any(|peer| configuration.has_member(peer.member));
+        if hears_member || self.failover.hears_primary(now, 2 * self.contacts.timeout()) {
+            return Vec::new();
+        }
+        let is_silent = |node: &NodeId| *node != own && status.probed.iter().all(|peer| peer.member.node != *node);
+        configuration.in_sync.iter().map(|member| member.node).filter(is_silent).collect()
     }
 
     /// Reports changes of the in-sync set and the end of a failover, by comparing the status with `old`.

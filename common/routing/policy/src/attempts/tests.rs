@@ -438,3 +438,24 @@ fn pauses_stay_short_during_a_failover_and_start_again_with_a_new_primary() {
     let view = StaticView::new(view.map, [(group, Primary { node: NodeId(2), epoch: Epoch(2) })]);
     assert_eq!(pause(&view), PAUSE_MIN);
 }
+
+#[test]
+fn a_wait_for_a_node_is_reported_in_any_order_and_is_final_while_that_node_is_down() {
+    for first in 1..=3 {
+        let (view, group) = led_by(first);
+        let awaits = RequestError::AwaitsNodes { group, nodes: vec![NodeId(3)] };
+        let redirect = || rejected(RequestError::NotPrimary { hint: Some(NodeId(3)) });
+        let run = |awaited: AttemptError| {
+            let failures = [redirect(), rejected(awaits.clone()), awaited];
+            let mut write = Attempts::new(group, SAFE, 0);
+            let mut next = write.next(&view);
+            while let Next::Send(node) = next {
+                next = write.after(&view, node, failures[node.0 as usize - 1].clone(), EARLY);
+            }
+            assert_eq!(write.out_of_time(), awaits);
+            next
+        };
+        assert_eq!(run(AttemptError::NotSent("connection refused".into())), Next::Fail(awaits.clone()));
+        assert!(matches!(run(redirect()), Next::Pause(_)));
+    }
+}

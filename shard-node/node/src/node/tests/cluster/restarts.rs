@@ -66,11 +66,21 @@ impl Scene {
         records.map(|record| record.acknowledged_lost()).sum()
     }
 
+    fn assert_errors_name_holder(&mut self, node: NodeId) {
+        let get = |level| Operation::Read(ReadRequest::new(level, Query::get(vec!["k".into()])));
+        let bounded = Level::Bounded(std::time::Duration::from_secs(1));
+        for operation in [write(vec![put("k", "newer")]), get(Level::Session), get(bounded)] {
+            let error = self.world.ask(node, operation).unwrap_err();
+            assert_eq!(error, RequestError::AwaitsNodes { group: GROUP, nodes: vec![self.holder] });
+        }
+    }
+
     fn assert_waits_for_holder(mut self) {
         let mode = self.world.options.mode;
         assert!(!self.has_primary(), "{mode}");
         let readiness = self.world.nodes[&self.reverted].readiness(at(self.world.ms), true);
         assert!(readiness.unwrap_err().contains(&format!("waits for {}", self.holder)));
+        self.assert_errors_name_holder(self.reverted);
         self.world.start(self.holder);
         self.world.pass(5_000);
         assert_eq!((self.value().as_str(), self.certified()), ("new", 0), "{mode}");
@@ -213,4 +223,14 @@ fn a_primary_that_stepped_down_certifies_no_write_that_it_never_acknowledged() {
     scene.world.pass(5_000);
     assert_eq!(scene.value(), "old");
     assert_eq!(scene.world.nodes[&scene.holder].certificates().unwrap(), []);
+}
+
+#[test]
+fn a_learner_names_the_last_member_of_the_in_sync_set() {
+    let mut scene = Scene::before_last_write(KeyspaceOptions { min_in_sync: 1, ..options(Mode::Sync, Fsync::Always) });
+    scene.world.crash(scene.reverted);
+    scene.world.pass(5_000);
+    scene.world.crash(scene.holder);
+    scene.start_without_holder();
+    scene.assert_errors_name_holder(scene.lagging);
 }
