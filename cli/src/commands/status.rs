@@ -352,6 +352,9 @@ fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> Str
             paint.red(format!("no quorum: {absent}").trim_end_matches([':', ' ']))
         }
         _ if !group.ready => paint.yellow("no serving primary"),
+        (GroupState::BelowMinimum, _) => paint.red(format!("below min_in_sync: {absent}").trim_end_matches([':', ' '])),
+        (GroupState::Waiting, _) => paint.yellow(&format!("writes wait for {}", names('n', &group.blocked_by))),
+        (GroupState::Sealed, _) => paint.red("sealed slots wait for a split; see docs/runbooks/split-stuck.md"),
         _ if !absent.is_empty() => paint.yellow(&absent),
         _ if failover_risk(status, group).is_some() => paint.yellow("may not fail over"),
         _ => paint.green("ok"),
@@ -650,6 +653,17 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         status.groups[0].blocked_by = vec![2];
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("writes wait for n2; start"), "{shown}");
+    }
+
+    #[test]
+    fn only_a_group_that_accepts_writes_is_ok() {
+        let status = sample();
+        let mut group = GroupStatus { mode: v1::Mode::Raft.into(), ..status.groups[0].clone() };
+        group.replicas.pop();
+        for state in [GroupState::Ok, GroupState::BelowMinimum, GroupState::Waiting, GroupState::Sealed] {
+            group.set_state(state);
+            assert_eq!(group_state(&group, &status, Paint::plain()) == "ok", state == GroupState::Ok, "{state:?}");
+        }
     }
 
     #[test]

@@ -40,6 +40,8 @@ const (
 	GroupState_GROUP_STATE_WAITING GroupState = 6
 	// Fewer replicas of a `leaderless` group serve than its write quorum.
 	GroupState_GROUP_STATE_NO_QUORUM GroupState = 7
+	// A split has stalled, usually for lack of the metadata store. Its sealed slots serve only eventual reads.
+	GroupState_GROUP_STATE_SEALED GroupState = 8
 )
 
 // Enum value maps for GroupState.
@@ -53,6 +55,7 @@ var (
 		5: "GROUP_STATE_NO_PRIMARY",
 		6: "GROUP_STATE_WAITING",
 		7: "GROUP_STATE_NO_QUORUM",
+		8: "GROUP_STATE_SEALED",
 	}
 	GroupState_value = map[string]int32{
 		"GROUP_STATE_UNSPECIFIED":        0,
@@ -63,6 +66,7 @@ var (
 		"GROUP_STATE_NO_PRIMARY":         5,
 		"GROUP_STATE_WAITING":            6,
 		"GROUP_STATE_NO_QUORUM":          7,
+		"GROUP_STATE_SEALED":             8,
 	}
 )
 
@@ -3539,9 +3543,11 @@ type StatusResponse_Group struct {
 	// Whether the group accepts writes. Only routers set this field and `blocked_by`.
 	State GroupState `protobuf:"varint,17,opt,name=state,proto3,enum=fulcrum.v1.GroupState" json:"state,omitempty"`
 	// The silent members that writes wait for. Empty while the mode can acknowledge writes without them.
-	BlockedBy     []uint64 `protobuf:"varint,18,rep,packed,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	BlockedBy []uint64 `protobuf:"varint,18,rep,packed,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
+	// Whether a split has kept slots of the group sealed for more than 500 ms.
+	HasOverdueSeal bool `protobuf:"varint,30,opt,name=has_overdue_seal,json=hasOverdueSeal,proto3" json:"has_overdue_seal,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatusResponse_Group) Reset() {
@@ -3693,6 +3699,13 @@ func (x *StatusResponse_Group) GetBlockedBy() []uint64 {
 	return nil
 }
 
+func (x *StatusResponse_Group) GetHasOverdueSeal() bool {
+	if x != nil {
+		return x.HasOverdueSeal
+	}
+	return false
+}
+
 type StatusResponse_Replica struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Node         uint64                 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -3721,7 +3734,9 @@ type StatusResponse_Replica struct {
 	// Whether the replica's tables still hold keys that a split has given to another group.
 	HasForeignKeys bool `protobuf:"varint,16,opt,name=has_foreign_keys,json=hasForeignKeys,proto3" json:"has_foreign_keys,omitempty"`
 	// Absent unless the keyspace sets a limit for its history, or the group is watched.
-	History       *StatusResponse_History `protobuf:"bytes,17,opt,name=history,proto3" json:"history,omitempty"`
+	History *StatusResponse_History `protobuf:"bytes,17,opt,name=history,proto3" json:"history,omitempty"`
+	// The epoch of the entry at `last_index`.
+	LastEpoch     uint64 `protobuf:"varint,30,opt,name=last_epoch,json=lastEpoch,proto3" json:"last_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3873,6 +3888,13 @@ func (x *StatusResponse_Replica) GetHistory() *StatusResponse_History {
 		return x.History
 	}
 	return nil
+}
+
+func (x *StatusResponse_Replica) GetLastEpoch() uint64 {
+	if x != nil {
+		return x.LastEpoch
+	}
+	return 0
 }
 
 // The changes of a replica from which watches can resume.
@@ -4753,7 +4775,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xf3\x1e\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xbc\x1f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4839,7 +4861,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\b_machineB\x0f\n" +
 	"\r_peer_problemJ\x04\b\n" +
-	"\x10\v\x1a\xcf\x04\n" +
+	"\x10\v\x1a\xf9\x04\n" +
 	"\x05Group\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12$\n" +
@@ -4860,9 +4882,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\twaits_for\x18\x10 \x03(\x04R\bwaitsFor\x12,\n" +
 	"\x05state\x18\x11 \x01(\x0e2\x16.fulcrum.v1.GroupStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"blocked_by\x18\x12 \x03(\x04R\tblockedByB\n" +
+	"blocked_by\x18\x12 \x03(\x04R\tblockedBy\x12(\n" +
+	"\x10has_overdue_seal\x18\x1e \x01(\bR\x0ehasOverdueSealB\n" +
 	"\n" +
-	"\b_primaryJ\x04\b\r\x10\x0e\x1a\xf8\x04\n" +
+	"\b_primaryJ\x04\b\r\x10\x0e\x1a\x97\x05\n" +
 	"\aReplica\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12$\n" +
 	"\x04role\x18\x02 \x01(\x0e2\x10.fulcrum.v1.RoleR\x04role\x12\x14\n" +
@@ -4884,7 +4907,9 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\atraffic\x18\x0e \x01(\v2\x13.fulcrum.v1.TrafficR\atraffic\x12,\n" +
 	"\x0fcluster_version\x18\x0f \x01(\rH\x01R\x0eclusterVersion\x88\x01\x01\x12(\n" +
 	"\x10has_foreign_keys\x18\x10 \x01(\bR\x0ehasForeignKeys\x12<\n" +
-	"\ahistory\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.HistoryR\ahistoryB\x0f\n" +
+	"\ahistory\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.HistoryR\ahistory\x12\x1d\n" +
+	"\n" +
+	"last_epoch\x18\x1e \x01(\x04R\tlastEpochB\x0f\n" +
 	"\r_staleness_usB\x12\n" +
 	"\x10_cluster_version\x1a\x9d\x01\n" +
 	"\aHistory\x12\x1d\n" +
@@ -5059,7 +5084,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_within_us\"$\n" +
 	"\x0eAdviseResponse\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\tR\x04json*\xed\x01\n" +
+	"\x04json\x18\x01 \x01(\tR\x04json*\x85\x02\n" +
 	"\n" +
 	"GroupState\x12\x1b\n" +
 	"\x17GROUP_STATE_UNSPECIFIED\x10\x00\x12\x12\n" +
@@ -5069,7 +5094,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x19GROUP_STATE_BELOW_MINIMUM\x10\x04\x12\x1a\n" +
 	"\x16GROUP_STATE_NO_PRIMARY\x10\x05\x12\x17\n" +
 	"\x13GROUP_STATE_WAITING\x10\x06\x12\x19\n" +
-	"\x15GROUP_STATE_NO_QUORUM\x10\a2\x9c\r\n" +
+	"\x15GROUP_STATE_NO_QUORUM\x10\a\x12\x16\n" +
+	"\x12GROUP_STATE_SEALED\x10\b2\x9c\r\n" +
 	"\x05Admin\x12I\n" +
 	"\x0eCreateKeyspace\x12!.fulcrum.v1.CreateKeyspaceRequest\x1a\x14.fulcrum.v1.Keyspace\x12T\n" +
 	"\rListKeyspaces\x12 .fulcrum.v1.ListKeyspacesRequest\x1a!.fulcrum.v1.ListKeyspacesResponse\x12C\n" +

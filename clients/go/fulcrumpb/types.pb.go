@@ -1749,7 +1749,9 @@ type Error struct {
 	// `NOT_IN_MODE`: the feature that `mode` lacks, for example `conditions`.
 	Feature string `protobuf:"bytes,18,opt,name=feature,proto3" json:"feature,omitempty"`
 	// `NOT_INCREMENTED`: whether the result would overflow. Otherwise the key's value is not a counter.
-	Overflow      bool `protobuf:"varint,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	Overflow bool `protobuf:"varint,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
+	// `AWAITS_NODES`: the nodes that the group waits for.
+	Nodes         []uint64 `protobuf:"varint,20,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1915,6 +1917,13 @@ func (x *Error) GetOverflow() bool {
 		return x.Overflow
 	}
 	return false
+}
+
+func (x *Error) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
 }
 
 // Progress of a watch in one group.
@@ -3457,7 +3466,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x0eNotIncremented\x12\x1a\n" +
 	"\boverflow\x18\x01 \x01(\bR\boverflow\x1a\x11\n" +
 	"\x0fTooManySiblingsB\t\n" +
-	"\aoutcome\"\xb4\x05\n" +
+	"\aoutcome\"\xca\x05\n" +
 	"\x05Error\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.fulcrum.v1.ErrorActionR\x06action\x12\x12\n" +
 	"\x04code\x18\x02 \x01(\tR\x04code\x12\x18\n" +
@@ -3480,7 +3489,8 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05abort\x18\x10 \x01(\v2\x16.fulcrum.v1.AbortCauseR\x05abort\x12\x14\n" +
 	"\x05right\x18\x11 \x01(\tR\x05right\x12\x18\n" +
 	"\afeature\x18\x12 \x01(\tR\afeature\x12\x1a\n" +
-	"\boverflow\x18\x13 \x01(\bR\boverflowB\x0f\n" +
+	"\boverflow\x18\x13 \x01(\bR\boverflow\x12\x14\n" +
+	"\x05nodes\x18\x14 \x03(\x04R\x05nodesB\x0f\n" +
 	"\r_primary_hintB\x0e\n" +
 	"\f_map_versionB\v\n" +
 	"\t_bound_us\"\x9e\x02\n" +

@@ -103,6 +103,10 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
     let waiting = reports.iter().filter(|report| report.needs_forced_start).count();
     let needs_forced_start = waiting > 0 && (leaderless.is_some() || waiting == reports.len());
 
+    // Writes wait only if every replica that could accept them is sealed.
+    let mut serving = observers.iter().filter(|report| report.ready).peekable();
+    let has_overdue_seal = serving.peek().is_some() && serving.all(|report| report.has_overdue_seal);
+
     let mut merged = Group {
         id: id.0,
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
@@ -111,6 +115,7 @@ fn merge_group(view: &RoutingView, id: GroupId, group: &ShardGroup, answers: &No
         replicas: group.replicas.iter().map(|node| merge_replica(*node, report_of(node), observers)).collect(),
         ready,
         needs_forced_start,
+        has_overdue_seal,
         missing_voters: missing.cloned().unwrap_or_default(),
         waits_for: waits_for.into_iter().collect(),
         write_quorum: leaderless.map_or(0, |options| options.write_quorum),

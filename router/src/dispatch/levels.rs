@@ -137,7 +137,9 @@ impl<'a> LevelReads<'a> {
     fn ends_all_levels(&self, ended: &LevelResult) -> bool {
         match &ended.result {
             Ok(_) => false,
-            Err(RequestError::Locked { .. }) => self.reads[ended.position].request.must_split(&ended.result),
+            Err(RequestError::Locked { .. } | RequestError::SlotMoving) => {
+                self.reads[ended.position].request.must_split(&ended.result)
+            }
             Err(error) => requires_split(error),
         }
     }

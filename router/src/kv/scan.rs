@@ -25,8 +25,8 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_routing::{Fallback, ReadConsistency, RequestKind, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
-    Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, MapVersion, Query, Receipt, RequestError, ScanQuery,
-    Slot, SnapshotToken, TraceContext,
+    Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, Level, MapVersion, Query, Receipt, RequestError,
+    ScanQuery, Slot, SnapshotToken, StalenessBasis, TraceContext,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -245,12 +245,19 @@ impl Scan {
 
         // If the group of a read has split, the next round repeats it with the new map.
         while let Some((read, response)) = responses.next().await {
-            let Answered { answer, receipt } = match response {
+            let Answered { answer, mut receipt } = match response {
                 Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,
                 response => response?,
             };
             let (rows, next) = rows_of(answer, self.direction, &read.from)?;
             self.merge.add(read.group, rows, next);
+
+            // The latest receipt also stands for earlier rows, which can come from sealed slots.
+            let had_no_bound = self.receipts.get(&read.group).is_some_and(|earlier| earlier.staleness.is_none());
+            if had_no_bound && receipt.achieved == Level::Eventual {
+                receipt.staleness = None;
+                receipt.basis = StalenessBasis::None;
+            }
             self.receipts.insert(read.group, receipt);
         }
         Ok(())

@@ -30,6 +30,8 @@ pub struct GroupStatus {
     pub largest_slot: DataSize,
     /// Whether the replica's tables still hold keys that a split has given to another group.
     pub has_foreign_keys: bool,
+    /// For how long a split has sealed slots of this replica. A child is sealed until its first entry.
+    pub sealed_for: Option<Duration>,
     /// The oldest cut that the replica keeps on its disk, for a snapshot or a backup.
     pub oldest_cut: Option<Index>,
     /// The changes from which watches can resume.

@@ -289,6 +289,7 @@ impl Node {
 
         // The tasks of the node itself.
         self.hosting.tick(&mut self.context, &mut self.replicas, now);
+        self.splits.tick(&self.replicas, now.mono);
         self.tick_damage(now);
         self.disk_budget.tick(&mut self.context, &mut self.replicas, now);
         self.disk_version.increment_if_due(&mut self.context, now.mono);

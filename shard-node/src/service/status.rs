@@ -9,6 +9,10 @@ use fulcrum_api::wire::v1::status_response::{Group, History, Node, Replica};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::{GroupStatus, HistoryStatus, NodeStatus};
 use fulcrum_types::{GroupId, Mono, NodeId, Release, Role, Traffic};
+use std::time::Duration;
+
+/// A normal seal is shorter. The alert `FulcrumSplitPausesLong` uses the same limit.
+const SEAL_OVERDUE: Duration = Duration::from_millis(500);
 
 /// Assembles the whole report of a node. `map` must not be newer than the sizes in `groups`.
 pub(super) fn status_to_wire(
@@ -133,6 +137,7 @@ fn group_to_wire(status: &GroupStatus, node: NodeId, is_damaged: bool) -> Group 
         replicas: peers.chain([own]).collect(),
         ready: core.ready,
         needs_forced_start: core.needs_forced_start,
+        has_overdue_seal: status.sealed_for.is_some_and(|age| age > SEAL_OVERDUE),
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
         waits_for: core.waits_for.iter().map(|node| node.0).collect(),
         ..Group::default()

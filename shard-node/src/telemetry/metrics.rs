@@ -325,6 +325,7 @@ mod tests {
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
             has_foreign_keys: false,
+            sealed_for: None,
             oldest_cut: None,
             history: Default::default(),
             traffic: fulcrum_types::Traffic::default(),

@@ -29,7 +29,7 @@ impl Group {
         } else {
             leaderless_state(self, options)
         };
-        self.set_state(state);
+        self.set_state(if state == GroupState::Ok && self.has_overdue_seal { GroupState::Sealed } else { state });
     }
 }
 

@@ -41,6 +41,7 @@ const STATES = {
   needs_forced_start: "Its replicas have lost their data. It waits for a forced start.",
   below_minimum: "It has too few replicas in sync and accepts no writes.",
   waiting: "Its writes wait for a silent replica.",
+  sealed: "Half of its slots accept no writes until its split ends.",
 };
 
 /** `width` is the room inside the card in pixels. */

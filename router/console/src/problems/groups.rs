@@ -38,13 +38,14 @@ fn groups_have(groups: &[&Group]) -> String {
 /// One problem for each reason why groups do not accept writes.
 pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
     type Describe = fn(&View<'_>, &[&Group]) -> Problem;
-    let reasons: [(GroupState, Describe); 6] = [
+    let reasons: [(GroupState, Describe); 7] = [
         (GroupState::NeedsForcedStart, needs_forced_start),
         (GroupState::NoMajority, no_majority),
         (GroupState::NoPrimary, no_primary),
         (GroupState::NoQuorum, no_quorum),
         (GroupState::BelowMinimum, below_minimum),
         (GroupState::Waiting, waiting),
+        (GroupState::Sealed, sealed),
     ];
 
     let mut problems = Vec::new();
@@ -104,6 +105,12 @@ fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
         "A replica does not answer its primary. Without the metadata store, the group cannot drop it from the in-sync set."
     };
     Problem::new("writes-wait", Critical, what, effect).runbook("replication-lag")
+}
+
+fn sealed(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let what = format!("{} slots that an unfinished split has sealed.", groups_have(groups));
+    let effect = "Their keys serve only eventual reads until the metadata store ends the split.";
+    Problem::new("slots-sealed", Critical, what, effect).runbook("split-stuck")
 }
 
 /// Groups that accept writes with fewer live in-sync replicas than their replication factor.

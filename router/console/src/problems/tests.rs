@@ -75,6 +75,7 @@ fn each_reason_for_rejected_writes_has_its_own_problem() {
     assert_eq!(first(|group| group.needs_forced_start = true), "needs-forced-start");
     assert_eq!(first(|group| group.in_sync = vec![1]), "in-sync-below-minimum");
     assert_eq!(first(|group| group.replicas[1].silent_ms = 700), "writes-wait");
+    assert_eq!(first(|group| group.has_overdue_seal = true), "slots-sealed");
     let no_majority = |group: &mut Group| (group.ready, group.missing_voters) = (false, vec![1, 2]);
     assert_eq!(first(no_majority), "majority-lost");
     assert_eq!(first(|group| group.replicas[1].lag_ms = 6_000), "replication-lag");

@@ -98,7 +98,7 @@ impl<'a> ReadPath<'a> {
 
     /// Evaluates a read, and keeps its answer until the lease has been checked again.
     fn evaluate(&mut self, node: &mut NodeContext, permitted: PermittedRead) -> Result<(), ReplicaFault> {
-        let PermittedRead { id, mut read, permit } = permitted;
+        let PermittedRead { id, mut read, mut permit } = permitted;
 
         // Reset the store's counter, so that only the work of this read counts. The attempt returns `None` instead of
         // waiting for the disk.
@@ -132,6 +132,11 @@ impl<'a> ReadPath<'a> {
                     return Ok(());
                 }
             }
+        }
+
+        // The permit proves nothing about the writes of a child.
+        if self.replica.reads_past_seal(&read) {
+            permit.fresh_as_of = None;
         }
 
         // `release_reads` checks the lease again and sends the answer.

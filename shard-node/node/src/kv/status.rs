@@ -29,6 +29,7 @@ impl KeyValueService {
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
             has_foreign_keys: false,
+            sealed_for: None,
             oldest_cut: self.cuts.oldest_written(),
             history: self.watched.history_status(replica, &self.backfill, now.mono),
             traffic: self.hot_slots.traffic(now.mono),

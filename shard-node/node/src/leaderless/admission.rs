@@ -56,6 +56,8 @@ pub(super) struct PendingRequest {
     pub(super) arrived: Mono,
     pub(super) level: Level,
     pub(super) kind: RequestKind,
+    /// Whether this is a read that may use sealed slots.
+    pub(super) may_pass_seal: bool,
     /// Counts the request against its [`LargeRequests`] budget until the request is dropped.
     _share: Option<Share>,
 }
@@ -69,7 +71,7 @@ pub(super) enum RequestKind {
 
 impl PendingRequest {
     fn new(arrived: Mono, level: Level, kind: RequestKind) -> Self {
-        Self { arrived, level, kind, _share: None }
+        Self { arrived, level, kind, may_pass_seal: false, _share: None }
     }
 
     pub(super) fn is_write(&self) -> bool {
@@ -112,7 +114,8 @@ impl LeaderlessService {
             },
             Operation::Read(mut request) => match self.admit_read(node, &mut request) {
                 Ok(kind) => {
-                    let pending = PendingRequest::new(now.mono, request.level, kind);
+                    let mut pending = PendingRequest::new(now.mono, request.level, kind);
+                    pending.may_pass_seal = may_pass_seal(&request);
                     self.start_request(node, now, id, pending, Input::Read { id: core_id, request, deadline })?;
                 }
                 Err(error) => node.reply(id, Err(error)),
@@ -272,7 +275,7 @@ impl LeaderlessService {
             }
             Query::Current(_) | Query::Changes(_) => return Err(self.no_log_error()),
         };
-        self.check_read_slots(node, &kind)?;
+        self.check_read_slots(node, &kind, may_pass_seal(request))?;
         Ok(kind)
     }
 
@@ -287,15 +290,34 @@ impl LeaderlessService {
         }
     }
 
-    pub(super) fn check_read_slots(&self, node: &NodeContext, kind: &RequestKind) -> Result<(), RequestError> {
-        match kind {
-            RequestKind::Write => Ok(()),
-            RequestKind::Get(keys) => keys.iter().try_for_each(|(slot, _)| self.check_slot(node, *slot)),
-            RequestKind::Scan(slots) if slots.is_subset(self.ownership.served()) => Ok(()),
-            RequestKind::Scan(slots) if slots.is_subset(self.ownership.mapped()) => Err(RequestError::SlotMoving),
-            RequestKind::Scan(_) => Err(wrong_group(node)),
+    /// Checks that this replica may answer a read, and returns whether that read needs sealed slots.
+    pub(super) fn check_read_slots(
+        &self,
+        node: &NodeContext,
+        kind: &RequestKind,
+        may_pass_seal: bool,
+    ) -> Result<bool, RequestError> {
+        let is_within = |allowed: &SlotSet| match kind {
+            RequestKind::Write => true,
+            RequestKind::Get(keys) => keys.iter().all(|(slot, _)| allowed.contains(*slot)),
+            RequestKind::Scan(slots) => slots.is_subset(allowed),
+        };
+
+        if is_within(self.ownership.served()) {
+            Ok(false)
+        } else if may_pass_seal && is_within(&self.ownership.readable()) {
+            Ok(true)
+        } else if is_within(self.ownership.mapped()) {
+            Err(RequestError::SlotMoving)
+        } else {
+            Err(wrong_group(node))
         }
     }
+}
+
+/// Whether a read may use sealed slots. Other levels, and any quorum, promise writes that only the child may have.
+fn may_pass_seal(request: &ReadRequest) -> bool {
+    request.level == Level::Eventual && request.quorum <= 1
 }
 
 fn wrong_group(node: &NodeContext) -> RequestError {

@@ -9,7 +9,7 @@
 //! | the map | the replica serves |
 //! | --- | --- |
 //! | is older than the plan | nothing |
-//! | has the plan | the parent's half |
+//! | has the plan | the parent's half, and eventual reads of the child's half until a peer has dropped its keys |
 //! | has decided or aborted the split | the slots in the map, and drops the keys of all others |
 
 use crate::log::ReplicaFault;
@@ -79,6 +79,14 @@ impl Ownership {
 
     pub(super) fn served(&self) -> &SlotSet {
         &self.served
+    }
+
+    /// The slots that eventual reads may use. Once a peer has dropped the sealed keys, repair can remove them here too.
+    pub(super) fn readable(&self) -> SlotSet {
+        match self.sealed_plan() {
+            Some(plan) if self.record.seal.dropped < plan.child => self.mapped & self.record.kept,
+            _ => self.served,
+        }
     }
 
     /// The slots in the form that the core needs.
@@ -151,6 +159,11 @@ impl Ownership {
         self.record.awaits_fork = awaits_fork;
     }
 
+    /// Records that this replica or a peer has dropped the keys of `child`.
+    pub(super) fn note_dropped(&mut self, child: GroupId) {
+        self.record.seal.dropped = self.record.seal.dropped.max(child);
+    }
+
     /// Records a decided split, whose seal an old disk has missed.
     pub(super) fn note_decided(&mut self, child: GroupId) {
         self.record.seal.child = self.record.seal.child.max(child);
@@ -183,7 +196,7 @@ mod tests {
     use fulcrum_test_support::encodings::Encodings;
 
     const CHILD: GroupId = GroupId(2);
-    const SEAL: Seal = Seal { map_version: MapVersion(5), child: CHILD };
+    const SEAL: Seal = Seal { map_version: MapVersion(5), child: CHILD, dropped: GroupId::ZERO };
 
     fn half() -> SlotSet {
         SlotSet::ALL.iter().step_by(2).collect()

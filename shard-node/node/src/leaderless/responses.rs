@@ -52,8 +52,13 @@ impl LeaderlessService {
         result: Result<Reply, RequestError>,
     ) -> Result<Answered, RequestError> {
         // The slots of a read can have left the group while the read waited.
-        self.check_read_slots(node, &request.kind)?;
-        let reply = result?;
+        let is_past_seal = self.check_read_slots(node, &request.kind, request.may_pass_seal)?;
+        let mut reply = result?;
+        if is_past_seal {
+            // The child may already take writes.
+            reply.staleness = None;
+            reply.basis = StalenessBasis::None;
+        }
 
         let share = node.hold_result(&reply.answer)?;
         node.reply_shares.extend(share);

@@ -31,13 +31,18 @@ impl LeaderlessService {
     pub(crate) fn seal(&mut self, node: &mut NodeContext, plan: SplitPlan) {
         debug_assert!(node.map.as_ref().is_some_and(|map| map.is_planned(plan.child)), "a seal needs a plan");
         if self.sealed_plan().is_none() {
-            self.raise_seal(node, Seal { map_version: node.map_version(), child: plan.child });
+            self.raise_seal(node, Seal { map_version: node.map_version(), child: plan.child, ..Seal::default() });
         }
     }
 
     /// The split in the node's map, if this replica has sealed it.
     pub(crate) fn sealed_plan(&self) -> Option<&SplitPlan> {
         self.ownership.sealed_plan()
+    }
+
+    /// Whether a seal stops any slots, even if the node's map lacks its plan.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.sealed_plan().is_some() || self.ownership.has_outdated_map()
     }
 
     /// Handles the seal in a peer's message.
@@ -47,10 +52,16 @@ impl LeaderlessService {
             self.ownership.forget_awaited_fork();
             self.ownership.save(&mut node.io.store, &self.storage);
         }
+        if seal.dropped > self.ownership.seal().dropped {
+            self.ownership.note_dropped(seal.dropped);
+            self.ownership.save(&mut node.io.store, &self.storage);
+        }
         self.raise_seal(node, seal);
     }
 
     fn raise_seal(&mut self, node: &mut NodeContext, seal: Seal) {
+        // Dropped keys do not make a seal later.
+        let seal = Seal { dropped: self.ownership.seal().dropped, ..seal };
         if seal <= self.ownership.seal() {
             return;
         }
@@ -152,6 +163,7 @@ impl LeaderlessService {
         let slots = self.ownership.drop_foreign_slots();
         let partitioning = self.keyspace.options.partitioning();
         self.records.retain_slots(&mut node.io.store, KeptSlots { partitioning, slots });
+        self.ownership.note_dropped(newest_child(&self.keyspace, self.id).unwrap_or_default());
 
         // An old disk has missed the seal. Peers that copy its clock must not make late forks afterwards.
         if self.has_writes()

@@ -28,6 +28,7 @@ impl LeaderlessService {
             size: status.totals.size(),
             largest_slot: self.core.largest_slot(),
             has_foreign_keys: false,
+            sealed_for: None,
             oldest_cut: None,
             history: Default::default(),
             traffic: self.hot_slots.traffic(now.mono),

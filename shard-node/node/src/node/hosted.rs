@@ -197,6 +197,14 @@ impl HostedReplica {
         }
     }
 
+    /// Whether a split has stopped the writes to some slots.
+    pub(super) fn is_sealed(&self) -> bool {
+        match self {
+            Self::Ordered(service) => service.machine().ownership().seal().is_some(),
+            Self::Leaderless(service) => service.is_sealed(),
+        }
+    }
+
     /// Whether this replica begins the seal of a split, and asks for its decision.
     pub(super) fn leads_split(&self, node: &NodeContext) -> bool {
         match self {

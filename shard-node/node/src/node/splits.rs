@@ -26,6 +26,7 @@ use fulcrum_replication::Message;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, Mono, NodeId, Now};
 use running::RunningSplit;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The splits that the node's cluster map plans for its replicas.
 #[derive(Default)]
@@ -33,6 +34,8 @@ pub(super) struct Splits {
     by_parent: BTreeMap<GroupId, RunningSplit>,
     /// An earlier incarnation can have taken part in the splits of the first map.
     has_seen_map: bool,
+    /// When a tick first found each replica sealed. A seal can be older than this incarnation.
+    sealed_since: BTreeMap<GroupId, Mono>,
 }
 
 impl Splits {
@@ -76,6 +79,20 @@ impl Splits {
             }
             split.end_iteration(node, now.mono);
         }
+    }
+
+    /// Notes which replicas are sealed. These are never quiescent.
+    pub(super) fn tick(&mut self, replicas: &Replicas, now: Mono) {
+        let is_sealed = |group: &GroupId| replicas.get(*group).is_some_and(HostedReplica::is_sealed);
+        self.sealed_since.retain(|group, _| is_sealed(group));
+        for group in replicas.quiescence().active_groups().filter(is_sealed) {
+            self.sealed_since.entry(group).or_insert(now);
+        }
+    }
+
+    /// The age of a replica's seal.
+    pub(super) fn sealed_for(&self, group: GroupId, now: Mono) -> Duration {
+        self.sealed_since.get(&group).map_or(Duration::ZERO, |since| now.since(*since))
     }
 
     /// Handles a peer's encoded report of its stage.

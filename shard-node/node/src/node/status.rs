@@ -140,6 +140,7 @@ impl Node {
         let replicas = self.replicas.running().iter();
         replicas.map(move |(id, replica)| GroupStatus {
             has_foreign_keys: store.has_foreign_keys(*id),
+            sealed_for: replica.is_sealed().then(|| self.splits.sealed_for(*id, now.mono)),
             ..replica.status(now)
         })
     }

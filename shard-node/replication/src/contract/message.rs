@@ -11,6 +11,8 @@ pub struct Seal {
     pub map_version: MapVersion,
     /// The group that the split creates.
     pub child: GroupId,
+    /// The newest child whose keys any replica is known to have dropped.
+    pub dropped: GroupId,
 }
 
 /// Header of every message. Identifies the sender's epoch, configuration, incarnation and data, so that outdated

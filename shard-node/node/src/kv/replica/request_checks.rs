@@ -8,7 +8,7 @@ use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
 use fulcrum_replication::Room;
 use fulcrum_types::{
-    Feature, LogPosition, Mutation, NodeId, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
+    Feature, Level, LogPosition, Mutation, NodeId, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
 };
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -22,7 +22,7 @@ impl LocalReplica {
 
         // Each kind of query has its own limits.
         match &mut request.query {
-            Query::Get { keys, .. } => self.check_keys(node, keys)?,
+            Query::Get { keys, .. } => self.check_keys(node, keys, request.level)?,
             Query::Scan(scan) | Query::Current(scan) => {
                 (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
             }
@@ -40,8 +40,11 @@ impl LocalReplica {
         Ok(())
     }
 
-    fn check_keys(&self, node: &NodeContext, keys: &[Bytes]) -> Result<(), RequestError> {
+    fn check_keys(&self, node: &NodeContext, keys: &[Bytes], level: Level) -> Result<(), RequestError> {
         validate_keys(keys)?;
+        if level == Level::Eventual {
+            return keys.iter().try_for_each(|key| self.check_mapped(node, self.keyspace.slot_of(key)));
+        }
         keys.iter().try_for_each(|key| self.check_owner(node, key))
     }
 

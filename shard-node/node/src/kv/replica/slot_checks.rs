@@ -6,25 +6,31 @@
 //!
 //! A split *seals* a slot with a log entry, after which the parent no longer serves it. The errors tell the router
 //! what to do: `WrongGroup` asks for a newer map, `SlotMoving` for a retry, and `CannotServe` for another replica.
+//!
+//! Eventual gets and scans are the exception. They read sealed slots as of the seal, because only the metadata store
+//! can end a seal. The child may already take writes, so their receipts state no staleness bound.
 
 use super::LocalReplica;
 use crate::context::NodeContext;
 use crate::kv::read_table::{Read, ReadKind, TransactionRead};
 use bytes::Bytes;
-use fulcrum_types::{ChangesQuery, Query, RequestError, Selection, Slot, SlotSet};
+use fulcrum_types::{ChangesQuery, Level, Query, RequestError, Selection, Slot, SlotSet};
 
 impl LocalReplica {
     /// Checks at admission that the group serves a slot. The sender may have used an older cluster map.
     pub(crate) fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
-        if !self.mapped_slots.contains(slot) {
-            return Err(wrong_group(node));
-        }
+        self.check_mapped(node, slot)?;
         // Other replicas may lag behind. They redirect the request, or check the slot when they evaluate it.
         if self.machine.ownership().serves(slot) || !self.log.is_primary() {
             Ok(())
         } else {
             Err(RequestError::SlotMoving)
         }
+    }
+
+    /// Checks at admission that the cluster map assigns a slot to the group.
+    pub(super) fn check_mapped(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
+        if self.mapped_slots.contains(slot) { Ok(()) } else { Err(wrong_group(node)) }
     }
 
     /// Runs [`LocalReplica::check_slot`] for the slot of a key.
@@ -47,6 +53,7 @@ impl LocalReplica {
     /// Checks that the applied state allows this replica to evaluate a read.
     pub(crate) fn check_served(&self, node: &NodeContext, read: &Read) -> Result<(), RequestError> {
         let Some(is_served) = self.serves_read(read) else { return Ok(()) };
+        let is_served = is_served || self.reads_past_seal(read);
         // A state from before the group's first split does not know its slots. In a child, it lacks the parent's keys.
         let is_current = (self.machine.ownership().has_split() || !self.has_split) && !self.predates_group();
 
@@ -58,6 +65,23 @@ impl LocalReplica {
         } else {
             Err(RequestError::CannotServe { level: read.level, bound: None, hint: self.log.hint(&node.io) })
         }
+    }
+
+    /// Whether a read needs sealed slots, and may have them.
+    pub(crate) fn reads_past_seal(&self, read: &Read) -> bool {
+        let ownership = self.machine.ownership();
+        let Some(seal) = ownership.seal() else { return false };
+        let is_fork_of_ancestor = ownership.is_fork() && seal.child != self.id;
+        if read.level != Level::Eventual || is_fork_of_ancestor {
+            return false;
+        }
+
+        let wanted: SlotSet = match &read.kind {
+            ReadKind::Query(Query::Get { keys, .. }) => keys.iter().map(|key| ownership.slot_of(key)).collect(),
+            ReadKind::Query(Query::Scan(_)) => *read.slots.as_deref().unwrap_or(&self.mapped_slots),
+            _ => return false,
+        };
+        !(wanted & seal.slots).is_empty() && ownership.owned_slots().is_some_and(|owned| wanted.is_subset(&owned))
     }
 
     /// Whether the applied state serves the slots of a read. `None` if the read concerns no slot.

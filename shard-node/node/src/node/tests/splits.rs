@@ -4,6 +4,7 @@ mod ledger;
 mod old_disks;
 mod ordered;
 mod scenarios;
+mod stalled;
 mod world;
 
 use super::fake::{KEYSPACE, at};

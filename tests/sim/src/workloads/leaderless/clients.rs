@@ -604,6 +604,11 @@ impl World {
             self.record.count(Situation::BoundProvedByRepair);
         }
 
+        // A sealed parent serves eventual reads without a bound. They overlap no write quorum of the child.
+        let has_moved = self.leaderless.ledger.keys[key].group != receipt.group;
+        let is_past_seal = has_moved && level == Level::Eventual && quorum == 1 && receipt.staleness.is_none();
+        let quorum = if is_past_seal { 0 } else { quorum };
+
         let session = Some(call.views[key]).filter(|_| level == Level::Session);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
         let guarantees = Guarantees {

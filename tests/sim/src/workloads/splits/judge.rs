@@ -1,6 +1,7 @@
 //! Checks a finished run with splits against the joined logs of its groups.
 //!
 //! - A group changes and serves a key only between its fork and its seal of the key's slot.
+//!   Only an eventual read without a staleness bound may follow the seal. It returns the state at the seal.
 //! - The changes of a key form one history with increasing versions, across all its owners.
 //! - Every read returns the state of that history at the read's position.
 //! - Every write of a batch is in the history at most once, and exactly once if a response says so.
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use fulcrum_checker::{Operation, SurvivingLog};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangeKind, GroupId, Index, KeyspaceId, LogPosition, MapVersion, NodeId, Receipt,
+    Answer, Answered, Change, ChangeKind, GroupId, Index, KeyspaceId, Level, LogPosition, MapVersion, NodeId, Receipt,
     ReplicatedTime, Slot, Version, VersionedValue, WriteOutcome,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,12 +38,22 @@ pub(super) struct Served {
     group: GroupId,
     position: LogPosition,
     map_version: MapVersion,
+    may_follow_seal: bool,
     what: ServedAs,
 }
 
 impl Served {
     pub(super) fn new(key: Bytes, receipt: &Receipt, what: ServedAs) -> Self {
-        Self { key, group: receipt.group, position: receipt.position(), map_version: receipt.map_version, what }
+        let may_follow_seal =
+            matches!(what, ServedAs::Read(_)) && receipt.achieved == Level::Eventual && receipt.staleness.is_none();
+        Self {
+            key,
+            group: receipt.group,
+            position: receipt.position(),
+            map_version: receipt.map_version,
+            may_follow_seal,
+            what,
+        }
     }
 }
 
@@ -152,7 +163,11 @@ impl JoinedLogs {
         let failure = |property, why: String| RunFailure::new(property, format!("{served:?}: {why}"));
         let history = &self.keys[&(KEYSPACE, served.key.clone())];
         let index = served.position.index;
-        let owner = history.owner_at(served.group, index).map_err(|why| failure("splits (one owner)", why))?;
+        let has_sealed = |owner: &&SlotOwner| owner.group == served.group && owner.served.end <= index;
+        let owner = match history.owners.iter().find(has_sealed) {
+            Some(parent) if served.may_follow_seal => parent,
+            _ => history.owner_at(served.group, index).map_err(|why| failure("splits (one owner)", why))?,
+        };
         if served.map_version < owner.map_version {
             return Err(failure("splits (map of the receipt)", format!("the map does not name {owner:?}")));
         }
@@ -160,7 +175,7 @@ impl JoinedLogs {
         match &served.what {
             ServedAs::Read(found) => {
                 let time = self.replays[&served.group].time_at(index);
-                let expected = history.value_at(index).filter(|value| !has_expired(value, time));
+                let expected = history.value_at(index.min(owner.served.end)).filter(|value| !has_expired(value, time));
                 if expected != found.as_ref() {
                     return Err(failure("splits (reads)", format!("the logs give {expected:?}")));
                 }
