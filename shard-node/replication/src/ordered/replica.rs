@@ -265,7 +265,10 @@ impl Replica for OrderedReplica {
             // The proof of a former primary must not look like contact with a primary.
             status.staleness = self.backup.leader().and(self.backup.staleness.bound(now.mono, local.options()));
             status.needs_forced_start = self.backup.reports().needs_forced_start(local, now.mono);
-            if now.mono >= self.backup.promises.election_timeout() {
+
+            // A waiting candidate postpones its election again and again. A forced start still needs the reports.
+            let promises = &self.backup.promises;
+            if now.mono >= promises.election_timeout().min(promises.suspects_from()) {
                 status.probed = self.backup.reports().recent(now.mono, local.options());
             }
         }

@@ -214,7 +214,7 @@ impl Promises {
     }
 
     /// When this replica begins to suspect the primary, unless another heartbeat arrives.
-    pub(super) fn suspects_from(&self) -> Mono {
+    pub(crate) fn suspects_from(&self) -> Mono {
         self.trusts_until.max(self.start_grace_until)
     }
 

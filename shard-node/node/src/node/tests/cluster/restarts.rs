@@ -234,3 +234,14 @@ fn a_learner_names_the_last_member_of_the_in_sync_set() {
     scene.start_without_holder();
     scene.assert_errors_name_holder(scene.lagging);
 }
+
+#[test]
+fn a_waiting_member_always_has_the_reports_that_a_forced_start_needs() {
+    let mut scene = Scene::new(Mode::Sync, true);
+    scene.start_without_holder();
+    for _ in 0..50 {
+        scene.world.pass(60);
+        let status = scene.world.nodes[&scene.reverted].group_status(GROUP, at(scene.world.ms)).unwrap();
+        assert!(status.probed.iter().any(|peer| peer.member.node == scene.lagging));
+    }
+}
