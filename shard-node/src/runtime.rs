@@ -75,7 +75,7 @@ async fn run_until_stopped(
     let shut_down = async {
         signals.shutdown.cancelled().await;
         if !signals.keep_roles.is_cancelled() {
-            shutdown::drain(inbox, node, hand_over_within).await;
+            shutdown::drain(inbox, hand_over_within).await;
         }
         metadata.leave(LEAVE_WITHIN).await;
         closing.cancel();

@@ -178,11 +178,7 @@ impl Node {
             // Commands of an operator.
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
             Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
-            Event::Drain => {
-                for group in self.replicas.running_groups() {
-                    self.control(now, group, Input::Leave);
-                }
-            }
+            Event::Drain => self.replicas.begin_leaving(&mut self.context, now),
         }
     }
 
@@ -286,6 +282,7 @@ impl Node {
         self.ticks = self.ticks.wrapping_add(1);
         let tick = Tick { disk_healthy, number: self.ticks, replicas: self.replicas.running().len() };
         self.replicas.for_each_active(&mut self.context, now, |replica, node| replica.tick(node, now, tick));
+        self.replicas.continue_leaving(&mut self.context, now);
 
         // The tasks of the node itself.
         self.hosting.tick(&mut self.context, &mut self.replicas, now);

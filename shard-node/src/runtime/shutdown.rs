@@ -3,8 +3,8 @@
 use crate::runtime::inbox::{Inbox, Notice};
 use crate::runtime::inquiry::Inquiry;
 use crate::timers::{DRAIN_CHECK_EVERY, LEAVE_SETS_WITHIN};
-use fulcrum_node::GroupStatus;
 use fulcrum_node::event::Event;
+use fulcrum_node::{GroupStatus, NodeStatus};
 use fulcrum_types::{Mode, NodeId, Role};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -16,6 +16,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 enum RemainingDuty {
     /// The node is primary of a group that has other in-sync replicas.
     Primary,
+    /// A split has not ended, or its child has not started. The node may become the first primary of that child.
+    Split,
     /// The node is in an in-sync set with other replicas. Writes to that group would wait for the node.
     InSync,
     /// A leaderless replica with a write quorum of 1 may have the only copy of a write, and a peer can take it.
@@ -24,10 +26,12 @@ enum RemainingDuty {
 }
 
 impl RemainingDuty {
-    fn of(node: NodeId, groups: &[GroupStatus]) -> Self {
+    fn of(status: &NodeStatus, groups: &[GroupStatus]) -> Self {
         if groups.iter().any(|group| has_peer_in_sync(group) && group.core.role == Role::Primary) {
             Self::Primary
-        } else if groups.iter().any(|group| writes_wait_for(node, group)) {
+        } else if status.has_undecided_fork || groups.iter().any(|group| group.sealed_for.is_some()) {
+            Self::Split
+        } else if groups.iter().any(|group| writes_wait_for(status.node, group)) {
             Self::InSync
         } else if groups.iter().any(has_only_copy) {
             Self::OnlyCopy
@@ -58,7 +62,7 @@ fn has_only_copy(group: &GroupStatus) -> bool {
 /// Transfers every primary role that another replica can take, and waits at most `within` for the transfers. Then waits
 /// up to 1 s until the node has left the in-sync sets. The node stays in sets that have too few other members.
 /// Within the same second, leaderless replicas pass their last writes to their peers.
-pub(super) async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
+pub(super) async fn drain(inbox: &Inbox, within: Duration) {
     inbox.event(Event::Drain);
 
     // `checks_left` counts down only while the node has no primary role left to transfer.
@@ -68,14 +72,14 @@ pub(super) async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
         loop {
             let (reply, status) = oneshot::channel();
             inbox.notice(Notice::Inquiry(Inquiry::Status(reply)));
-            let Ok((_, groups)) = status.await else { return };
+            let Ok((node, groups)) = status.await else { return };
 
-            duty = RemainingDuty::of(node, &groups);
+            duty = RemainingDuty::of(&node, &groups);
             match duty {
                 RemainingDuty::Nothing => return,
                 RemainingDuty::InSync | RemainingDuty::OnlyCopy if checks_left == 0 => return,
                 RemainingDuty::InSync | RemainingDuty::OnlyCopy => checks_left -= 1,
-                RemainingDuty::Primary => {}
+                RemainingDuty::Primary | RemainingDuty::Split => {}
             }
             tokio::time::sleep(DRAIN_CHECK_EVERY).await;
         }
@@ -92,6 +96,7 @@ fn warn_about(duty: RemainingDuty) {
         RemainingDuty::Primary => tracing::warn!(
             "stopping while still the primary of some groups; their backups take over when their promises end"
         ),
+        RemainingDuty::Split => tracing::warn!("stopping during a split; its new group may need a failover"),
         RemainingDuty::InSync => tracing::warn!(
             "stopping while still in the in-sync set; writes to this node's groups stall until it is removed from \
              the set"

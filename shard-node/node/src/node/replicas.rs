@@ -33,6 +33,8 @@ pub(super) struct Replicas {
     /// Replicas with an unreadable table.
     damaged: BTreeMap<GroupId, Damage>,
     fatal: Option<String>,
+    /// The node is about to stop.
+    is_leaving: bool,
     opener: Opener,
 }
 
@@ -45,6 +47,7 @@ impl Replicas {
             stopped: BTreeMap::new(),
             damaged: BTreeMap::new(),
             fatal: None,
+            is_leaving: false,
             opener,
         }
     }

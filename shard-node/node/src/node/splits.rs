@@ -11,8 +11,8 @@
 //! 3. The leader seals the child's slots, and each replica forks. Leaderless replicas first exchange writes.
 //! 4. When all have forked, the leader asks the store to decide the split.
 //!
-//! **Faults.** This state is only in memory. A replica asks the store to abort the split if it has restarted, or if a
-//! stage takes too long. Placement then plans another one.
+//! **Faults.** This state is only in memory. A replica asks the store to abort the split if it has restarted or is
+//! about to stop, or if a stage takes too long. Placement then plans another one.
 
 mod early_messages;
 mod running;
@@ -74,11 +74,19 @@ impl Splits {
     /// Takes the next step of each split. Clients wait for sealed slots, so every iteration does that.
     pub(super) fn advance(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
         for (parent, split) in &mut self.by_parent {
+            if replicas.is_leaving() && !split.is_abandoned() {
+                split.abandon(node, "this node is stopping".into());
+            }
             if !split.is_abandoned() {
                 replicas.with_active(node, now, *parent, |replica, node| split.advance(node, now, replica));
             }
             split.end_iteration(node, now.mono);
         }
+    }
+
+    /// Whether the node `own` has reported a fork for a split that its map has not ended.
+    pub(super) fn has_undecided_fork(&self, own: NodeId) -> bool {
+        self.by_parent.values().any(|split| split.fork_of(own).is_some())
     }
 
     /// Notes which replicas are sealed. These are never quiescent.

@@ -35,6 +35,8 @@ pub struct NodeStatus {
     pub spares: BTreeSet<GroupId>,
     /// Groups whose keys from before their split are on a node without a replica, with one such node.
     pub spares_elsewhere: BTreeMap<GroupId, NodeId>,
+    /// Whether a running split can still create a group with this node as a member.
+    pub has_undecided_fork: bool,
     /// Number of requests that wait.
     pub waiting: usize,
     /// Number of waiting requests that are watch polls.
@@ -86,6 +88,7 @@ impl Node {
                 .collect(),
             spares: self.hosting.spares().collect(),
             spares_elsewhere: self.hosting.spares_elsewhere().collect(),
+            has_undecided_fork: self.splits.has_undecided_fork(settings.node),
             waiting: self.context.requests.len(),
             watching: self.replicas.services().map(KeyValueService::waiting_polls).sum(),
             pinned: self.replicas.services().map(KeyValueService::pinned_states).sum(),

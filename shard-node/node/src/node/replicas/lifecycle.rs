@@ -8,8 +8,36 @@ use crate::context::NodeContext;
 use crate::event::{Observation, Output};
 use crate::log::{ReplicaFault, StateHealth};
 use fulcrum_cluster::keyspace::Keyspace;
+use fulcrum_replication::Input;
 use fulcrum_types::{GroupId, Mono, Now, RequestError};
 use std::sync::Arc;
+
+/// The clean stop of the node.
+impl Replicas {
+    /// Tells all replicas to pass their duties to their peers, including the replicas that start later.
+    pub(in crate::node) fn begin_leaving(&mut self, node: &mut NodeContext, now: Now) {
+        self.is_leaving = true;
+        for group in self.running_groups() {
+            self.control(node, now, group, Input::Leave);
+        }
+    }
+
+    pub(in crate::node) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Repeats the hand-overs. A replica can become a ready primary, or find a successor, after it was told to leave.
+    pub(in crate::node) fn continue_leaving(&mut self, node: &mut NodeContext, now: Now) {
+        if !self.is_leaving {
+            return;
+        }
+        for group in self.running_groups() {
+            if self.service(group).is_some_and(|service| service.log().is_primary()) {
+                self.control(node, now, group, Input::HandOver { to: None });
+            }
+        }
+    }
+}
 
 /// Starts and stops.
 impl Replicas {
@@ -99,6 +127,9 @@ impl Replicas {
         inheritance::inherit_watches(node, self, now.mono, id);
         if let Some(StateHealth::Halted(reason)) = self.state_health(id) {
             self.note_damage(node, now, id, reason.clone());
+        }
+        if self.is_leaving {
+            self.control(node, now, id, Input::Leave);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The first moments of a child with a log.
 
 use super::*;
-use crate::event::Observation;
+use crate::event::{Event, Observation};
 use std::time::Duration;
 
 #[test]
@@ -133,4 +133,33 @@ fn a_child_keeps_its_changes_for_a_snapshot_of_its_parent() {
         let history = statuses.find(|status| status.group == child).unwrap().history;
         assert!(history.bytes > 30 * 8 * 1024, "{node} keeps {} bytes", history.bytes);
     }
+}
+
+#[test]
+fn a_stopping_node_hands_over_a_child_that_it_learns_of_later() {
+    for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
+        let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+        scene.pass(1_500);
+        let child = scene.plan(PARENT);
+        let stopping = scene.world.map().replicas(PARENT)[child.first_candidate(3)];
+        scene.world.uninformed = Some(stopping);
+        assert!(scene.finish(child));
+        assert_eq!(scene.world.configurations[&child].primary, Some(stopping));
+
+        scene.world.iterate(stopping, Event::Drain);
+        assert!(scene.world.nodes[&stopping].status().has_undecided_fork);
+        scene.world.send_map(stopping, 50, scene.world.map());
+        scene.pass(500);
+        let primary = scene.world.configurations[&child].primary.unwrap();
+        assert!(primary != stopping && scene.world.nodes[&primary].leads(child, at(scene.world.ms)), "{mode}");
+    }
+}
+
+#[test]
+fn a_stopping_node_aborts_new_splits() {
+    let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Raft, 3), 0);
+    let stopping = scene.world.map().replicas(PARENT)[2];
+    scene.world.iterate(stopping, Event::Drain);
+    let child = scene.plan(PARENT);
+    assert!(!scene.finish(child));
 }
