@@ -166,7 +166,7 @@ impl<'a> Scrubber<'a> {
 
         // The scrub compares the members of the in-sync set. A primary without any has nothing to compare.
         let status = self.replica.log.status(now);
-        let members = status.peers.iter().filter(|peer| peer.in_sync);
+        let members = status.peers.iter().filter(|peer| peer.in_sync && !status.suspended.contains(&peer.node));
         let members: BTreeMap<_, _> = members.map(|peer| (peer.node, None)).collect();
         if members.is_empty() {
             self.scrub.postpone(node, now.mono);

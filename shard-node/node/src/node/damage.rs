@@ -25,6 +25,7 @@ pub(super) use state::Damage;
 
 use super::Node;
 use super::change_history::discard_history;
+use crate::context::NodeContext;
 use crate::event::{CallId, Output};
 use crate::group_status::GroupStatus;
 use bytes::Bytes;
@@ -189,7 +190,9 @@ impl Node {
             // The replica has stopped, so it cannot tell which writes its peers have.
             None => !keyspace.is_leaderless() || quorums_overlap(keyspace),
             Some(status) => {
-                damage.is_turn_of(own) && has_enough_peers(own, &status) && has_no_sole_writes(&status, keyspace)
+                damage.is_turn_of(own)
+                    && has_enough_peers(&self.context, &status)
+                    && has_no_sole_writes(&status, keyspace)
             }
         };
 
@@ -243,11 +246,13 @@ impl Node {
     }
 }
 
-/// Whether all other replicas are in sync, and are a majority.
-fn has_enough_peers(own: NodeId, status: &GroupStatus) -> bool {
+/// Whether all other replicas are in sync, and those with room are a majority. A suspended voter would pass the probe,
+/// but commits nothing.
+fn has_enough_peers(node: &NodeContext, status: &GroupStatus) -> bool {
     let configuration = &status.core.configuration;
-    let mut peers = configuration.replicas.iter().filter(|node| **node != own);
-    peers.clone().count() > configuration.replicas.len() / 2 && peers.all(|peer| configuration.is_in_sync(*peer))
+    let mut peers = configuration.replicas.iter().copied().filter(|peer| *peer != node.io.node);
+    let with_room = peers.clone().filter(|peer| !node.room_of(*peer).is_full()).count();
+    with_room > configuration.replicas.len() / 2 && peers.all(|peer| configuration.is_in_sync(peer))
 }
 
 /// Whether a read quorum of the other replicas has all acknowledged writes. If the quorums of a leaderless keyspace do

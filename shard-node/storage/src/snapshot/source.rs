@@ -132,18 +132,22 @@ impl SnapshotSource {
         Ok(data.map(|data| self.chunk(data)))
     }
 
-    /// Chooses how the state travels. Returns the offer, unless the data fits into one part.
+    /// Chooses how the state travels. Returns the offer, unless the whole state fits into one part.
     fn begin(&mut self) -> Result<Option<SnapshotChunk>, StorageError> {
         let attempt = self.fetch.attempt(|| read_head(&self.snapshot, self.state));
         let Some((applied, head)) = attempt.transpose()? else { return Ok(None) };
         self.applied = applied;
-        self.phase = Phase::Records { next_key: self.keys().start, with_tombstones: false };
 
         let blocks = self.blocks.take();
         let data_bytes = applied.size.with_overhead();
         if data_bytes <= self.part_bytes as u64 {
-            return self.next_part();
+            // The size omits the records of retries. A full disk makes room for further parts only after an offer.
+            let part = self.read_records(self.keys().start, false)?;
+            if matches!(self.phase, Phase::Done) {
+                return Ok(Some(self.chunk(part)));
+            }
         }
+        self.phase = Phase::Records { next_key: self.keys().start, with_tombstones: false };
 
         // The first size ignores compression, and the second one includes garbage.
         let mut bytes = data_bytes.min(self.stored_bytes);

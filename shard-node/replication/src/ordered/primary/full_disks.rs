@@ -14,7 +14,7 @@ use crate::contract::{Effect, ProposalError, Room};
 use crate::ordered::limits::majority_of;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::FULL_HAND_OVER_GRACES;
-use fulcrum_types::{Mono, Now};
+use fulcrum_types::{Member, Mono, Now};
 
 /// A full peer can take entries of this size from the reserve of its disk.
 const SMALL_LAG_BYTES: usize = 64 * 1024;
@@ -26,9 +26,9 @@ impl Primary {
             return;
         }
 
-        let has_ample_quorum = self.has_ample_quorum(local, now);
+        let quorum_room = self.quorum_room(local, now);
         for peer in self.peers.values_mut() {
-            let is_left_behind = should_leave_behind(local, now, peer, has_ample_quorum);
+            let is_left_behind = should_leave_behind(local, now, peer, quorum_room);
             peer.set_left_behind(now, is_left_behind, effects);
         }
     }
@@ -44,7 +44,7 @@ impl Primary {
             return local.read_configuration(now, effects);
         }
 
-        let candidates = self.backups(local).filter(|peer| has_ample_room(local, now.mono, peer));
+        let candidates = self.backups(local).filter(|peer| usable_room(local, now.mono, peer) == Room::Ample);
         let best = candidates.max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
         let Some(successor) = best.map(|peer| peer.node) else { return };
         self.begin_hand_over(local, now, Some(successor), effects);
@@ -54,7 +54,7 @@ impl Primary {
     }
 
     pub(super) fn should_yield_for_room(&self, local: &LocalState, now: Mono) -> bool {
-        local.rooms.of(local.me().node).is_full() && self.has_ample_quorum(local, now)
+        local.rooms.of(local.me().node).is_full() && self.quorum_room(local, now) == Room::Ample
     }
 
     /// Fails if a majority answers only with the help of suspended voters, so that no proposal could commit.
@@ -69,14 +69,17 @@ impl Primary {
         if have < need { Err(ProposalError::NotEnoughReplicas { have, need }) } else { Ok(()) }
     }
 
-    /// Whether the members with ample room suffice for writes.
-    fn has_ample_quorum(&self, local: &LocalState, now: Mono) -> bool {
+    /// The best room that enough members for a write have.
+    fn quorum_room(&self, local: &LocalState, now: Mono) -> Room {
         // A new primary trusts the members that have had no time to answer. It would otherwise flood a full peer.
-        let members = local.configuration().in_sync.iter().filter(|member| match self.peers.get(&member.node) {
-            Some(peer) => !peer.has_other_data_than(**member) && has_ample_room(local, now, peer),
-            None => local.rooms.of(member.node) == Room::Ample,
-        });
-        members.count() >= members_for_writes(local)
+        let room_of = |member: &Member| match self.peers.get(&member.node) {
+            Some(peer) if peer.has_other_data_than(*member) => Room::Exhausted,
+            Some(peer) => usable_room(local, now, peer),
+            None => local.rooms.of(member.node),
+        };
+        let mut rooms: Vec<Room> = local.configuration().in_sync.iter().map(room_of).collect();
+        rooms.sort_unstable();
+        rooms.get(members_for_writes(local) - 1).copied().unwrap_or(Room::Exhausted)
     }
 }
 
@@ -86,19 +89,22 @@ fn members_for_writes(local: &LocalState) -> usize {
     majority.max(local.options().min_in_sync)
 }
 
-/// Whether a peer can store the next writes, and many more.
-fn has_ample_room(local: &LocalState, now: Mono, peer: &PeerProgress) -> bool {
+/// The room of a peer. A peer that could not store the next write counts as exhausted.
+fn usable_room(local: &LocalState, now: Mono, peer: &PeerProgress) -> Room {
     let is_available = peer.is_responsive(now, local.options()) && !peer.is_leaving && !peer.receives_snapshot();
-    is_available && local.rooms.of(peer.node) == Room::Ample
+    if is_available { local.rooms.of(peer.node) } else { Room::Exhausted }
 }
 
-fn should_leave_behind(local: &LocalState, now: Mono, peer: &PeerProgress, has_ample_quorum: bool) -> bool {
+fn should_leave_behind(local: &LocalState, now: Mono, peer: &PeerProgress, quorum_room: Room) -> bool {
     let room = local.rooms.of(peer.node);
     if !room.is_full() {
-        // A node that is down reports nothing, and probably returns with the same disk.
-        return peer.is_left_behind() && !peer.is_responsive(now, local.options());
+        // A silent node reports nothing. After its return, an acknowledgement can precede the next report.
+        return peer.is_left_behind() && !peer.answers_steadily(now, local.options());
     }
-    if has_ample_quorum {
+
+    // A peer that needs more than the log in memory was probably suspended by an earlier primary.
+    let is_far_behind = peer.next <= local.log().compacted().index;
+    if quorum_room == Room::Ample || (quorum_room == Room::Tight && is_far_behind) {
         return true;
     }
 

@@ -33,15 +33,18 @@ struct Tolerance {
     keeps_slow: bool,
     /// Whether a member stays although its connection has closed.
     keeps_disconnected: bool,
+    /// Whether a member stays although the group should go on without its full disk.
+    keeps_full: bool,
 }
 
 impl Tolerance {
     fn usual(options: &Options) -> Self {
-        Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false }
+        Self { silence: options.silent_after, keeps_slow: false, keeps_disconnected: false, keeps_full: false }
     }
 
     /// Keeps every member that still has its data.
-    const UNLIMITED: Self = Self { silence: Duration::MAX, keeps_slow: true, keeps_disconnected: true };
+    const UNLIMITED: Self =
+        Self { silence: Duration::MAX, keeps_slow: true, keeps_disconnected: true, keeps_full: true };
 
     /// How long members may be silent before the primary removes them, if only `remaining` members would remain.
     ///
@@ -64,7 +67,7 @@ impl Tolerance {
             options.silent_after + options.grace * 2
         };
 
-        Self { silence, keeps_slow: writes_stop, keeps_disconnected: true }
+        Self { silence, keeps_slow: writes_stop, keeps_disconnected: true, keeps_full: writes_stop }
     }
 
     /// Whether a member should stay in the in-sync set.
@@ -78,10 +81,13 @@ impl Tolerance {
             return false;
         }
 
-        // A member that answers must also keep up.
+        // A member that answers must also have room, and keep up.
+        if peer.is_left_behind() && !self.keeps_full {
+            return false;
+        }
         let is_stuck = peer.stalled_for(now) > options.lag_after.max(self.silence);
         let is_lagging = local.is_async() && peer.lagging_for(now) > options.lag_after;
-        let delays_commits = peer.is_leaving || peer.is_left_behind() || peer.pace.is_slow(now, &options.slow);
+        let delays_commits = peer.is_leaving || peer.pace.is_slow(now, &options.slow);
         !is_stuck && !is_lagging && (!delays_commits || self.keeps_slow)
     }
 }
@@ -247,11 +253,12 @@ impl Primary {
         has_entries && is_fast_enough && !peer.is_leaving && peer.is_almost_caught_up(local, now)
     }
 
-    /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for
-    /// being slow.
+    /// Whether fewer than `min_in_sync` members are responsive and have room. Writes then need the replicas that were
+    /// removed for being slow.
     pub(super) fn needs_slow_replicas(&self, local: &LocalState, now: Mono) -> bool {
-        let responsive = self.backups(local).filter(|peer| peer.is_responsive(now, local.options())).count();
-        1 + responsive < local.options().min_in_sync
+        let responsive = self.backups(local).filter(|peer| peer.is_responsive(now, local.options()));
+        let nodes = responsive.map(|peer| peer.node).chain([local.me().node]);
+        nodes.filter(|node| !local.rooms.of(*node).is_full()).count() < local.options().min_in_sync
     }
 
     /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.

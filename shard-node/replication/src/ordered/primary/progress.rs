@@ -89,6 +89,8 @@ struct Liveness {
     /// End of the lease that the peer's promises give.
     lease_end: Option<Mono>,
     round_trip: RoundTrip,
+    /// When the peer last answered after a silence of several heartbeats.
+    returned_at: Mono,
     /// When the runner last reported that the connection to the peer cannot be opened.
     disconnected_at: Option<Mono>,
     /// When the peer first answered in this epoch.
@@ -237,6 +239,9 @@ impl PeerProgress {
             if self.silence(now) > options.silent_after {
                 self.pace.cancel_sample();
             }
+            if self.silence(now) > options.prompt_within() {
+                self.liveness.returned_at = now;
+            }
             self.note_heard(now);
             self.liveness.round_trip.record(now, heartbeat_ack, options);
             self.liveness.newest_heartbeat = heartbeat_ack;
@@ -312,6 +317,11 @@ impl PeerProgress {
     /// Whether the peer has acknowledged one of the last few heartbeats.
     pub(super) fn is_prompt(&self, now: Mono, options: &Options) -> bool {
         now.since(self.liveness.newest_heartbeat) <= options.prompt_within()
+    }
+
+    /// Whether the peer has answered without a gap for `silent_after`.
+    pub(super) fn answers_steadily(&self, now: Mono, options: &Options) -> bool {
+        self.silence(now) <= options.prompt_within() && now.since(self.liveness.returned_at) >= options.silent_after
     }
 
     // ---- promises ----

@@ -104,6 +104,7 @@ impl Primary {
 
         peer.awaited_snapshot = awaited_snapshot;
         peer.restart_probe(common.index.next());
+        self.tend_full_peers(local, now.mono, effects);
         self.replicate(local, now, effects);
         self.tend_snapshots(local, now, effects);
     }

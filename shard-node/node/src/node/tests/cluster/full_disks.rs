@@ -140,6 +140,10 @@ fn a_replica_that_lacks_many_writes_stays_suspended_when_the_others_fill_or_fail
             world.put_large(key).unwrap();
         }
         world.tighten_disks();
+        world.isolated = Some(full);
+        world.pass(2_000);
+        world.isolated = None;
+        world.pass(1_000);
         world.put_large(4).unwrap();
 
         let primary = world.primary();
@@ -163,5 +167,22 @@ fn a_full_member_stays_if_the_group_needs_it() {
 
         assert_eq!(world.put_large(0).unwrap_err(), RequestError::DiskFull { node: full }, "{mode}");
         world.mutate(0, Mutation::Delete).unwrap();
+    }
+}
+
+#[test]
+fn the_next_primary_keeps_a_replica_suspended_although_the_other_disks_are_tight() {
+    for mode in ORDERED {
+        let (mut world, full) = with_full_backup(mode);
+        world.nodes.values_mut().for_each(|node| node.context.settings.log_bytes = VALUE_BYTES);
+        for _ in 0..20 {
+            world.put_large(0).unwrap();
+        }
+        world.tighten_disks();
+
+        let former = world.primary();
+        world.iterate(former, Event::HandOver { group: GROUP, to: None });
+        assert!(![former, full].contains(&world.writer()), "{mode}");
+        world.put_large(1).unwrap();
     }
 }
