@@ -26,10 +26,10 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{self, Core, Counts, DiskRoom, Effect, Fault, Input, Options, Start, Store};
+use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
-use fulcrum_storage::{BatchId, Durability, Fullness, GroupStore, OpenedGroup};
+use fulcrum_storage::{BatchId, Durability, GroupStore, OpenedGroup};
 use fulcrum_types::{DataId, GroupId, Mono, NodeId, Now, RequestError, WriteId};
 use membership::Membership;
 use ownership::Ownership;
@@ -76,8 +76,6 @@ pub(crate) struct LeaderlessService {
     reported: Option<Counts>,
     next_check: Mono,
     disk_healthy: bool,
-    /// Whether the node lets a large transfer run.
-    is_transfer_admitted: bool,
     /// Whether the last check has found that the group waits for a forced start.
     has_reported_loss: bool,
     /// The node has not compared its disk version with the metadata store yet.
@@ -130,7 +128,6 @@ impl LeaderlessService {
             reported: None,
             next_check: now.mono,
             disk_healthy: true,
-            is_transfer_admitted: true,
             has_reported_loss: false,
             is_disk_unchecked,
             is_stopping: false,
@@ -265,12 +262,7 @@ impl LeaderlessService {
     /// Steps the core and runs its effects.
     fn step(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         let mut effects = std::mem::take(&mut self.effects);
-        self.core.set_disk_room(match node.io.store.fullness() {
-            Fullness::Normal if self.is_transfer_admitted => DiskRoom::Enough,
-            Fullness::Normal => DiskRoom::Short,
-            Fullness::Full => DiskRoom::Full,
-            Fullness::Exhausted => DiskRoom::Exhausted,
-        });
+        self.core.set_rooms(|replica| node.room_of(replica));
         self.with_core(node, |core, store| core.step(now, input, store, &mut effects))?;
 
         for effect in effects.drain(..) {
@@ -351,7 +343,16 @@ impl LeaderlessService {
 
     /// Continues or pauses large transfers.
     pub(crate) fn set_transfer_admitted(&mut self, is_admitted: bool) {
-        self.is_transfer_admitted = is_admitted;
+        self.core.set_transfer_admitted(is_admitted);
+    }
+
+    /// The disk space of the data that the group has deleted without this replica. See [`Core::obsolete_bytes`].
+    pub(crate) fn obsolete_bytes(&self, node: &NodeContext) -> u64 {
+        if node.forks.is_late_source(self.id) {
+            return 0;
+        }
+        let share = self.core.obsolete_bytes() as f64 / self.core.totals().bytes.max(1) as f64;
+        (share * node.io.store.state_bytes(self.id) as f64) as u64
     }
 
     /// Changes how many bytes of hot objects the replica may cache.

@@ -19,6 +19,7 @@
 //! - `reads` and `read_repair` - the path of a read.
 //! - `marks` and `inquiry` - how all attempts of a write become one write.
 //! - `quorums`, `takeover` and `handover` - which replicas count for a quorum, and how that changes.
+//! - `full_disk` - how a group continues without a replica that has no room.
 //! - `time` - how a group tolerates a wrong wall clock.
 //! - `forced_start` and `timeline` - how a group stops and continues after the loss of too many members' data.
 //! - `garbage`, `collect` and `scrub` - background work on the store.
@@ -36,6 +37,7 @@ mod core;
 mod counter;
 mod dot_index;
 mod forced_start;
+mod full_disk;
 mod garbage;
 mod handover;
 mod inquiry;

@@ -17,7 +17,7 @@ use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_replication::leaderless::{self, Core, Input, StoredBytes};
 use fulcrum_types::budget::{Budget, Share};
 use fulcrum_types::{
-    GroupRequest, Level, Mono, Now, Operation, Query, ReadRequest, RequestError, Slot, SlotSet, WriteRequest,
+    GroupRequest, Level, Mono, NodeId, Now, Operation, Query, ReadRequest, RequestError, Slot, SlotSet, WriteRequest,
 };
 use std::time::Duration;
 
@@ -91,6 +91,7 @@ impl LeaderlessService {
     ) -> Result<(), ReplicaFault> {
         // Run the checks that come before the request's slots and sizes.
         let deadline = now.mono + request.deadline;
+        self.core.set_rooms(|replica| node.room_of(replica));
         if let Err(error) = self.check_request(node, &request) {
             node.reply(id, Err(error));
             return Ok(());
@@ -190,7 +191,12 @@ impl LeaderlessService {
             return Err(wrong_group(node));
         }
         self.keyspace.check_operation(&request.operation)?;
-        if self.is_stopping { Err(RequestError::NotReady) } else { Ok(()) }
+
+        // A read that asks the peers also stores their objects. The router sends such requests to another replica.
+        let is_local =
+            matches!(&request.operation, Operation::Read(read) if read.level == Level::Eventual && read.quorum <= 1);
+        let lacks_room = !is_local && self.core.suspends(node.io.node);
+        if self.is_stopping || lacks_room { Err(RequestError::NotReady) } else { Ok(()) }
     }
 
     /// Returns the error for writes that would read too much, or store and send too many siblings again. A delete of a
@@ -250,7 +256,7 @@ impl LeaderlessService {
         if !self.disk_healthy {
             return Err(RequestError::NotReady);
         }
-        node.check_room(self.placed_replicas(node), ops.clone().map(|op| &op.mutation))?;
+        self.check_room(node, requests)?;
 
         for op in ops {
             let slot = self.keyspace.slot_of(&op.key);
@@ -259,6 +265,26 @@ impl LeaderlessService {
             self.hot_slots.count(now, || (slot, bytes));
         }
         Ok(())
+    }
+
+    /// Checks the disks of the members that the writes need.
+    fn check_room(&self, node: &NodeContext, requests: &[WriteRequest]) -> Result<(), RequestError> {
+        let members = self.membership.configuration().in_sync.iter().map(|member| member.node);
+        let mut needed: Vec<NodeId> = members.filter(|member| node.room_of(*member).is_full()).collect();
+
+        // A suspended replica stores no deletes either, so it cannot complete a raised quorum.
+        if let Some(&full) = needed.iter().find(|member| self.core.suspends(**member))
+            && requests.iter().any(|request| request.quorum as usize > self.core.members_with_room())
+        {
+            return Err(RequestError::DiskFull { node: full });
+        }
+        needed.retain(|member| !self.core.suspends(*member));
+
+        let mutations = requests.iter().flat_map(|request| &request.ops).map(|op| &op.mutation);
+        match node.check_room(&needed, mutations) {
+            Err(RequestError::DiskFull { .. }) if self.core.awaits_members_with_room() => Err(RequestError::NotReady),
+            checked => checked,
+        }
     }
 
     /// Checks a read, and fills in its defaults.

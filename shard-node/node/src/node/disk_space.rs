@@ -58,7 +58,7 @@ impl DiskBudget {
 
     /// Decides which transfers continue.
     pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
-        self.deleted_data.tick(node, replicas, now.mono);
+        self.deleted_data.tick(node, replicas, now);
         self.snapshots.tick(node, replicas, now);
         self.admit_copies(node, replicas, now);
     }

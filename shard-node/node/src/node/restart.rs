@@ -86,6 +86,35 @@ impl Opener {
         self.assemble(node, now, opened, keyspace, None)
     }
 
+    /// Deletes the state of a leaderless replica whose writes a quorum of its peers has, and opens it empty. It keeps
+    /// its data id, because W members with new ids would stop the group.
+    pub(super) fn clear_leaderless(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        group: GroupId,
+        keyspace: Arc<Keyspace>,
+        hard_state: HardState,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let data = hard_state.data;
+        let mut opened = GroupStore::reset(&mut node.io.store, group)?;
+        opened.hard_state = Some(hard_state);
+        self.assemble_leaderless(node, now, opened, keyspace, data)
+    }
+
+    fn assemble_leaderless(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        opened: OpenedGroup,
+        keyspace: Arc<Keyspace>,
+        data: DataId,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let start = Start { data, entropy: self.random(), dropped_tail: self.disk.dropped_tail_id };
+        let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked)?;
+        Ok(HostedReplica::Leaderless(Box::new(service)))
+    }
+
     fn new_data_id(&mut self) -> DataId {
         DataId(self.random().max(1))
     }
@@ -143,9 +172,7 @@ impl Opener {
             None => self.choose_data_id(node, group, &opened, &keyspace),
         };
         if keyspace.is_leaderless() {
-            let start = Start { data, entropy: self.random(), dropped_tail: self.disk.dropped_tail_id };
-            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked)?;
-            return Ok(HostedReplica::Leaderless(Box::new(service)));
+            return self.assemble_leaderless(node, now, opened, keyspace, data);
         }
 
         let (machine, damage) = match open_machine(node, group, opened.storage.generation(), &keyspace) {

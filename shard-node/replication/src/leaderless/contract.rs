@@ -218,21 +218,6 @@ impl Default for Slots {
     }
 }
 
-/// How much room the disk has for repairs and full copies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DiskRoom {
-    /// All transfers run.
-    #[default]
-    Enough,
-    /// A full copy or a repair of more than one page waits, because it could fill the disk.
-    Short,
-    /// The node rejects writes that add data. Transfers run only if the quorums need this replica, or if it is ready and
-    /// expects no growth. They can then bring deletes.
-    Full,
-    /// No transfer runs.
-    Exhausted,
-}
-
 /// An encoded message between two replicas of a group. It is smaller than 15 MiB. It may be lost, duplicated or
 /// reordered.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,6 +9,7 @@
 
 mod configuration;
 mod copy;
+mod disk_space;
 mod invariants;
 mod prefetch;
 mod repair;
@@ -22,7 +23,7 @@ mod tests;
 use super::attempts::Attempt;
 use super::clock::Clock;
 use super::collect::{Collector, RECORDS_PER_FLUSH};
-use super::contract::{Counts, DiskRoom, Effect, Fault, Input, Message, Options, Start, Status, Store, Totals};
+use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Totals};
 use super::forced_start::ForcedStart;
 use super::handover::{Handover, has_handed_over};
 use super::message::{Body, Header, Page};
@@ -32,7 +33,7 @@ use super::scrub::Scrubber;
 use super::step::Step;
 use super::takeover::Takeover;
 use super::writes::{self, Writes};
-use super::{inquiry, pages, transfer};
+use super::{inquiry, pages};
 use fulcrum_types::{DataId, Mono, NodeId, Now, WriteId, codec};
 use std::collections::BTreeMap;
 
@@ -145,18 +146,6 @@ impl Core {
     /// Tells the core how many replicas share its thread. Above 4, each does less background work per tick.
     pub fn share_thread(&mut self, replicas: usize) {
         self.records_per_tick = (RECORDS_PER_THREAD / replicas.max(1)).clamp(RECORDS_PER_FLUSH, RECORDS_PER_TICK);
-    }
-
-    /// Pauses or continues the transfers. A tick continues after a pause.
-    pub fn set_disk_room(&mut self, room: DiskRoom) {
-        self.replica.transfers.set_room(room);
-    }
-
-    /// The bytes that the running transfer will still add to the disk, as an estimate. `None` unless it is a full copy,
-    /// or a repair of more than one page.
-    #[must_use]
-    pub fn transfer_growth(&self) -> Option<u64> {
-        transfer::growth(&self.replica)
     }
 
     /// Whether too many members have lost their data, so that the group waits for [`Input::ForceStart`].

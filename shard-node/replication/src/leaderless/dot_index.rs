@@ -18,7 +18,7 @@ use fulcrum_types::{DataId, Direction, Dot, codec};
 /// Maximum number of dots in one record.
 const RUN_LENGTH: usize = 256;
 /// A page of a repair names at most one dot per this many bytes.
-const BYTES_PER_DOT: usize = 32;
+pub(super) const BYTES_PER_DOT: usize = 32;
 
 /// A write and its key.
 #[derive(Debug)]

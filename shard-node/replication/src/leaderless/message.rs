@@ -142,9 +142,19 @@ pub(super) struct Report {
     pub disk_bytes: u64,
     /// The recipient was removed, and the replica has not heard that it knows this.
     pub awaits_recipient: bool,
+    pub has_ample_room: bool,
+    /// The floor need not wait for these writes. The replica is not ready until it has them.
+    pub waived: VersionVector,
 }
 
 impl Report {
+    /// The highest floor that the replica allows.
+    pub(super) fn floor_limit(&self) -> VersionVector {
+        let mut limit = self.clock.base();
+        limit.merge(&self.waived);
+        limit
+    }
+
     /// Makes the report state that no actor is sealed.
     pub(super) fn withdraw_seal(&mut self) {
         self.sealed = DataId::ZERO;

@@ -21,6 +21,7 @@ use super::contract::PeerStatus;
 use super::message::Report;
 use super::state::State;
 use super::time::Reading;
+use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, Mono, NodeId};
 use std::collections::VecDeque;
@@ -39,6 +40,7 @@ pub(super) struct Peer {
     version: ConfigVersion,
     /// The peer's wall clock in its last report.
     wall_clock: Option<Reading>,
+    room: Room,
     liveness: Liveness,
     reports: Reports,
 }
@@ -115,6 +117,14 @@ impl Peer {
     pub fn on_response(&mut self) {
         self.liveness.unanswered_since = None;
         self.liveness.is_silent = false;
+    }
+
+    pub fn room(&self) -> Room {
+        self.room
+    }
+
+    pub fn set_room(&mut self, room: Room) {
+        self.room = room;
     }
 
     pub fn version(&self) -> ConfigVersion {

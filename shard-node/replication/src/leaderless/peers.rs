@@ -10,6 +10,7 @@ use super::contract::{Effect, Message};
 use super::message::{Report, split_by_size};
 use super::peer::Peer;
 use super::state::State;
+use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{Mono, NodeId, WriteId, codec};
 use std::collections::{BTreeMap, VecDeque};
@@ -82,6 +83,12 @@ impl Peers {
         self.peers.iter().filter(|(_, peer)| !peer.is_silent())
     }
 
+    pub fn set_rooms(&mut self, room_of: impl Fn(NodeId) -> Room) {
+        for (node, peer) in &mut self.peers {
+            peer.set_room(room_of(*node));
+        }
+    }
+
     pub fn need_ticks(&self) -> bool {
         self.peers.values().any(Peer::needs_ticks)
     }
@@ -114,9 +121,9 @@ impl Peers {
 
 /// Outgoing messages.
 impl Peers {
-    /// Posts a request to all other nodes in the configuration.
-    pub fn ask_all(&mut self, now: Mono, body: &Bytes) {
-        for node in &self.configured {
+    /// Posts a request to all other nodes in the configuration, except the `skipped` ones.
+    pub fn ask_all(&mut self, now: Mono, body: &Bytes, skipped: &[NodeId]) {
+        for node in self.configured.iter().filter(|node| !skipped.contains(node)) {
             self.peers.entry(*node).or_default().ask(now, body.clone());
         }
     }

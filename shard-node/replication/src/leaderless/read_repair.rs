@@ -40,7 +40,7 @@ pub(super) fn merge_and_repair(
             has_accepted_all = false;
             continue;
         };
-        if merged.sender_differs {
+        if merged.sender_differs && !replica.suspends(from) {
             for_sender.push(Entry::new(entry.key.clone(), merged.record.clone()));
         }
         // A peer that had the same as this replica has returned no object, and now has less.

@@ -31,6 +31,7 @@ use super::state::DurableState;
 use super::step::Step;
 use super::time::GroupTime;
 use super::transfer::Transfers;
+use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{Member, Mono, NodeId, Now, RequestError};
 use std::collections::BTreeMap;
@@ -45,6 +46,8 @@ const FIRST_ID_BITS: u32 = 40;
 pub(super) struct Replica {
     pub options: Options,
     pub slots: Slots,
+    /// The room on this node's disk.
+    pub room: Room,
     pub state: DurableState,
     /// Issues the ids of this replica's writes.
     pub actor: Actor,
@@ -78,6 +81,7 @@ impl Replica {
         Ok(Self {
             options,
             slots: Slots::default(),
+            room: Room::Ample,
             state,
             actor,
             peers,

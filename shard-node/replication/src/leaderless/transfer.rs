@@ -1,7 +1,7 @@
 //! Requests the pages of a repair or a full copy. A replica has at most one such request in flight.
 //!
 //! It asks for a page only when the previous one is durable, so a slow disk slows the transfer down. The runner
-//! pauses a large transfer that could fill the disk ([`DiskRoom`]).
+//! pauses a large transfer that could fill the disk.
 //! `core/repair.rs` and `core/copy.rs` start the transfers and merge the pages.
 //!
 //! | transfer | asks for | after a timeout |
@@ -13,24 +13,32 @@
 //! floor needs a full copy, and takes over that floor at the end. A *mark* records that a request was applied or
 //! replaced, so that a retry changes nothing.
 
-use super::contract::DiskRoom;
 use super::message::{Body, Fetch};
 use super::peer::Peer;
 use super::replica::Replica;
-use super::step::PAGE_OBJECTS;
+use super::step::{MAX_PAGE_BYTES, PAGE_OBJECTS};
+use crate::Room;
 use bytes::Bytes;
 use fulcrum_types::{Direction, Mono, NodeId, VersionVector};
+use std::time::Duration;
 
 /// A copy ends if its source leaves a page unanswered so many times.
 const ATTEMPTS_PER_PAGE: u32 = 10;
 /// A copy looks for another source after so many attempts.
 const ATTEMPTS_PER_SOURCE: u32 = 4;
+/// A waiver raises the floors of the peers within so many rounds of probes. An earlier copy would need a second one.
+const ROUNDS_PER_WAIVER: u32 = 3;
 
 /// The running transfer of a replica, and the reasons to pause it.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     request: Option<PageRequest>,
-    room: DiskRoom,
+    /// Whether the runner pauses large transfers.
+    awaits_admission: bool,
+    /// Since when the request has waited for room.
+    paused_since: Option<Mono>,
+    /// When the replica last waived writes, and those writes. The module `full_disk` states the rules.
+    waiver: Option<(Mono, VersionVector)>,
     /// Whether the last page of a repair has left writes missing, so that many more pages can follow.
     is_far_behind: bool,
 }
@@ -62,8 +70,25 @@ pub(super) enum CopyPosition {
 }
 
 impl Transfers {
-    pub fn set_room(&mut self, room: DiskRoom) {
-        self.room = room;
+    pub fn set_admitted(&mut self, is_admitted: bool) {
+        self.awaits_admission = !is_admitted;
+    }
+
+    /// Records a waiver. A paused copy starts over, because the floor of its first page no longer suffices.
+    pub fn waive(&mut self, now: Mono, writes: VersionVector) {
+        self.waiver = Some((now, writes));
+        self.is_far_behind = true;
+        if let Some(request) = &mut self.request {
+            request.copy = None;
+        }
+    }
+
+    pub fn waived(&self) -> VersionVector {
+        self.waiver.as_ref().map(|(_, writes)| writes.clone()).unwrap_or_default()
+    }
+
+    pub fn forget_waiver(&mut self) {
+        self.waiver = None;
     }
 
     pub fn is_running(&self) -> bool {
@@ -77,6 +102,7 @@ impl Transfers {
 
     pub fn stop(&mut self) {
         self.request = None;
+        self.paused_since = None;
     }
 
     pub fn set_far_behind(&mut self, is_far_behind: bool) {
@@ -158,8 +184,14 @@ pub(super) fn retry(replica: &mut Replica, now: Mono) {
 
 /// Records a request, and sends it unless transfers are paused.
 fn send(replica: &mut Replica, now: Mono, source: NodeId, id: u64, copy: Option<FullCopy>) {
+    let is_paused = must_pause(replica, source, copy.as_ref());
+    let transfers = &mut replica.transfers;
+    transfers.paused_since = is_paused.then(|| transfers.paused_since.unwrap_or(now));
+    let waiver_takes = ROUNDS_PER_WAIVER * replica.options.repair_every;
+    let is_floor_rising = transfers.waiver.as_ref().is_some_and(|(at, _)| now.since(*at) < waiver_takes);
+
     let mut sent_at = None;
-    if !must_pause(replica, source, copy.as_ref()) {
+    if !is_paused && !is_floor_rising {
         let body = match &copy {
             Some(copy) => Body::Fetch(fetch_at(id, &copy.position, replica.options.page_bytes)),
             None => Body::Pull { id, clock: replica.state.clock.clone() },
@@ -190,15 +222,23 @@ fn fetch_at(id: u64, position: &CopyPosition, max_bytes: usize) -> Fetch {
 /// Whether the replica must not ask for a page now.
 fn must_pause(replica: &Replica, source: NodeId, copy: Option<&FullCopy>) -> bool {
     let is_large = replica.transfers.is_large(copy);
-    match replica.transfers.room {
-        DiskRoom::Enough => false,
-        DiskRoom::Short => is_large,
-        DiskRoom::Full => {
-            let adds_data = is_large && growth_from(replica, source) > 0;
-            (adds_data || !replica.state.ready) && replica.quorums().others_suffice()
+    match replica.room {
+        Room::Ample | Room::Tight => is_large && replica.transfers.awaits_admission,
+        Room::Full if !replica.is_suspended() => {
+            // The transfer can bring deletes. It may add a little data if the quorums need this replica.
+            let growth = if is_large { growth_from(replica, source) } else { 0 };
+            let is_optional = (growth > 0 || !replica.state.ready) && replica.quorums().others_suffice();
+            is_optional || growth > MAX_PAGE_BYTES as u64
         }
-        DiskRoom::Exhausted => true,
+        Room::Full | Room::Exhausted => true,
     }
+}
+
+/// For how long the running transfer has waited for room. `None` if it can continue.
+pub(super) fn paused_for(replica: &Replica, now: Mono) -> Option<Duration> {
+    let request = replica.transfers.request.as_ref()?;
+    let since = replica.transfers.paused_since?;
+    must_pause(replica, request.source, request.copy.as_ref()).then(|| now.since(since))
 }
 
 /// See [`super::Core::transfer_growth`].

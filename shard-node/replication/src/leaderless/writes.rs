@@ -174,11 +174,12 @@ impl Writes {
         // Each part has an id of its own. The batch takes the id of its first part.
         let batch_id = self.next_id;
         let entries = replica.take_unsent();
+        let suspended = replica.suspended_peers();
         let mut parts = Vec::new();
         for objects in replica.parts_with_floor(entries) {
             let part = Body::Store { id: Some(self.next_id), objects }.encode();
             self.next_id += 1;
-            replica.peers.ask_all(now, &part);
+            replica.peers.ask_all(now, &part, &suspended);
             parts.push(part);
         }
 
@@ -298,6 +299,9 @@ pub(super) fn store_for_peer(
     id: Option<u64>,
     objects: &Objects,
 ) -> Result<(), Fault> {
+    if replica.lacks_room_for(from, id.is_some()) {
+        return Ok(());
+    }
     let Some(sender) = replica.sender(header, objects) else {
         return Ok(());
     };

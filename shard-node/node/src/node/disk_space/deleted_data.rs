@@ -4,6 +4,9 @@
 //! state. If the smaller states would give the full disk room again, the node requests them as [snapshots]. Otherwise
 //! it keeps its old states, with which its replicas can still vote, and catch up from the log.
 //!
+//! A leaderless replica learns the sizes from its peers. It starts empty and copies the rest, because a repair would
+//! bring the older puts before the deletes.
+//!
 //! [snapshots]: super::snapshots
 
 use crate::context::NodeContext;
@@ -12,7 +15,7 @@ use crate::node::replicas::Replicas;
 use crate::timers::{REPORT_LIFETIME, REPORT_SIZE_EVERY};
 use fulcrum_replication::ordered::{Body, StateSize};
 use fulcrum_storage::Store;
-use fulcrum_types::{GroupId, Mono, NodeId};
+use fulcrum_types::{GroupId, Mono, NodeId, Now};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +50,8 @@ impl DeletedData {
         self.reports.insert(service.log().id(), report);
     }
 
-    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &Replicas, now: Mono) {
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, time: Now) {
+        let now = time.mono;
         if now < self.next_round {
             return;
         }
@@ -62,23 +66,34 @@ impl DeletedData {
         if missing_bytes > 0 {
             let (_, since) = *self.least_missing.get_or_insert((missing_bytes, now));
             if now.since(since) >= REQUEST_AFTER {
-                self.request_snapshots(node, missing_bytes);
+                self.replace_states(node, replicas, time, missing_bytes);
             }
         }
     }
 
-    /// Requests the fewest snapshots that free `missing_bytes`, or none if all of them would not.
-    fn request_snapshots(&self, node: &mut NodeContext, mut missing_bytes: u64) {
-        let mut reports: Vec<_> = self.reports.iter().collect();
-        reports.sort_by_key(|(_, report)| Reverse(report.surplus_bytes));
-        let last_needed = reports.iter().position(|(_, report)| {
-            missing_bytes = missing_bytes.saturating_sub(report.surplus_bytes);
+    /// Replaces the fewest states that free `missing_bytes`, or none if all of them would not.
+    fn replace_states(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, mut missing_bytes: u64) {
+        let surplus_of = |group: GroupId| match replicas.leaderless(group) {
+            Some(service) => service.obsolete_bytes(node),
+            None => self.reports.get(&group).map_or(0, |report| report.surplus_bytes),
+        };
+        let mut surpluses: Vec<_> = replicas.running().keys().map(|group| (*group, surplus_of(*group))).collect();
+        surpluses.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let last_needed = surpluses.iter().position(|(_, bytes)| {
+            missing_bytes = missing_bytes.saturating_sub(*bytes);
             missing_bytes == 0
         });
 
         let Some(last_needed) = last_needed else { return };
-        for (group, report) in &reports[..=last_needed] {
-            node.notify_peer(report.primary, **group, Body::SnapshotRequest);
+        for &(group, _) in &surpluses[..=last_needed] {
+            match self.reports.get(&group) {
+                Some(report) => node.notify_peer(report.primary, group, Body::SnapshotRequest),
+                None => {
+                    replicas.clear_leaderless(node, now, group);
+                    // The disk needs time to show the freed space.
+                    self.least_missing = None;
+                }
+            }
         }
     }
 }

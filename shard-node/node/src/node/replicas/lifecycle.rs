@@ -91,6 +91,21 @@ impl Replicas {
         }
     }
 
+    /// Replaces a leaderless replica by an empty one, if it has obsolete data and its peers have all its writes.
+    pub(in crate::node) fn clear_leaderless(&mut self, node: &mut NodeContext, now: Now, id: GroupId) {
+        let reason = "the disk is full, and the group has deleted data that this replica still has";
+        let Some(service) = self.leaderless(id) else { return };
+        if service.obsolete_bytes(node) == 0 {
+            return;
+        }
+        let Some(hard_state) = service.storage.last_hard_state().cloned() else { return };
+        let Some(keyspace) = self.stop(node, id, reason) else { return };
+
+        node.observe(Observation::DataDiscarded { group: id });
+        let opened = self.opener.clear_leaderless(node, now, id, keyspace, hard_state);
+        self.run(node, now, id, opened);
+    }
+
     /// Replaces a damaged replica by an empty one.
     pub(in crate::node) fn rebuild_damaged(
         &mut self,

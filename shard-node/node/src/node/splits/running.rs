@@ -273,6 +273,10 @@ impl RunningSplit {
         if node.forks.has_failed(&node.io.store, self.plan.child) {
             return Some("this node cannot store its fork".into());
         }
+        let lacks_room = |replica: &&NodeId| self.fork_of(**replica).is_none() && node.room_of(**replica).is_full();
+        if let Some(replica) = self.replicas.iter().find(lacks_room) {
+            return Some(format!("the disk of {replica} is full"));
+        }
         let Some(sealed_at) = self.sealed_at else {
             let reason = || self.first_unready(now).map_or(NO_STORE.into(), |node| format!("{node} is not ready"));
             return (now.since(self.planned_at) > PREPARE_SPLIT_WITHIN).then(reason);

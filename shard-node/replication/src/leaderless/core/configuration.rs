@@ -127,6 +127,7 @@ impl Core {
     /// The replica may lack acknowledged writes. It stops counting until it has taken over the data again.
     pub(super) fn start_takeover(&mut self, now: Mono) {
         self.replica.state.start_takeover();
+        self.replica.transfers.forget_waiver();
         self.takeover.restart(now);
         self.cancel_attempts();
     }

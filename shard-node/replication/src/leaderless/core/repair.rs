@@ -9,6 +9,7 @@
 //! copy](super::copy). A *takeover* is the repair that a replica needs before it counts for quorums.
 
 use super::{Core, retirement};
+use crate::Room;
 use crate::leaderless::clock::Clock;
 use crate::leaderless::contract::Fault;
 use crate::leaderless::dot_index::{IndexEntry, missing_writes};
@@ -17,7 +18,7 @@ use crate::leaderless::replica::Replica;
 use crate::leaderless::step::Step;
 use crate::leaderless::{transfer, writes};
 use bytes::Bytes;
-use fulcrum_types::{Mono, NodeId};
+use fulcrum_types::{Mono, NodeId, VersionVector};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ impl Core {
         let now = step.now.mono;
         detect_silent_peers(&mut self.replica, now);
         if self.last_probe_round.is_none_or(|last| now.since(last) >= self.probe_interval()) {
+            self.waive_backlog(now);
             self.start_probe_round(now);
         }
 
@@ -161,7 +163,7 @@ impl Core {
         }
         let needs_more = peer.oldest_uncovered_report().is_some();
         self.replica.transfers.set_far_behind(needs_more);
-        if needs_more {
+        if needs_more && self.replica.state.clock.base().covers_all(&objects.floor) {
             transfer::pull(&mut self.replica, now, from);
         } else {
             self.advance_transfer(now);
@@ -217,6 +219,8 @@ pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId,
         data_bytes,
         disk_bytes: step.store.disk_bytes().map_or(data_bytes, |bytes| bytes.min(data_bytes)),
         awaits_recipient: replica.state.removals.awaits(from),
+        has_ample_room: replica.room == Room::Ample,
+        waived: if replica.state.ready { VersionVector::new() } else { replica.transfers.waived() },
     };
     replica.counts.repair_bytes += replica.post_when_durable(from, &Body::Report(report));
 }

@@ -229,7 +229,7 @@ fn common_base(state: &DurableState, reports: &[&Report]) -> VersionVector {
         return state.durable_base().clone();
     }
 
-    let bases: Vec<VersionVector> = reports.iter().map(|report| report.clock.base()).collect();
+    let bases: Vec<VersionVector> = reports.iter().map(|report| report.floor_limit()).collect();
     let lowest_dot = |own: Dot| {
         let counter = bases.iter().map(|base| base.get(own.actor)).fold(own.counter, u64::min);
         Dot { counter, ..own }

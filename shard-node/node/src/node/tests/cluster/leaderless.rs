@@ -1,5 +1,6 @@
 //! A leaderless group: requests, partitions, crashes and garbage collection.
 
+mod full_disk;
 mod placement;
 
 use super::*;

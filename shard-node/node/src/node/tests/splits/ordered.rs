@@ -19,6 +19,28 @@ fn the_first_primary_of_a_child_reports_a_planned_takeover() {
 }
 
 #[test]
+fn a_disk_that_fills_ends_a_split_at_once_and_writes_continue() {
+    for mode in [Mode::Sync, Mode::Raft, Mode::Leaderless] {
+        for (position, after_ms) in [(0, 0), (1, 20), (2, 60), (0, 120)] {
+            let mut scene = Scene::with(0, KeyspaceOptions::of(mode, 3), 0);
+            let key = scene.key_in(scene.half_of(PARENT));
+            let full = scene.world.map().replicas(PARENT)[position];
+            let child = scene.plan(PARENT);
+            scene.pass(after_ms);
+            scene.world.disks[&full].set_fullness(fulcrum_storage::Fullness::Exhausted);
+            scene.pass(2_000);
+
+            let map = scene.world.map();
+            assert!(!map.is_planned(child), "{mode} after {after_ms} ms");
+            assert!(after_ms > 0 || !map.groups().contains_key(&child), "{mode} has split on a full disk");
+            let put = write(&key, Mutation::put("1"), &Bytes::new());
+            let accepts = |node: &NodeId| scene.ask_at(0, Some(*node), &key, put.clone()).is_some();
+            assert!(map.replicas(PARENT).iter().any(accepts), "{mode} after {after_ms} ms");
+        }
+    }
+}
+
+#[test]
 fn a_split_expires_no_value_after_the_only_wall_clock_has_stepped_ahead() {
     let mut scene = Scene::with(0, KeyspaceOptions::of(Mode::Sync, 1), 0);
     let key = scene.key_in(scene.half_of(PARENT));

@@ -7,7 +7,7 @@ const NEW: NodeId = NodeId(4);
 
 impl World {
     /// Changes the replicas as placement does. Only the map reaches the nodes, so they must read the configuration.
-    fn place(&mut self, replicas: &[NodeId]) {
+    pub(super) fn place(&mut self, replicas: &[NodeId]) {
         let configuration = &mut self.configuration;
         configuration.version = configuration.version.next();
         configuration.replicas = replicas.to_vec();
