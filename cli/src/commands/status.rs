@@ -215,6 +215,9 @@ fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String
     if node.draining {
         remarks.push("draining".to_owned());
     }
+    if node.disk_full {
+        remarks.push("disk full: takes no new data".to_owned());
+    }
     if node.disk_healthy == Some(false) {
         remarks.push("disk stalled or failing".to_owned());
     }

@@ -3336,6 +3336,8 @@ type StatusResponse_Node struct {
 	Disk *DiskSpace `protobuf:"bytes,11,opt,name=disk,proto3" json:"disk,omitempty"`
 	// False while an fsync is overdue. Absent if the node did not report it.
 	DiskHealthy *bool `protobuf:"varint,12,opt,name=disk_healthy,json=diskHealthy,proto3,oneof" json:"disk_healthy,omitempty"`
+	// Whether the disk has reached its reserve. The node then takes no new data.
+	DiskFull bool `protobuf:"varint,27,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	// How often the reachable primaries found that a commit waited only for this node. Each primary checks each of its
 	// groups once per second.
 	CommitWaits uint64 `protobuf:"varint,13,opt,name=commit_waits,json=commitWaits,proto3" json:"commit_waits,omitempty"`
@@ -3459,6 +3461,13 @@ func (x *StatusResponse_Node) GetDisk() *DiskSpace {
 func (x *StatusResponse_Node) GetDiskHealthy() bool {
 	if x != nil && x.DiskHealthy != nil {
 		return *x.DiskHealthy
+	}
+	return false
+}
+
+func (x *StatusResponse_Node) GetDiskFull() bool {
+	if x != nil {
+		return x.DiskFull
 	}
 	return false
 }
@@ -4775,7 +4784,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xbc\x1f\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xd9\x1f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4833,7 +4842,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\rR\breplicas\x12\x1c\n" +
 	"\tprimaries\x18\x03 \x01(\rR\tprimariesB\t\n" +
-	"\a_acting\x1a\xb2\x05\n" +
+	"\a_acting\x1a\xcf\x05\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -4845,7 +4854,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x06leased\x18\b \x01(\bH\x01R\x06leased\x88\x01\x01\x12\x1a\n" +
 	"\bdraining\x18\t \x01(\bR\bdraining\x12)\n" +
 	"\x04disk\x18\v \x01(\v2\x15.fulcrum.v1.DiskSpaceR\x04disk\x12&\n" +
-	"\fdisk_healthy\x18\f \x01(\bH\x02R\vdiskHealthy\x88\x01\x01\x12!\n" +
+	"\fdisk_healthy\x18\f \x01(\bH\x02R\vdiskHealthy\x88\x01\x01\x12\x1b\n" +
+	"\tdisk_full\x18\x1b \x01(\bR\bdiskFull\x12!\n" +
 	"\fcommit_waits\x18\r \x01(\x04R\vcommitWaits\x12%\n" +
 	"\x0einvalid_aborts\x18\x0e \x01(\x04R\rinvalidAborts\x12\x1f\n" +
 	"\vmap_version\x18\x0f \x01(\x04R\n" +

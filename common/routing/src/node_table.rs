@@ -34,6 +34,7 @@ pub(crate) struct NodeHealth {
     pub(crate) since: MapVersion,
 
     is_suspected: AtomicBool,
+    is_disk_full: AtomicBool,
     /// Number of messages and probe responses received.
     responses: AtomicU64,
     /// Asks the prober to check the node, unless it responds soon.
@@ -69,6 +70,14 @@ impl NodeHealth {
 
     pub(crate) fn is_suspected(&self) -> bool {
         self.is_suspected.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_round_trip(&self, sample: Duration) {

@@ -214,6 +214,7 @@ impl Prober {
 
         if let Some(node) = node {
             node.responded();
+            node.set_disk_full(response.is_disk_full);
             if let Some(clock) = &self.clock {
                 let round_trip = sent_at.elapsed();
                 node.record_round_trip(round_trip);

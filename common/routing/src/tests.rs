@@ -89,6 +89,16 @@ fn reads_follow_a_lasting_change_of_a_round_trip_time() {
 }
 
 #[test]
+fn a_replica_on_a_full_disk_is_asked_last() {
+    for (mode, kind) in [(Mode::Raft, EVENTUAL), (Mode::Leaderless, SAFE)] {
+        let process = distant(mode, Some("z3"), [80, 60, 1]);
+        process.0.view().nodes.get(NodeId(3)).unwrap().set_disk_full(true);
+        assert_eq!(shares(&process, kind, &[]), [0, 6, 0]);
+        assert_eq!(shares(&process, kind, &[1, 2]), [0, 0, 6]);
+    }
+}
+
+#[test]
 fn leaderless_requests_go_to_the_nearest_replica() {
     let process = distant(Mode::Leaderless, Some("z3"), [80, 60, 1]);
     for kind in [SAFE, EVENTUAL, RequestKind::ReadAtPrimary(Level::Session)] {

@@ -116,6 +116,10 @@ impl ClusterView for RoutingView {
     fn is_outside_zone(&self, node: NodeId) -> bool {
         RoutingView::is_outside_zone(self, node)
     }
+
+    fn is_disk_full(&self, node: NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|row| row.is_disk_full())
+    }
 }
 
 /// The current view, for many readers and few writers.

@@ -219,7 +219,7 @@ pub enum RequestError {
         /// The whole message: what failed, whether anything was applied, and what to do next.
         reason: String,
     },
-    /// The write would add data, and a replica of its group has a full disk.
+    /// A replica has a full disk, and too few others are up and have ample room for the write.
     DiskFull {
         /// The node of that replica.
         node: NodeId,
@@ -460,7 +460,7 @@ impl fmt::Display for Cause<'_> {
             RequestError::SnapshotLost { group } => {
                 write!(f, "no reachable replica of group {group} still has the snapshot")
             }
-            RequestError::DiskFull { node } => write!(f, "the disk of {node} is full"),
+            RequestError::DiskFull { node } => write!(f, "the disk of {node} is full, and the write needs its replica"),
             RequestError::TooManySnapshots { group, most } => {
                 write!(f, "group {group} already keeps {most} snapshots or backups")
             }
@@ -563,7 +563,7 @@ impl fmt::Display for RequestError {
                 "it has ended or expired, a disk was filling, or the replicas were replaced; start again with a new one"
             }
             RequestError::DiskFull { .. } => {
-                "the write was not applied; delete keys, drop a keyspace or enlarge the volume, and writes resume"
+                "the write was not applied; delete data, enlarge the volumes or start stopped nodes, and writes resume"
             }
             RequestError::TooManySnapshots { .. } => {
                 "none was started; retry when one of those has ended (abandoned ones expire within 1 minute)"

@@ -326,7 +326,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, cluster: c, instance: a }
             exp_annotations:
-              summary: "the disk of a is full: its groups reject writes that add data"
+              summary: "the disk of a is full: its groups continue without it, or reject new data"
               runbook_url: docs/runbooks/disk-almost-full.md
       - eval_time: 10m
         alertname: FulcrumDataDamaged

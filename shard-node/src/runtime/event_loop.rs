@@ -10,7 +10,7 @@
 use crate::runtime::disk_watch::DiskWatch;
 use crate::runtime::effects::Effects;
 use crate::runtime::inbox::{Inbox, InboxBatch, Notice, Submission};
-use crate::runtime::inquiry::{Inquiry, NodeHealth};
+use crate::runtime::inquiry::{Inquiry, NodeHealth, ProbedState};
 use crate::telemetry::metrics::{NodeMetrics, RequestLabels};
 use crate::telemetry::staleness::UnansweredWrite;
 use crate::telemetry::tap::Tap;
@@ -322,8 +322,9 @@ impl EventLoop {
                     invalid_aborts: self.metrics.invalid_aborts(),
                 });
             }
-            Inquiry::GroupTimes(reply) => {
-                let _ = reply.send(self.node.group_times(now.mono));
+            Inquiry::Probe(reply) => {
+                let group_times = self.node.group_times(now.mono);
+                let _ = reply.send(ProbedState { group_times, is_disk_full: self.node.spare_bytes() == 0 });
             }
             Inquiry::Staleness(request, reply) => {
                 let _ = reply.send(self.effects.staleness().answer(&self.node, now, *request));

@@ -15,8 +15,8 @@ pub(crate) enum Inquiry {
     Status(oneshot::Sender<(NodeStatus, Vec<GroupStatus>)>),
     /// Health of the disk, recent failovers, and counters for operators.
     Health(oneshot::Sender<NodeHealth>),
-    /// Lowest and highest replicated time among the node's groups, in milliseconds.
-    GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
+    /// What a probe needs to know.
+    Probe(oneshot::Sender<ProbedState>),
     /// A router's questions about its sampled requests.
     Staleness(Box<StalenessRequest>, oneshot::Sender<StalenessResponse>),
     /// Loss certificates stored on the node, of one group or of all groups.
@@ -25,6 +25,13 @@ pub(crate) enum Inquiry {
     CertificatesVersion(oneshot::Sender<(BootId, u64)>),
     /// Version bases of the node's replicas.
     VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
+}
+
+/// The part of a node's status that each router asks for every second.
+pub(crate) struct ProbedState {
+    /// Lowest and highest replicated time among the node's groups, in milliseconds.
+    pub(crate) group_times: Option<(u64, u64)>,
+    pub(crate) is_disk_full: bool,
 }
 
 /// The part of a node's status that only routers and placement ask for.

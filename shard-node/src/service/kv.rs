@@ -54,7 +54,7 @@ impl v1::kv_server::Kv for KvService {
         // Use the highest replicated time of this node's groups as the client id's issue time, because groups measure
         // the age of a client id in replicated time. After a clock correction, the wall clock can be far behind
         // replicated time.
-        let times = self.context.inquire(Inquiry::GroupTimes).await?;
+        let times = self.context.inquire(Inquiry::Probe).await?.group_times;
         let issued_at_ms = match times {
             Some((_, newest_ms)) => newest_ms,
             None => self.context.clock.now().wall_ms,

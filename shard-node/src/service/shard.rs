@@ -98,7 +98,8 @@ impl internal::shard_server::Shard for ShardService {
     }
 
     async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
-        let (oldest_ms, newest_ms) = self.context.inquire(Inquiry::GroupTimes).await?.unwrap_or_default();
+        let state = self.context.inquire(Inquiry::Probe).await?;
+        let (oldest_ms, newest_ms) = state.group_times.unwrap_or_default();
         let now = self.context.clock.now().mono;
         let (keyspace, light_load) = self.context.inbox.light_keyspace(now).unwrap_or_default();
         Ok(Response::new(internal::ProbeResponse {
@@ -107,6 +108,7 @@ impl internal::shard_server::Shard for ShardService {
             clock_ns: now.0,
             light_keyspace: keyspace.0,
             light_load,
+            is_disk_full: state.is_disk_full,
         }))
     }
 

@@ -57,6 +57,7 @@ fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) 
         map_version: node.map_version.0,
         disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
         disk_healthy: Some(health.disk_healthy),
+        disk_full: node.is_disk_full,
         invalid_aborts: health.invalid_aborts,
         release: Some(Release::current().into()),
         ..Node::default()

@@ -116,7 +116,7 @@ fulcrum_server::declare_metrics! {
             "Replicas on this node whose change history has given way to a lack of disk space in the last minute.",
         disk_free_bytes: IntGaugeVec = "Free space on the disk with the data directory.",
         disk_size_bytes: IntGaugeVec = "Size of the disk with the data directory.",
-        disk_full: IntGauge = "1 while the disk has reached its reserve. The node's groups then reject writes that add data.",
+        disk_full: IntGauge = "1 while the disk has reached its reserve. The node's replicas then take no new data.",
         scrub_comparisons_total: IntCounterVec[keyspace] =
             "Ranges whose checksums a primary on this node has compared, counted once for each other member.",
         scrub_differences_total: IntCounterVec[keyspace] =

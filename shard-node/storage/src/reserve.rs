@@ -246,7 +246,7 @@ impl Reserve {
             (false, true) => tracing::error!(
                 available,
                 reserve = self.bytes,
-                "the disk is full; rejecting writes that add data; delete data or enlarge the volume"
+                "the disk is full; taking no new data; delete data or enlarge the volume"
             ),
             (true, false) => tracing::info!(available, "the disk has room again; accepting all writes"),
             _ => {}

@@ -434,6 +434,11 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
     if let Some(code) = bars.error.filter(|code| !measured.failures.contains_key(*code)) {
         missed.push(format!("no request failed with {code}; errors: {:?}", measured.failures));
     }
+    if let Some(code) = bars.forbidden_error
+        && (measured.failures.contains_key(code) || measured.transaction_failures.contains_key(code))
+    {
+        missed.push(format!("requests failed with {code}, although none may"));
+    }
     if let Some(bar) = bars.pause.filter(|bar| measured.longest_pause_ms > millis(*bar)) {
         missed.push(format!(
             "{} acknowledged no write for {} ms, starting {} ms after the start of the load; limit {} ms",

@@ -51,6 +51,8 @@ pub struct Requirements {
     /// Code of an error that at least one client must receive. If it is set, the run adds clients that use only the
     /// first router to the regular clients.
     pub error: Option<&'static str>,
+    /// Code of an error that no client may receive, in any keyspace.
+    pub forbidden_error: Option<&'static str>,
     /// Whether `raft` groups must stay without a primary until the fault ends. If true, the `first_ack` limit applies
     /// only to `paxos`.
     pub stalls_raft: bool,
@@ -99,6 +101,7 @@ const NONE: Requirements = Requirements {
     no_failure: false,
     no_failover: false,
     error: None,
+    forbidden_error: None,
     stalls_raft: false,
 };
 const AFTER_KILL: Requirements = Requirements { first_ack: Some(ms(3_000)), ..NONE };
@@ -183,7 +186,18 @@ pub const ALL: &[Scenario] = &[
             minority_side,
         )
     },
-    scenario("disk-full", "the disk of a primary is full", &[Ability::Fill], NONE, disk_full),
+    scenario(
+        "disk-full",
+        "the disk of a primary is full",
+        &[Ability::Fill],
+        Requirements {
+            first_ack: Some(ms(10_000)),
+            pause: Some(ms(10_000)),
+            forbidden_error: Some("DISK_FULL"),
+            ..NONE
+        },
+        disk_full,
+    ),
     scenario("fsync-stall", "the fsyncs of a primary hang for 4 s", FAILPOINTS, AFTER_SILENCE, fsync_stall),
     scenario("fsync-error", "an fsync of a primary fails", FAILPOINTS, AFTER_SILENCE, fsync_error),
     scenario("slow-links", "all links of a primary are slow", &[Ability::Delay], NONE, slow_links),

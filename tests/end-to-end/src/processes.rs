@@ -3,6 +3,7 @@
 mod console;
 mod encrypted;
 mod end_to_end;
+mod full_disk;
 mod handshakes;
 mod hostile;
 mod identity;

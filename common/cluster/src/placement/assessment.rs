@@ -112,6 +112,11 @@ pub(crate) fn living_members(cluster_state: &ClusterState, group: &GroupEntry) -
     members.filter(|node| cluster_state.is_alive(*node) && group.configuration.replicas.contains(node))
 }
 
+/// The living members that can take the primary role. A member with a full disk would hand it over again.
+pub(crate) fn electable_members(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
+    living_members(cluster_state, group).filter(|node| !cluster_state.measured.is_full(*node))
+}
+
 /// Replicas that are not in sync, on nodes with a valid lease. A group has none before it is founded, or while all its
 /// members are dead. Its replicas then receive no data, and must not hold up other groups.
 pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {

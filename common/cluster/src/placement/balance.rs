@@ -8,7 +8,7 @@
 
 mod search;
 
-use crate::placement::assessment::{Rebuild, living_members};
+use crate::placement::assessment::{Rebuild, electable_members, living_members};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason};
@@ -178,8 +178,8 @@ impl Balancer {
     ) -> impl Iterator<Item = NodeId> {
         let in_zone = move |node: NodeId| cluster_state.is_in_primary_zone(group, node);
         // A primary that will return to its zone must not take a detour.
-        let will_return = !in_zone(from) && living_members(cluster_state, group).any(in_zone);
-        living_members(cluster_state, group)
+        let will_return = !in_zone(from) && electable_members(cluster_state, group).any(in_zone);
+        electable_members(cluster_state, group)
             .filter(move |to| self.suitable_nodes.contains(to) && in_zone(*to) == in_zone(from) && !will_return)
     }
 

@@ -133,6 +133,11 @@ pub struct Contents {
 }
 
 impl Measurements {
+    /// Whether the node has reported a full disk.
+    pub(crate) fn is_full(&self, node: NodeId) -> bool {
+        self.disks.get(&node).is_some_and(|disk| disk.spare_bytes == 0)
+    }
+
     /// The space that a replica of the group needs.
     pub(crate) fn bytes_of(&self, group: GroupId) -> u64 {
         self.groups.get(&group).map_or(0, |usage| usage.bytes)

@@ -13,7 +13,7 @@
 
 mod removal;
 
-use crate::placement::assessment::{Rebuild, learners, living_members};
+use crate::placement::assessment::{Rebuild, electable_members, learners, living_members};
 use crate::placement::balance::Shift;
 use crate::placement::choose::{Load, Neighbours, best_node};
 use crate::placement::cluster_state::{ClusterState, GroupEntry};
@@ -349,6 +349,7 @@ impl<'a> Turn<'a> {
             let primaries = |node| self.primaries_on(node) + successors.iter().filter(|to| **to == node).count();
             let to = self
                 .other_staying_members(group, from)
+                .filter(|node| !self.cluster_state.measured.is_full(*node))
                 .min_by_key(|node| (is_outside(*node), primaries(*node), *node))?;
             successors.push(to);
             Some(Shift { group: *id, from, to })
@@ -358,7 +359,7 @@ impl<'a> Turn<'a> {
     /// Returns the member that can take the primary role into the group's primary zone.
     pub(crate) fn successor_in_primary_zone(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let replaced = self.relocations.get(&id).map(|shift| shift.from);
-        let members = living_members(self.cluster_state, group).filter(|node| Some(*node) != replaced);
+        let members = electable_members(self.cluster_state, group).filter(|node| Some(*node) != replaced);
         let stays = |node: &NodeId| !self.leaving.contains(node) && self.cluster_state.is_in_primary_zone(group, *node);
         members.filter(stays).min_by_key(|node| (self.primaries_on(*node), *node))
     }

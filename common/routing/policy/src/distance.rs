@@ -15,9 +15,13 @@ pub(crate) fn nearest(
     rotation: u64,
     is_able: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
+    // A replica on a full disk can be far behind, so it comes last.
+    let has_alternative = replicas.iter().any(|node| is_able(node) && !view.is_disk_full(*node));
+    let replicas = replicas.iter().copied().filter(|node| !has_alternative || !view.is_disk_full(*node));
+
     // Other zones are eligible only if the own zone has no able replica.
-    let stays_in_zone = replicas.iter().any(|node| is_able(node) && !view.is_outside_zone(*node));
-    let mut eligible = replicas.iter().copied().filter(|node| !stays_in_zone || !view.is_outside_zone(*node));
+    let stays_in_zone = replicas.clone().any(|node| is_able(&node) && !view.is_outside_zone(node));
+    let mut eligible = replicas.filter(|node| !stays_in_zone || !view.is_outside_zone(*node));
 
     let limit = near_limit(view, eligible.clone().filter(&is_able));
     let near = eligible.clone().filter(|node| view.round_trip(*node).is_none_or(|time| time <= limit));

@@ -28,6 +28,9 @@ pub trait ClusterView {
 
     /// Returns whether this process has a zone, and the node is not in it.
     fn is_outside_zone(&self, node: NodeId) -> bool;
+
+    /// Returns whether the node has reported a full disk.
+    fn is_disk_full(&self, node: NodeId) -> bool;
 }
 
 /// A view without measurements, in which all nodes are equally near. The simulation uses it.
@@ -60,6 +63,10 @@ impl ClusterView for StaticView {
     }
 
     fn is_outside_zone(&self, _: NodeId) -> bool {
+        false
+    }
+
+    fn is_disk_full(&self, _: NodeId) -> bool {
         false
     }
 }

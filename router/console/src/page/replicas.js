@@ -179,6 +179,7 @@ function nodeHeader(node, { fault, clock, controls }, fallback) {
     fault,
     !node.reachable && "no answer",
     node.disk_healthy === false && "disk failed",
+    node.disk_full && "disk full",
     clock,
     node.draining && "draining",
     node.metadata_problem && "no etcd",

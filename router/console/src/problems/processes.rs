@@ -83,7 +83,8 @@ pub(super) fn full_disks(view: &View<'_>) -> Option<Problem> {
         [node] => format!("The disk of n{node} has {percent} % left."),
         more => format!("The disks of {} have as little as {percent} % left.", names('n', more.to_vec())),
     };
-    let problem = Problem::new("disk-almost-full", Warning, what, "A full disk stops the writes that add data.");
+    let effect = "A full disk takes no new data. Its groups continue only if enough other replicas have room.";
+    let problem = Problem::new("disk-almost-full", Warning, what, effect);
     Some(Problem { nodes, ..problem })
 }
 

@@ -105,7 +105,8 @@ pub(super) fn minority_side(rng: &mut Rng, _: &PlanParameters) -> Plan {
 }
 
 pub(super) fn disk_full(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    once(rng, Fault::FillDisk, FaultTarget::Primary, ms(5_000), ms(9_000))
+    // The fault outlasts the 10 s in which the groups must continue without the node.
+    once(rng, Fault::FillDisk, FaultTarget::Primary, ms(13_000), ms(18_000))
 }
 
 pub(super) fn fsync_stall(rng: &mut Rng, _: &PlanParameters) -> Plan {

@@ -59,6 +59,12 @@ pub async fn ended(service: &mut Process) -> ExitStatus {
     eventually!(format!("the process ends: {}", service.log()), service.exit_status())
 }
 
+/// Returns the prefix of a command that sees an empty file system of 128 MiB at `data_dir`.
+pub fn on_small_disk(data_dir: &Path) -> Vec<String> {
+    let script = r#"mkdir -p "$0" && mount -t tmpfs -o size=128m none "$0" && exec "$@""#;
+    ["unshare", "-rm", "sh", "-c", script, data_dir.to_str().unwrap()].map(str::to_owned).into()
+}
+
 /// All processes of a cluster, and its data.
 pub struct World {
     pub cluster: Cluster,
@@ -69,6 +75,8 @@ pub struct World {
     pub zones: u64,
     /// The node that gets an etcd endpoint at which nothing listens when it starts.
     pub without_etcd: Option<usize>,
+    /// The node that runs [`on_small_disk`].
+    pub small_disk: Option<usize>,
     /// Hard limit on the open files of nodes. By default, nodes inherit the limit of this process.
     pub open_files: Option<u32>,
     /// Settings of the nodes, as environment variables.
@@ -110,6 +118,7 @@ impl World {
             router_address,
             zones: 0,
             without_etcd: None,
+            small_disk: None,
             open_files: None,
             settings: Vec::new(),
             traces: None,
@@ -190,6 +199,9 @@ impl World {
         }
         if self.zones > 0 {
             config.zone = Some((node - 1) % self.zones + 1);
+        }
+        if self.small_disk == Some(node as usize) {
+            config.wrapper = on_small_disk(&config.data);
         }
         if let Some(limit) = self.open_files {
             config.wrapper = vec!["sh".into(), "-c".into(), format!("ulimit -n {limit} && exec \"$0\" \"$@\"")];

@@ -4,7 +4,7 @@
 //! It has one of three uses, in this order of priority:
 //!
 //! 1. It widens the spread over zones.
-//! 2. It relieves an overfull disk. Small replicas leave last, but they leave: a full disk would stop their writes.
+//! 2. It relieves an overfull disk. Small replicas leave last, but they leave: on a full disk, they fall behind.
 //! 3. It evens out the weights, and keeps its destination below the limit for overfull disks.
 //!
 //! No use undoes a higher one, so relocations end. The last replica with the pin of a cut leaves only an overfull disk.

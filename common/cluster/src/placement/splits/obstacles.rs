@@ -44,7 +44,7 @@ impl SplitObstacle {
             if !cluster_state.is_alive(node) {
                 return Some(Self::NodeDown(id, node));
             }
-            if cluster_state.measured.disks.get(&node).is_some_and(|disk| disk.spare_bytes == 0) {
+            if cluster_state.measured.is_full(node) {
                 return Some(Self::DiskFull(id, node));
             }
             if !configuration.is_in_sync(node) {

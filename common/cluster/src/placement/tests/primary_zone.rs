@@ -2,7 +2,8 @@
 
 use super::KINDS;
 use super::world::World;
-use crate::placement::{Effect, assess};
+use crate::placement::{DiskReport, Effect, assess};
+use fulcrum_types::NodeId;
 
 fn set_primary_zone(world: &mut World, zone: &str) {
     world.cluster_state.groups.values_mut().for_each(|group| group.primary_zone = Some(zone.to_owned()));
@@ -74,5 +75,25 @@ fn with_more_zones_than_replicas_every_group_gets_and_keeps_a_replica_in_its_zon
         world.set_alive(1, false);
         world.run_for(200);
         assert_eq!((world.led_by(6), world.is_whole()), (10, true));
+    }
+}
+
+#[test]
+fn neither_balancing_nor_a_zone_nor_a_drain_moves_a_primary_to_a_full_disk() {
+    for create in &KINDS[..2] {
+        let mut world = create(3, 3, 8, 3);
+        world.set_alive(1, false);
+        world.run_for(4);
+        world.cluster_state.measured.disks.insert(NodeId(1), DiskReport::default());
+        world.set_alive(1, true);
+        world.run_for(100);
+        set_primary_zone(&mut world, "z1");
+        world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
+        world.run_for(100);
+        assert_eq!(world.led_by(3), 8);
+
+        world.cluster_state.measured.disks.clear();
+        world.run_for(100);
+        assert_eq!(world.led_by(1), 8);
     }
 }

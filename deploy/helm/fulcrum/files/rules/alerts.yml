@@ -292,7 +292,7 @@ groups:
         expr: max by (cluster, instance) (fulcrum_shard_node_disk_full) == 1
         labels: { severity: page }
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full: its groups reject writes that add data"
+          summary: "the disk of {{ $labels.instance }} is full: its groups continue without it, or reject new data"
           runbook_url: docs/runbooks/disk-almost-full.md
 
       # Fires for an hour after a node has found damage, and as long as it keeps a damaged replica or damaged files.
