@@ -18,9 +18,11 @@ use crate::timers::{CUT_PAUSE_MAX, CUT_STEP_TIMEOUT};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_routing::{GroupCall, GroupClient, RoutingTable};
+use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::{CutAttempt, CutError};
 use fulcrum_types::{
-    Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, KeyspaceId, Operation, Participant, RequestError,
+    Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, Participant,
+    RequestError, Right,
 };
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -127,6 +129,24 @@ impl Cutter {
         let map = tokio::time::timeout_at(until, self.store.load_map()).await.ok()?.ok()?;
         self.table.catch_up(map.version(), until).await.ok()?;
         Some(map)
+    }
+
+    /// Returns those groups of a client's cut that exist. Their keyspaces come from the map, because a cut can be forged.
+    /// Fails unless the caller can read all of them. The error does not reveal the name of a keyspace.
+    pub(crate) fn readable_groups(
+        &self,
+        caller: &Caller,
+        named: impl Iterator<Item = GroupId>,
+    ) -> Result<Vec<Participant>, RequestError> {
+        let view = self.table.view();
+        let mut groups = Vec::new();
+        for group in named {
+            let Some(keyspace) = view.map.keyspace_of(group) else { continue };
+            let denied = |_| RequestError::Denied { scope: format!("group {group}"), right: Right::Read };
+            caller.may(Right::Read, &keyspace.name).map_err(denied)?;
+            groups.push(Participant::new(keyspace.id, group));
+        }
+        Ok(groups)
     }
 
     /// Postpones the expiry of a reader's pins in those groups that still exist.

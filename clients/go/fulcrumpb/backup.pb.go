@@ -355,7 +355,7 @@ func (*KeepCutResponse) Descriptor() ([]byte, []int) {
 
 type EndCutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If `cut.groups` is empty, all groups of the cluster release their snapshots for the cut's id.
+	// If `cut.groups` is empty, all groups that the caller can read release their snapshots for the cut's id.
 	Cut           *Cut `protobuf:"bytes,1,opt,name=cut,proto3" json:"cut,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -125,15 +125,6 @@ fn reads_all_keyspaces<T>(request: &Request<T>) -> bool {
     Caller::of(request).is_ok_and(|caller| caller.sees(Scope::ALL))
 }
 
-/// Decodes a cut to keep or to end. A caller with restricted cuts cannot name any other cut.
-fn decode_own_cut<T>(request: &Request<T>, wire: Option<&v1::Cut>) -> Result<Cut, Status> {
-    let mut cut = decode_cut(wire)?;
-    if !reads_all_keyspaces(request) {
-        cut.id = cut.id.restricted();
-    }
-    Ok(cut)
-}
-
 #[tonic::async_trait]
 impl v1::backup_server::Backup for BackupService {
     async fn begin(&self, request: Request<v1::BeginCutRequest>) -> Result<Response<v1::Cut>, Status> {
@@ -168,7 +159,8 @@ impl v1::backup_server::Backup for BackupService {
     async fn keep(&self, request: Request<v1::KeepCutRequest>) -> Result<Response<v1::KeepCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let cut = decode_own_cut(&request, wire)?;
+            let caller = Caller::of(&request)?;
+            let cut = self.decode_own_cut(&caller, wire).await?;
             self.cutter().keep(cut.id, cut.points.into_keys().collect()).await.map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
@@ -178,10 +170,11 @@ impl v1::backup_server::Backup for BackupService {
     async fn end(&self, request: Request<v1::EndCutRequest>) -> Result<Response<v1::EndCutResponse>, Status> {
         let wire = request.get_ref().cut.as_ref();
         let work = async {
-            let mut cut = decode_own_cut(&request, wire)?;
+            let caller = Caller::of(&request)?;
+            let mut cut = self.decode_own_cut(&caller, wire).await?;
             if cut.points.is_empty() {
-                // The client knows only the id of the cut, so end it in all groups.
-                let groups = self.all_ordered_groups().await?;
+                // The client knows only the id of the cut, so end it in all groups that can have it.
+                let groups = self.all_readable_groups(&caller).await?;
                 cut.points = groups.into_iter().map(|group| (group, CutPoint::default())).collect();
             }
 
@@ -253,10 +246,27 @@ impl BackupService {
         loaded.map_err(late)?.map_err(store_error)
     }
 
-    /// Returns the groups that a backup of all keyspaces would pause.
-    async fn all_ordered_groups(&self) -> Result<Vec<Participant>, Status> {
+    /// Decodes a cut to keep or to end. A caller with restricted cuts can name no other cut, and only groups that it can
+    /// read. Each group gets a log entry.
+    async fn decode_own_cut(&self, caller: &Caller, wire: Option<&v1::Cut>) -> Result<Cut, Status> {
+        let cut = decode_cut(wire)?;
+        if caller.sees(Scope::ALL) {
+            return Ok(cut);
+        }
+
+        // Another router may have made the cut with a newer map.
+        let map_version = MapVersion(wire.map_or(0, |wire| wire.map_version));
+        self.table.catch_up(map_version, Instant::now() + CUT_STEP_TIMEOUT).await.map_err(to_status)?;
+        let groups = self.cutter().readable_groups(caller, cut.points.keys().map(|at| at.group)).map_err(to_status)?;
+        let points = groups.into_iter().map(|group| (group, CutPoint::default())).collect();
+        Ok(Cut { id: cut.id.restricted(), points, ..cut })
+    }
+
+    /// Returns the groups that a backup by this caller can pin.
+    async fn all_readable_groups(&self, caller: &Caller) -> Result<Vec<Participant>, Status> {
         let map = self.newest_map().await?;
-        Ok(groups_of(&map, &ordered_keyspaces(&map, &requested_names(&map, &[])?)))
+        let readable = map.keyspaces().values().filter(|keyspace| !keyspace.dropping && caller.sees(&keyspace.name));
+        Ok(groups_of(&map, &ordered_keyspaces(&map, &readable.map(|keyspace| keyspace.name.clone()).collect())))
     }
 
     /// Streams the keys and values of one group at the cut.

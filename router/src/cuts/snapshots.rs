@@ -14,7 +14,7 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::CutError;
 use fulcrum_types::{
-    Cut, CutId, CutOperation, CutPause, CutStep, Feature, KeyspaceId, Participant, RequestError, Right, SnapshotToken,
+    Cut, CutId, CutOperation, CutPause, CutStep, Feature, KeyspaceId, Participant, RequestError, SnapshotToken,
 };
 use futures::future::try_join;
 use parking_lot::Mutex;
@@ -77,13 +77,13 @@ impl Snapshots {
     /// Serves `Kv.KeepSnapshot`.
     pub(crate) async fn keep(&self, caller: &Caller, token: &[u8]) -> Result<(), RequestError> {
         let token = SnapshotToken::decode(token)?;
-        self.cutter.keep(token.id, self.readable_groups(caller, &token)?).await
+        self.cutter.keep(token.id, self.cutter.readable_groups(caller, token.groups.into_keys())?).await
     }
 
     /// Serves `Kv.EndSnapshot`.
     pub(crate) fn end(self: &Arc<Self>, caller: &Caller, token: &[u8]) -> Result<(), RequestError> {
         let token = SnapshotToken::decode(token)?;
-        self.release(token.id, self.readable_groups(caller, &token)?);
+        self.release(token.id, self.cutter.readable_groups(caller, token.groups.into_keys())?);
         Ok(())
     }
 
@@ -97,19 +97,6 @@ impl Snapshots {
             keyspace => Err(RequestError::NotInMode { feature: Feature::Snapshots, mode: keyspace.options.mode }),
         };
         names.iter().map(find).collect()
-    }
-
-    /// Returns the groups of a token that exist. The error does not reveal the name of a keyspace.
-    fn readable_groups(&self, caller: &Caller, token: &SnapshotToken) -> Result<Vec<Participant>, RequestError> {
-        let view = self.cutter.table.view();
-        let mut groups = Vec::new();
-        for &group in token.groups.keys() {
-            let Some(keyspace) = view.map.keyspace_of(group) else { continue };
-            let denied = |_| RequestError::Denied { scope: format!("group {group}"), right: Right::Read };
-            caller.may(Right::Read, &keyspace.name).map_err(denied)?;
-            groups.push(Participant::new(keyspace.id, group));
-        }
-        Ok(groups)
     }
 
     fn enqueue(

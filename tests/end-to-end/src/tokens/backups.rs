@@ -44,6 +44,10 @@ async fn a_reader_backs_up_only_what_it_can_read() {
             assert_eq!(needs(response).unwrap(), format!("group g{}:read", group.id));
         }
     }
+    for cut in [cut, forged] {
+        assert!(needs(backup.keep(v1::KeepCutRequest { cut: Some(cut.clone()) }).await).is_some());
+        assert!(needs(backup.end(v1::EndCutRequest { cut: Some(cut) }).await).is_some());
+    }
     backup.keep(v1::KeepCutRequest { cut: Some(own.clone()) }).await.unwrap();
     backup.end(v1::EndCutRequest { cut: Some(own) }).await.unwrap();
 
