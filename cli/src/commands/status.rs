@@ -1,9 +1,10 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 //!
 //! The text has these sections, in order: problems of metadata and failovers, nodes, machines, keyspaces, groups, change
-//! histories, hot slots, placement, running scales, and releases. Red marks what needs an operator, and yellow what is
-//! degraded.
+//! histories, uses of the disks, hot slots, placement, running scales, and releases. Red marks what needs an operator,
+//! and yellow what is degraded.
 
+mod disk_use;
 mod history;
 
 use super::failover_risks::{self, Risk};
@@ -65,6 +66,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     text.push('\n');
     text.push_str(&group_table(status, paint));
     text.push_str(&history::render(status, paint));
+    text.push_str(&disk_use::render(status, paint));
     text.push_str(&hot_slots::render(status, paint));
     text.push_str(&placement_section(status, paint));
     text

@@ -3317,6 +3317,88 @@ func (x *StatusResponse_Placement) GetScales() []*StatusResponse_Placement_Scale
 	return nil
 }
 
+// The uses of a node's disk, in the order in which they give way when it fills.
+type StatusResponse_DiskUse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Change history that readers protect beyond its limits.
+	SurplusHistoryBytes uint64 `protobuf:"varint,1,opt,name=surplus_history_bytes,json=surplusHistoryBytes,proto3" json:"surplus_history_bytes,omitempty"`
+	// The space that snapshots cost, and backups by tokens that cannot read all keyspaces.
+	ReaderPinBytes uint64 `protobuf:"varint,2,opt,name=reader_pin_bytes,json=readerPinBytes,proto3" json:"reader_pin_bytes,omitempty"`
+	// Change history within its limits, before compression.
+	HistoryBytes uint64 `protobuf:"varint,3,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	// The space that other backups cost.
+	BackupPinBytes uint64 `protobuf:"varint,4,opt,name=backup_pin_bytes,json=backupPinBytes,proto3" json:"backup_pin_bytes,omitempty"`
+	// The state of the replicas, with its garbage. It never gives way.
+	StateBytes    uint64 `protobuf:"varint,5,opt,name=state_bytes,json=stateBytes,proto3" json:"state_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_DiskUse) Reset() {
+	*x = StatusResponse_DiskUse{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_DiskUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_DiskUse) ProtoMessage() {}
+
+func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
+func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+}
+
+func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
+	if x != nil {
+		return x.SurplusHistoryBytes
+	}
+	return 0
+}
+
+func (x *StatusResponse_DiskUse) GetReaderPinBytes() uint64 {
+	if x != nil {
+		return x.ReaderPinBytes
+	}
+	return 0
+}
+
+func (x *StatusResponse_DiskUse) GetHistoryBytes() uint64 {
+	if x != nil {
+		return x.HistoryBytes
+	}
+	return 0
+}
+
+func (x *StatusResponse_DiskUse) GetBackupPinBytes() uint64 {
+	if x != nil {
+		return x.BackupPinBytes
+	}
+	return 0
+}
+
+func (x *StatusResponse_DiskUse) GetStateBytes() uint64 {
+	if x != nil {
+		return x.StateBytes
+	}
+	return 0
+}
+
 // A shard-node and its load.
 type StatusResponse_Node struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -3334,6 +3416,8 @@ type StatusResponse_Node struct {
 	Draining bool `protobuf:"varint,9,opt,name=draining,proto3" json:"draining,omitempty"`
 	// Absent if the node did not report it.
 	Disk *DiskSpace `protobuf:"bytes,11,opt,name=disk,proto3" json:"disk,omitempty"`
+	// Absent if the node is unreachable.
+	DiskUse *StatusResponse_DiskUse `protobuf:"bytes,30,opt,name=disk_use,json=diskUse,proto3" json:"disk_use,omitempty"`
 	// False while an fsync is overdue. Absent if the node did not report it.
 	DiskHealthy *bool `protobuf:"varint,12,opt,name=disk_healthy,json=diskHealthy,proto3,oneof" json:"disk_healthy,omitempty"`
 	// Whether the disk has reached its reserve. The node then takes no new data.
@@ -3360,7 +3444,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3372,7 +3456,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3385,7 +3469,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -3454,6 +3538,13 @@ func (x *StatusResponse_Node) GetDraining() bool {
 func (x *StatusResponse_Node) GetDisk() *DiskSpace {
 	if x != nil {
 		return x.Disk
+	}
+	return nil
+}
+
+func (x *StatusResponse_Node) GetDiskUse() *StatusResponse_DiskUse {
+	if x != nil {
+		return x.DiskUse
 	}
 	return nil
 }
@@ -3561,7 +3652,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3573,7 +3664,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3586,7 +3677,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -3752,7 +3843,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3764,7 +3855,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3777,7 +3868,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -3925,7 +4016,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3937,7 +4028,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3950,7 +4041,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4002,7 +4093,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4014,7 +4105,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4068,7 +4159,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4080,7 +4171,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4122,7 +4213,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4134,7 +4225,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4182,7 +4273,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4194,7 +4285,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4242,7 +4333,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4345,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4304,7 +4395,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4316,7 +4407,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4374,7 +4465,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4386,7 +4477,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +4561,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4482,7 +4573,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4611,7 +4702,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4623,7 +4714,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4784,7 +4875,7 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
 	"\x14DropKeyspaceResponse\"+\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xd9\x1f\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xf2!\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4842,7 +4933,14 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\rR\breplicas\x12\x1c\n" +
 	"\tprimaries\x18\x03 \x01(\rR\tprimariesB\t\n" +
-	"\a_acting\x1a\xcf\x05\n" +
+	"\a_acting\x1a\xd7\x01\n" +
+	"\aDiskUse\x122\n" +
+	"\x15surplus_history_bytes\x18\x01 \x01(\x04R\x13surplusHistoryBytes\x12(\n" +
+	"\x10reader_pin_bytes\x18\x02 \x01(\x04R\x0ereaderPinBytes\x12#\n" +
+	"\rhistory_bytes\x18\x03 \x01(\x04R\fhistoryBytes\x12(\n" +
+	"\x10backup_pin_bytes\x18\x04 \x01(\x04R\x0ebackupPinBytes\x12\x1f\n" +
+	"\vstate_bytes\x18\x05 \x01(\x04R\n" +
+	"stateBytes\x1a\x8e\x06\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -4853,7 +4951,8 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\breplicas\x18\a \x01(\rR\breplicas\x12\x1b\n" +
 	"\x06leased\x18\b \x01(\bH\x01R\x06leased\x88\x01\x01\x12\x1a\n" +
 	"\bdraining\x18\t \x01(\bR\bdraining\x12)\n" +
-	"\x04disk\x18\v \x01(\v2\x15.fulcrum.v1.DiskSpaceR\x04disk\x12&\n" +
+	"\x04disk\x18\v \x01(\v2\x15.fulcrum.v1.DiskSpaceR\x04disk\x12=\n" +
+	"\bdisk_use\x18\x1e \x01(\v2\".fulcrum.v1.StatusResponse.DiskUseR\adiskUse\x12&\n" +
 	"\fdisk_healthy\x18\f \x01(\bH\x02R\vdiskHealthy\x88\x01\x01\x12\x1b\n" +
 	"\tdisk_full\x18\x1b \x01(\bR\bdiskFull\x12!\n" +
 	"\fcommit_waits\x18\r \x01(\x04R\vcommitWaits\x12%\n" +
@@ -5147,7 +5246,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -5200,126 +5299,128 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*StatusResponse_Process)(nil),             // 48: fulcrum.v1.StatusResponse.Process
 	(*StatusResponse_UnreadableKeyspace)(nil),  // 49: fulcrum.v1.StatusResponse.UnreadableKeyspace
 	(*StatusResponse_Placement)(nil),           // 50: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_Node)(nil),                // 51: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 52: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 53: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 54: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 55: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 56: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 57: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 58: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 59: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 60: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 61: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 62: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 63: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 64: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 65: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 66: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 67: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 68: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 69: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 70: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 71: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 72: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 73: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_DiskUse)(nil),             // 51: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 52: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 53: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 54: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 55: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 56: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 57: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 58: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 59: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 60: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 61: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 62: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 63: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 64: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 65: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 66: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 67: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 68: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 69: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 70: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 71: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 72: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 73: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 74: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	64, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	65, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	66, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	67, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	65, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	66, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	67, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	68, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	51, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	52, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	52, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	53, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
 	50, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	68, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	69, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
 	49, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
 	48, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	69, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	70, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
 	47, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	58, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	59, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	60, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	61, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	62, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	59, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	60, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	61, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	62, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	63, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
 	37, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
 	37, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
 	36, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
 	36, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
 	37, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
 	23, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	56, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	57, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	55, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	69, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	23, // 32: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	64, // 33: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	53, // 34: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 35: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	70, // 36: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 37: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	54, // 38: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 39: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	71, // 40: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	63, // 41: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	71, // 42: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	71, // 43: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	73, // 45: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 46: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 47: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 48: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 49: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 50: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 51: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 52: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	45, // 53: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	26, // 54: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	28, // 55: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	30, // 56: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	32, // 57: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	34, // 58: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 59: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 60: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 61: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	21, // 62: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	24, // 63: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	38, // 64: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	40, // 65: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	42, // 66: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	43, // 67: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 68: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 69: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 70: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 71: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 72: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 73: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 74: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	46, // 75: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	27, // 76: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	29, // 77: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	31, // 78: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	33, // 79: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	35, // 80: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 81: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 82: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 83: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	22, // 84: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	25, // 85: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	39, // 86: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	41, // 87: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	36, // 88: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	44, // 89: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	68, // [68:90] is the sub-list for method output_type
-	46, // [46:68] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	57, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	58, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	56, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	70, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	51, // 32: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	23, // 33: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	65, // 34: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	54, // 35: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 36: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	71, // 37: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 38: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	55, // 39: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 40: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	72, // 41: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	64, // 42: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	72, // 43: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	73, // 45: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	74, // 46: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 47: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 48: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 49: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 50: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 51: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 52: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 53: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	45, // 54: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	26, // 55: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	28, // 56: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	30, // 57: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	32, // 58: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	34, // 59: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 60: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 61: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 62: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	21, // 63: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	24, // 64: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	38, // 65: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	40, // 66: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	42, // 67: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	43, // 68: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 69: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 70: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 71: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 72: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 73: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 74: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 75: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	46, // 76: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	27, // 77: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	29, // 78: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	31, // 79: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	33, // 80: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	35, // 81: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 82: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 83: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 84: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	22, // 85: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	25, // 86: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	39, // 87: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	41, // 88: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	36, // 89: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	44, // 90: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	69, // [69:91] is the sub-list for method output_type
+	47, // [47:69] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5337,17 +5438,17 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   63,
+			NumMessages:   64,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -47,6 +47,8 @@ pub(crate) struct NodeContext {
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
     pub(crate) forks: Forks,
+    /// Whether the disk is too full to begin snapshots and restricted backups.
+    pub(crate) rejects_reader_pins: bool,
     /// Number of internal ids issued so far.
     internal_ids: u64,
     /// The memory for large results of reads.
@@ -79,6 +81,7 @@ impl NodeContext {
             requests: Default::default(),
             calls: Default::default(),
             forks: Forks::default(),
+            rejects_reader_pins: false,
             internal_ids: 0,
             work: 0,
             room_reports: RoomReports::default(),

@@ -341,6 +341,11 @@ pub enum Observation {
         /// Names the file.
         reason: String,
     },
+    /// The replica released pins of snapshots or backups for their disk space.
+    PinsReleased {
+        /// The group.
+        group: GroupId,
+    },
     /// The replica deleted an unreadable part of its change history. It copies that part from a peer.
     HistoryDamaged {
         /// The group.

@@ -42,6 +42,7 @@ mod verification;
 
 pub use crate::context::{NodeSettings, ScrubSettings};
 pub use crate::group_status::{GroupStatus, HistoryStatus, ReplicaView, TransactionsStatus};
+pub use disk_space::DiskUse;
 pub use status::{NodeStatus, UnfinishedTransactions};
 
 use crate::context::NodeContext;
@@ -292,7 +293,7 @@ impl Node {
         self.disk_version.increment_if_due(&mut self.context, now.mono);
         self.sync_if_due(now.mono);
         self.scrubs.tick(&mut self.context, &mut self.replicas, now);
-        self.history.tick(&mut self.context, &mut self.replicas, &mut self.disk_budget, now.mono);
+        self.history.tick(&mut self.context, &mut self.replicas, &self.disk_budget, now.mono);
     }
 
     /// Syncs the store at a fixed interval, if a keyspace here has `fsync = interval`.

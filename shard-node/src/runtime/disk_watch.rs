@@ -297,6 +297,14 @@ impl<B: Backend> Backend for WatchedBackend<B> {
         self.backend.pin_room()
     }
 
+    fn pin_costs(&self) -> Arc<fulcrum_storage::PinCosts> {
+        self.backend.pin_costs()
+    }
+
+    fn allow_pinned_copies(&mut self, bytes: u64) {
+        self.backend.allow_pinned_copies(bytes);
+    }
+
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         self.backend.unpin(group, label);
     }

@@ -5,7 +5,7 @@ use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::status_response::{Group, History, Node, Replica};
+use fulcrum_api::wire::v1::status_response::{DiskUse, Group, History, Node, Replica};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::{GroupStatus, HistoryStatus, NodeStatus};
 use fulcrum_types::{GroupId, Mono, NodeId, Release, Role, Traffic};
@@ -56,6 +56,13 @@ fn node_to_wire(node: &NodeStatus, groups: &[GroupStatus], health: &NodeHealth) 
         replicas: (groups.len() + node.stopped.len()) as u32,
         map_version: node.map_version.0,
         disk: node.disk.map(|disk| v1::DiskSpace { free_bytes: disk.free, size_bytes: disk.size }),
+        disk_use: Some(DiskUse {
+            surplus_history_bytes: node.disk_use.surplus_history_bytes,
+            reader_pin_bytes: node.disk_use.reader_pin_bytes,
+            history_bytes: node.disk_use.history_bytes,
+            backup_pin_bytes: node.disk_use.backup_pin_bytes,
+            state_bytes: health.replica_bytes.values().sum(),
+        }),
         disk_healthy: Some(health.disk_healthy),
         disk_full: node.is_disk_full,
         invalid_aborts: health.invalid_aborts,

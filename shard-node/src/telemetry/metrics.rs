@@ -236,6 +236,7 @@ impl NodeMetrics {
             | Observation::SnapshotLacksSpace { .. }
             | Observation::Damaged { .. }
             | Observation::HistoryDamaged { .. }
+            | Observation::PinsReleased { .. }
             | Observation::NewData { .. }
             | Observation::MembersLostData { .. }
             | Observation::MajorityChanged { .. }

@@ -84,6 +84,9 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
                 "no room for a snapshot or copy; this replica stays behind; free disk space or enlarge the volume"
             );
         }
+        Observation::PinsReleased { group } => {
+            tracing::warn!(%group, keyspace, "released snapshots or backups for disk space; see `fulcrum status`");
+        }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
         Observation::HistoryDamaged { group } => {
             tracing::warn!(%group, keyspace, "deleted unreadable change history; copying it from a peer");
@@ -134,6 +137,7 @@ pub(crate) fn group_of(observation: &Observation) -> GroupId {
         | Observation::SnapshotInstalled { group, .. }
         | Observation::Damaged { group, .. }
         | Observation::HistoryDamaged { group }
+        | Observation::PinsReleased { group }
         | Observation::Rebuilding { group, .. }
         | Observation::NewData { group, .. }
         | Observation::DataDiscarded { group }

@@ -12,7 +12,7 @@ use super::batch::Batch;
 use super::error::StorageError;
 use super::health::{Fullness, StorageCounts};
 use super::keys::Generation;
-use super::pins::{PinId, PinRoom};
+use super::pins::{PinCosts, PinId, PinRoom};
 use super::reader::Reader;
 use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
@@ -112,10 +112,18 @@ pub trait Backend: Reader + Send {
     /// A backend may lose a pin, for example on a full disk or in a crash within `delay`. By default, it keeps none.
     fn pin(&mut self, _: PinId, _newer: Vec<Batch>, _delay: Duration) {}
 
-    /// Whether there is room for pins.
+    /// Whether there is memory for more pins.
     fn pin_room(&self) -> PinRoom {
-        if self.fullness() == Fullness::Normal { PinRoom::Ample } else { PinRoom::LacksSpace }
+        PinRoom::Ample
     }
+
+    /// The disk space that the pins cost at the last measurement.
+    fn pin_costs(&self) -> Arc<PinCosts> {
+        Arc::default()
+    }
+
+    /// Lets optional work copy pinned data, as long as all of that data is at most `bytes` large. The default is 0.
+    fn allow_pinned_copies(&mut self, _bytes: u64) {}
 
     /// Releases one pin of a group, or all of them if `label` is `None`.
     fn unpin(&mut self, _: GroupId, _label: Option<&[u8]>) {}

@@ -191,8 +191,29 @@ impl Backlog {
         segments.remove(second);
     }
 
+    /// The size of the segments that no peer needs.
+    pub(super) fn deletable_bytes(&self) -> u64 {
+        self.segments.iter().filter(|segment| !self.is_needed(segment.last)).map(|segment| segment.bytes).sum()
+    }
+
+    /// The size of those among them that lie wholly beyond a limit.
+    pub(super) fn surplus_bytes(&self, retention: &Retention) -> u64 {
+        let mut group_room = retention.group_bytes;
+        let mut keyspace_room = retention.keyspace_bytes;
+        let mut bytes = 0;
+        for segment in self.segments.iter().rev() {
+            let is_surplus = segment.newest < retention.since || group_room == 0 || keyspace_room == 0;
+            if is_surplus && !self.is_needed(segment.last) {
+                bytes += segment.bytes;
+            }
+            group_room = group_room.saturating_sub(segment.bytes);
+            keyspace_room = keyspace_room.saturating_sub(segment.keyspace_bytes);
+        }
+        bytes
+    }
+
     /// Whether the oldest segment lies wholly beyond a limit.
-    pub(super) fn has_surplus(&self, retention: &Retention) -> bool {
+    fn has_surplus(&self, retention: &Retention) -> bool {
         let Some(oldest) = self.segments.front() else { return false };
         oldest.newest < retention.since || retention.is_filled_by(self.segments.range(1..))
     }
@@ -284,6 +305,19 @@ mod tests {
         let missing = |since| backlog.missing(&Retention { required_since: Some(ReplicatedTime(since)), ..retention });
         assert_eq!(missing(7), Some(Index(1)..=Index(7)));
         assert_eq!(missing(8), None);
+    }
+
+    #[test]
+    fn the_surplus_is_what_a_trim_would_remove() {
+        let limits = [Retention { group_bytes: 35, ..UNLIMITED }, Retention { since: ReplicatedTime(3), ..UNLIMITED }];
+        for (retention, needed_after) in limits.into_iter().flat_map(|limit| [(limit, None), (limit, Some(Index(4)))]) {
+            let mut backlog = Backlog::default();
+            add(&mut backlog, &UNLIMITED, 1..=10);
+            backlog.keep_for_peers(needed_after);
+            let surplus_bytes = backlog.surplus_bytes(&retention);
+            assert!(backlog.trim(&retention));
+            assert_eq!(backlog.bytes(), 100 - surplus_bytes);
+        }
     }
 
     #[test]

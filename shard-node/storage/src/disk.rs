@@ -20,7 +20,7 @@ use super::kept_slots::SlotFilters;
 use super::keys::Generation;
 use super::layers::{get_through, records_through};
 use super::os::os;
-use super::pins::{Pin, PinId, PinRoom};
+use super::pins::{Pin, PinCosts, PinId, PinRoom};
 use super::reader::{Reader, RecordIter};
 use super::salvage::set_aside_folder;
 use super::snapshot::{IncomingTables, StoredState};
@@ -277,10 +277,15 @@ impl Backend for DiskBackend {
     }
 
     fn pin_room(&self) -> PinRoom {
-        if self.engine.reserve.is_almost_full() {
-            return PinRoom::LacksSpace;
-        }
         self.engine.pins.lock().room(os().now())
+    }
+
+    fn pin_costs(&self) -> Arc<PinCosts> {
+        self.engine.pin_costs.lock().clone()
+    }
+
+    fn allow_pinned_copies(&mut self, bytes: u64) {
+        self.engine.pinned_copy_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {

@@ -9,7 +9,7 @@ use super::fetch::Pool;
 use super::maintenance::ForkQueue;
 use super::os::os;
 use super::pace::{FULL_SPEED, Urgency};
-use super::pins::Pins;
+use super::pins::{PinCosts, Pins};
 use super::reserve::{Claim, Reserve};
 use super::tables::{FileSummary, TableFiles, Tables, Trees};
 use parking_lot::Mutex;
@@ -62,6 +62,10 @@ pub(super) struct Engine {
     /// Passes the newest tables from the maintenance thread to the event loop, which takes them out.
     pub(super) published: Mutex<Option<Tables>>,
     pub(super) pins: Mutex<Pins>,
+    /// The last measurement of `maintenance`.
+    pub(super) pin_costs: Mutex<Arc<PinCosts>>,
+    /// See [`Backend::allow_pinned_copies`](super::Backend::allow_pinned_copies).
+    pub(super) pinned_copy_bytes: AtomicU64,
     pub(super) forks: ForkQueue,
     /// The number of the next table file.
     pub(super) next_file: AtomicU64,
@@ -96,6 +100,8 @@ impl Engine {
             next_file: AtomicU64::default(),
             received_files: Mutex::default(),
             pins: Mutex::new(Pins::new(options.checkpoint_bytes)),
+            pin_costs: Mutex::default(),
+            pinned_copy_bytes: AtomicU64::default(),
             checkpoints_finished: AtomicU64::default(),
             written_bytes: AtomicU64::default(),
             checkpoint_urgency: Urgency::default(),

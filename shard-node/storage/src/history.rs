@@ -191,10 +191,16 @@ impl GroupStore {
         self.backlog.bytes()
     }
 
-    /// Whether the backlog has entries beyond its limits.
+    /// The part of the backlog that no peer needs.
     #[must_use]
-    pub fn has_surplus(&self) -> bool {
-        self.backlog.has_surplus(&self.retention)
+    pub fn deletable_bytes(&self) -> u64 {
+        self.backlog.deletable_bytes()
+    }
+
+    /// The part of [`Self::deletable_bytes`] that lies beyond the limits.
+    #[must_use]
+    pub fn surplus_bytes(&self) -> u64 {
+        self.backlog.surplus_bytes(&self.retention)
     }
 
     /// The newest consecutive entries that this replica lacks, if its retention has room for them.

@@ -20,6 +20,7 @@ mod checkpoint;
 mod fork;
 mod garbage;
 mod merge;
+mod pinned;
 mod rewrite;
 mod scrub;
 
@@ -39,6 +40,7 @@ use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
 use garbage::Growth;
 use merge::MergeId;
+use pinned::PinnedFiles;
 use scrub::Scrub;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,6 +84,9 @@ pub(super) struct Maintenance {
     blocked: Option<BlockedCheckpoint>,
     /// The tables that several live trees list.
     shared_tables: BTreeSet<FileOffset>,
+    pinned: PinnedFiles,
+    /// The trees whose oldest running merge is optional work.
+    optional_merges: BTreeSet<TreeId>,
     /// Whether a fork may interrupt the running edit.
     is_interruptible: bool,
     /// Whether the disk was full at the last step.
@@ -143,6 +148,8 @@ impl Maintenance {
             growth: manifest.trees.iter().map(|(id, tree)| (*id, Growth::new(now, tree.bytes()))).collect(),
             blocked: None,
             shared_tables: BTreeSet::new(),
+            pinned: PinnedFiles::default(),
+            optional_merges: BTreeSet::new(),
             is_interruptible: true,
             was_full: false,
             may_merge: true,
@@ -155,6 +162,7 @@ impl Maintenance {
             engine,
         };
         maintenance.publish(manifest);
+        maintenance.measure_pins();
         Ok(maintenance)
     }
 
@@ -215,6 +223,7 @@ impl Maintenance {
     /// Takes one step of each kind of work that frees disk space. Returns whether more may be due.
     fn reclaim_space(&mut self, now: Mono) -> Result<bool, StorageError> {
         let has_rewritten = self.rewrite_step(now)?;
+        self.abandon_optional_merges();
         let has_more_to_sample = self.begin_garbage_merges(now)?;
         let has_merged = unless_full(self.merge_step())?;
         if has_rewritten || has_more_to_sample || has_merged {
@@ -238,13 +247,19 @@ impl Maintenance {
         Ok(unless_full(self.drop_foreign_keys())? || has_rewritten)
     }
 
-    /// Deletes the files that have lost their last reader, restores the ballast, and measures the available space.
+    /// Deletes the files that have lost their last reader, restores the ballast, and measures the disk and the pins.
     fn delete_obsolete(&mut self) {
         self.obsolete.extend(self.engine.received_files.lock().extract_if(.., |(_, file)| file.is_unused()));
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
-            discard(&self.engine, &self.deleter, number);
+            // The space of a pin must be free before its cost disappears, or a history would give way in between.
+            if self.pinned.has_cost(number) && !self.engine.reserve.is_ample() {
+                self.engine.files.delete(number);
+            } else {
+                discard(&self.engine, &self.deleter, number);
+            }
         }
         self.engine.reserve.restore_ballast();
+        self.measure_pins();
     }
 
     fn step_bytes(&self) -> u64 {

@@ -10,6 +10,7 @@
 //! | written | `spaces`, with the old values in `undo_log` | it may survive |
 //! | synced | `spaces` only | it survives |
 
+mod pins;
 mod splits;
 
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
@@ -21,6 +22,7 @@ use super::health::Fullness;
 use super::kept_slots::KeptSlots;
 use super::keys::group_range;
 use super::log::record_of;
+use super::pins::{PinCosts, PinId};
 use super::reader::{Reader, Record, RecordIter};
 use super::space::Space;
 use super::splits::Splits;
@@ -68,6 +70,8 @@ struct Disk {
     blocking_reads: u64,
     /// The forks since the disk was opened, by child.
     forks: BTreeMap<GroupId, MemoryFork>,
+    /// The stored state at each pin since the disk was opened. It only takes space, and serves no read.
+    pins: BTreeMap<PinId, Arc<Map>>,
     keeps_foreign_keys: bool,
     unreadable: Vec<UnreadableKey>,
 }
@@ -135,6 +139,7 @@ impl MemoryDisk {
         disk.is_dirty = true;
         disk.queue.clear();
         disk.forks.clear();
+        disk.pins.clear();
         for unreadable in &mut disk.unreadable {
             unreadable.is_found = Arc::default();
             unreadable.is_reported = false;
@@ -360,7 +365,9 @@ impl Disk {
     fn spare_bytes(&self) -> u64 {
         match self.capacity {
             _ if self.fullness != Fullness::Normal => 0,
-            Some(capacity) => capacity.saturating_sub(self.state_bytes(&KeyRange::default())),
+            Some(capacity) => {
+                capacity.saturating_sub(self.state_bytes(&KeyRange::default()) + self.pin_costs().written_bytes())
+            }
             None => u64::MAX,
         }
     }
@@ -470,6 +477,20 @@ impl Backend for MemoryBackend {
         if is_synced {
             disk.undo_log.clear();
         }
+    }
+
+    fn pin(&mut self, id: PinId, _: Vec<Batch>, _: Duration) {
+        let mut disk = self.disk.lock();
+        let state = disk.spaces[Space::State as usize].clone();
+        disk.pins.insert(id, state);
+    }
+
+    fn pin_costs(&self) -> Arc<PinCosts> {
+        Arc::new(self.disk.lock().pin_costs())
+    }
+
+    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
+        self.disk.lock().pins.retain(|id, _| id.group != group || label.is_some_and(|label| id.label != label));
     }
 
     fn splits(&self) -> &dyn Splits {

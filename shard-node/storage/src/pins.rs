@@ -11,7 +11,7 @@ use super::tables::Trees;
 use bytes::Bytes;
 use fulcrum_types::{GroupId, Mono};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const WRITE_BYTES_PER_MS: u64 = 32 * 1024;
 /// Room is scarce while the writes are further ahead of their budget than this.
 const WRITE_BURST: Duration = Duration::from_secs(8);
 
-/// Whether a backend has room for pins that are less important than writes.
+/// Whether a backend has the memory and the write budget for more pins of snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinRoom {
     /// There is room for more.
@@ -33,8 +33,56 @@ pub enum PinRoom {
     Scarce,
     /// There is no room for any further pin.
     LacksMemory,
-    /// The disk is filling, so such pins must be released.
-    LacksSpace,
+}
+
+/// Disk space that one pin holds, or several pins together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldSpace {
+    /// What the release of all these pins would free.
+    pub bytes: u64,
+    /// False for changes in memory, which will take the space when their pin is due.
+    pub is_written: bool,
+}
+
+/// What the pins cost beyond the live data.
+#[derive(Debug, Default)]
+pub struct PinCosts {
+    /// It includes the space of released pins until that is free.
+    pub spaces: Vec<HeldSpace>,
+    /// The positions in `spaces` that each pin holds. Pins without a cost are absent.
+    pub by_pin: BTreeMap<PinId, Vec<usize>>,
+}
+
+impl PinCosts {
+    /// The size of the spaces that the disk already lacks.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.spaces.iter().filter(|space| space.is_written).map(|space| space.bytes).sum()
+    }
+
+    /// Adds a pin that holds some of the known spaces, and one of its own.
+    pub(super) fn add(&mut self, id: PinId, mut spaces: Vec<usize>, own: HeldSpace) {
+        if own.bytes > 0 {
+            spaces.push(self.spaces.len());
+            self.spaces.push(own);
+        }
+        if !spaces.is_empty() {
+            self.by_pin.insert(id, spaces);
+        }
+    }
+}
+
+/// What a pin needs of the disk.
+pub(super) struct PinContents {
+    pub(super) id: PinId,
+    pub(super) unwritten_bytes: u64,
+    trees: Trees,
+}
+
+impl PinContents {
+    pub(super) fn files(&self) -> BTreeSet<u64> {
+        self.trees.values().flat_map(|tree| tree.tables()).map(|table| table.file).collect()
+    }
 }
 
 /// Names a pin.
@@ -112,6 +160,15 @@ impl Pins {
 
     pub(super) fn of_group(&self, group: GroupId) -> impl Iterator<Item = (&PinId, &Pin)> {
         self.by_id.range(PinId { group, label: Bytes::new() }..).take_while(move |(id, _)| id.group == group)
+    }
+
+    pub(super) fn contents(&self) -> Vec<PinContents> {
+        let contents = |(id, pin): (&PinId, &Pin)| PinContents {
+            id: id.clone(),
+            unwritten_bytes: pin.layers.iter().map(|layer| layer.state_bytes(id.group)).sum(),
+            trees: pin.trees.clone(),
+        };
+        self.by_id.iter().map(contents).collect()
     }
 
     /// The pins that the manifest should list.

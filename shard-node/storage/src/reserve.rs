@@ -172,7 +172,7 @@ impl Reserve {
     }
 
     /// Whether new data has less room than the reserve has.
-    pub(super) fn is_almost_full(&self) -> bool {
+    fn is_almost_full(&self) -> bool {
         self.spare_bytes() < self.bytes
     }
 

@@ -26,7 +26,7 @@ use super::kept_slots::SlotFilters;
 use super::keys::{StatePrefix, generation_range};
 use super::layers::{get_through, records_through};
 use super::maintenance::NoRecords;
-use super::pins::{PinId, PinRoom};
+use super::pins::{PinCosts, PinId, PinRoom};
 use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
 use super::snapshot::{IncomingTables, StoredState};
 use super::space::Space;
@@ -465,6 +465,17 @@ impl Store {
     #[must_use]
     pub fn pin_room(&self) -> PinRoom {
         self.backend.pin_room()
+    }
+
+    /// See [`Backend::pin_costs`].
+    #[must_use]
+    pub fn pin_costs(&self) -> Arc<PinCosts> {
+        self.backend.pin_costs()
+    }
+
+    /// See [`Backend::allow_pinned_copies`].
+    pub fn allow_pinned_copies(&mut self, bytes: u64) {
+        self.backend.allow_pinned_copies(bytes);
     }
 
     /// See [`Backend::unpin`].

@@ -141,9 +141,14 @@ impl KeyValueService {
     }
 
     /// Proposes a step of a consistent cut.
-    fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) -> Result<(), ReplicaFault> {
+    fn admit_cut_step(
+        &mut self,
+        node: &mut NodeContext,
+        arrival: &Arrival,
+        mut step: CutStep,
+    ) -> Result<(), ReplicaFault> {
         let now = arrival.now.mono;
-        if let Err(error) = self.cuts.admit_step(&self.replica, &node.io.store, now, &step) {
+        if let Err(error) = self.cuts.admit_step(&self.replica, node, now, &mut step) {
             return arrival.reject(node, error);
         }
 

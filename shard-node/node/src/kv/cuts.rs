@@ -4,23 +4,26 @@
 //! its last reader, or [`PIN_LEASE`] after the last `Keep` entry, because it keeps overwritten data on the disk. A
 //! primary without room for a pin rejects the pause. Replicas pin an accepted pause up to twice the limits,
 //! because other pauses can precede it in the log. Beyond that, readers use other replicas. At the limit of
-//! pins, a snapshot displaces only one that seems abandoned, or one of an access token that has more than half of them.
+//! pins, a snapshot displaces only one that seems abandoned, or one of the access token that has most of them.
+//! `node/disk_space/priorities.rs` decides which pins end on a filling disk.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas have the same pins. `state_machine/cut.rs`
 //! describes their effect on the group. A read carries the id of its reader and the position of the pause, so it never
 //! sees another cut. Pins survive a restart, which renews their lease.
 
+use super::KeyValueService;
 use super::replica::{LocalReplica, invalid, scan_bounds};
 use super::state_machine::{Command, PinnedState};
+use crate::context::NodeContext;
 use crate::log::ReplicatedLog;
 use crate::timers::{PAUSE_MAX, PIN_LEASE, SNAPSHOT_AGE_MAX, SNAPSHOT_WRITTEN_AFTER};
 use fulcrum_cluster::key::validate_keys;
-use fulcrum_storage::{Fullness, Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
+use fulcrum_storage::{Generation, PinId, PinRoom, StorageError, Store, StoreSnapshot};
 use fulcrum_types::{
     Answer, CutAnswer, CutId, CutPause, CutPoint, CutRead, CutStep, Entry, GroupId, Index, Level, Mono, PAUSE_FOREVER,
     Payload, Query, ReplicatedTime, RequestError, ScanQuery, codec,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Maximum number of pins for backups.
@@ -35,10 +38,12 @@ const VERDICTS_MAX: usize = 16_384;
 const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
 /// After this time without a renewal or a read, a snapshot seems abandoned. Clients renew every 15 s.
 const ABANDONED_AFTER: Duration = Duration::from_secs(25);
-/// A primary proposes the `Keep` of one unknown reader in this time, on average.
+/// A primary proposes the `Keep` or `End` of one unknown reader in this time, on average.
 const UNKNOWN_KEEP_EVERY: Duration = Duration::from_millis(20);
 /// It can be ahead of that rate by this time.
 const UNKNOWN_KEEP_BURST: Duration = Duration::from_secs(2);
+/// Maximum number of unknown readers in a `Release` entry.
+const UNKNOWN_RELEASES_MAX: usize = 64;
 
 /// The pins of a replica.
 #[derive(Default)]
@@ -48,13 +53,16 @@ pub(super) struct Cuts {
     keeps_covered_at: Mono,
 }
 
-struct PinnedCut {
+/// The pin of one cut.
+pub(crate) struct PinnedCut {
     /// The pause, without the readers that have left.
     pause: CutPause,
     point: CutPoint,
     generation: Generation,
     /// Its label holds the three fields above.
     id: PinId,
+    /// The access tokens of the readers in `pause`.
+    token_ids: BTreeSet<u16>,
     state: StoreSnapshot,
     /// Whether `state` needs no changes in memory.
     is_written: bool,
@@ -67,9 +75,10 @@ struct PinnedCut {
 impl PinnedCut {
     /// Returns `None` if the label is invalid.
     fn new(id: PinId, state: StoreSnapshot, now: Mono) -> Option<Self> {
-        let (pause, point, generation) = codec::decode(&id.label).ok()?;
+        let (pause, point, generation): (CutPause, _, _) = codec::decode(&id.label).ok()?;
         let generation = Generation(generation);
         Some(Self {
+            token_ids: token_ids(&pause),
             pause,
             point,
             generation,
@@ -82,14 +91,21 @@ impl PinnedCut {
         })
     }
 
-    fn is_over(&self, store: &Store, now: Mono) -> bool {
-        if now >= self.kept_at + PIN_LEASE {
-            return true;
-        }
-        if self.pause.is_limited {
-            return now >= self.pinned_at + SNAPSHOT_AGE_MAX || store.pin_room() == PinRoom::LacksSpace;
-        }
-        self.pause.id.is_restricted() && store.fullness() != Fullness::Normal
+    pub(crate) fn id(&self) -> &PinId {
+        &self.id
+    }
+
+    pub(crate) fn serves_operator(&self) -> bool {
+        serves_operator(&self.pause)
+    }
+
+    /// Returns the token id of all readers of a snapshot, unless they have several.
+    pub(crate) fn sole_token_id(&self) -> Option<u16> {
+        if self.pause.is_limited && self.token_ids.len() == 1 { self.token_ids.first().copied() } else { None }
+    }
+
+    fn is_over(&self, now: Mono) -> bool {
+        now >= self.kept_at + PIN_LEASE || (self.pause.is_limited && now >= self.pinned_at + SNAPSHOT_AGE_MAX)
     }
 
     fn read(&self, replica: &LocalReplica, read: &CutRead) -> Result<Result<Answer, RequestError>, StorageError> {
@@ -108,6 +124,17 @@ impl PinnedCut {
             }
             Query::Current(_) | Query::Changes(_) => Err(invalid("a cut serves only gets and scans".into())),
         })
+    }
+}
+
+impl KeyValueService {
+    pub(crate) fn pinned_cuts(&self) -> &[PinnedCut] {
+        &self.cuts.pins
+    }
+
+    /// Releases pins for their disk space. Their readers continue at other replicas.
+    pub(crate) fn release_pins(&mut self, store: &mut Store, ids: &BTreeSet<&PinId>) {
+        self.cuts.release(store, |pin| ids.contains(&pin.id));
     }
 }
 
@@ -145,16 +172,25 @@ impl Cuts {
     pub(super) fn admit_step(
         &mut self,
         replica: &LocalReplica,
-        store: &Store,
+        node: &NodeContext,
         now: Mono,
-        step: &CutStep,
+        step: &mut CutStep,
     ) -> Result<(), RequestError> {
         let pause = match step {
             CutStep::Pause(pause) => pause,
             CutStep::Resume { transactions, .. } if transactions.len() > VERDICTS_MAX => {
                 return Err(RequestError::Overloaded);
             }
-            CutStep::Keep { id } if replica.log.is_primary() => return self.admit_keep(*id, now),
+            CutStep::Keep { id } if replica.log.is_primary() => return self.admit_reader(*id, now),
+            CutStep::End { id }
+                if id.is_restricted() && replica.log.is_primary() && !replica.machine.has_pause(*id) =>
+            {
+                return self.admit_reader(*id, now);
+            }
+            CutStep::Release { readers } => {
+                self.limit_release(readers);
+                return Ok(());
+            }
             _ => return Ok(()),
         };
 
@@ -169,23 +205,38 @@ impl Cuts {
         if !replica.log.is_primary() || !self.needs_pin(pause) {
             return Ok(());
         }
+        if node.rejects_reader_pins && !serves_operator(pause) {
+            return Err(invalid("the disk of its primary is almost full".into()));
+        }
         // Backups and snapshots have separate limits, so that neither can prevent the other.
         if !pause.is_limited {
             return self.check_backup_room(replica.id, pause);
         }
-        match store.pin_room() {
-            PinRoom::Ample if self.displaced_by(pause, now).is_some() => Ok(()),
-            PinRoom::Ample => check_count(replica.id, self.snapshots().count(), SNAPSHOT_PINS_MAX),
+        if !self.has_memory_for(pause, node.io.store.pin_room()) {
             // A retry would keep the other groups paused.
-            PinRoom::Scarce | PinRoom::LacksMemory => {
-                Err(invalid("other snapshots use the memory of its primary".into()))
-            }
-            PinRoom::LacksSpace => Err(invalid("the disk of its primary is almost full".into())),
+            return Err(invalid("other snapshots use the memory of its primary".into()));
         }
+        if self.displaced_by(pause, now).is_some() {
+            return Ok(());
+        }
+        check_count(replica.id, self.snapshots().count(), SNAPSHOT_PINS_MAX)
+    }
+
+    /// Scarce memory belongs to the access tokens that use none of it here, so that one token cannot exclude all others.
+    fn has_memory_for(&self, pause: &CutPause, room: PinRoom) -> bool {
+        let uses_memory = |token_id| self.snapshots().any(|pin| !pin.is_written && pin.token_ids.contains(&token_id));
+        room == PinRoom::Ample || (room == PinRoom::Scarce && !token_ids(pause).into_iter().all(uses_memory))
+    }
+
+    /// Removes most unknown readers from a `Release`, so that forged ids cannot fill the log. Real ones expire.
+    fn limit_release(&self, readers: &mut Vec<CutId>) {
+        let mut unknown = BTreeSet::from_iter(std::mem::take(readers));
+        readers.extend(self.snapshots().flat_map(|pin| &pin.pause.readers).filter_map(|reader| unknown.take(reader)));
+        readers.extend(unknown.into_iter().take(UNKNOWN_RELEASES_MAX));
     }
 
     /// Limits the entries for unknown readers. Their ids can be forged, but other replicas can also have their pins.
-    fn admit_keep(&mut self, reader: CutId, now: Mono) -> Result<(), RequestError> {
+    fn admit_reader(&mut self, reader: CutId, now: Mono) -> Result<(), RequestError> {
         if self.pins.iter().any(|pin| pin.pause.readers.contains(&reader)) {
             return Ok(());
         }
@@ -227,15 +278,16 @@ impl Cuts {
             return Some(abandoned.pause.id);
         }
 
-        let mut by_token: BTreeMap<u16, Vec<&PinnedCut>> = BTreeMap::new();
-        for pin in self.snapshots() {
-            let Some(token_id) = sole_token_id(&pin.pause) else { continue };
-            by_token.entry(token_id).or_default().push(pin);
+        let mut counts: BTreeMap<u16, usize> = BTreeMap::new();
+        for token_id in self.snapshots().flat_map(|pin| &pin.token_ids) {
+            *counts.entry(*token_id).or_default() += 1;
         }
-        let (token_id, pins) = by_token.into_iter().find(|(_, pins)| pins.len() > SNAPSHOT_PINS_MAX / 2)?;
+        // A shared cut counts for the token with the fewest cuts, so that no token loses a cut because of another.
+        let count_of =
+            |token_ids: &BTreeSet<u16>| token_ids.iter().map(|id| counts.get(id).copied().unwrap_or(0)).min();
         // The readers of the newest cut lose the least work.
-        let newest = pins.into_iter().max_by_key(|pin| pin.point.position.index)?;
-        (sole_token_id(pause) != Some(token_id)).then_some(newest.pause.id)
+        let newest = self.snapshots().max_by_key(|pin| (count_of(&pin.token_ids), pin.point.position.index))?;
+        (count_of(&newest.token_ids)? > count_of(&token_ids(pause))? + 1).then_some(newest.pause.id)
     }
 
     /// Creates, renews or releases a pin after the replica has applied a step of its cut.
@@ -265,13 +317,17 @@ impl Cuts {
                     pin.keep_applied_at = Some(now);
                 }
             }
-            (CutStep::End { id }, _) => self.release(store, |pin, _| pin.pause.id == id),
+            (CutStep::End { id }, _) => self.release(store, |pin| pin.pause.id == id),
             (CutStep::Release { mut readers }, _) => {
                 readers.sort_unstable();
                 for pin in self.pins.iter_mut().filter(|pin| pin.pause.is_limited) {
+                    let count = pin.pause.readers.len();
                     pin.pause.readers.retain(|reader| readers.binary_search(reader).is_err());
+                    if pin.pause.readers.len() < count {
+                        pin.token_ids = token_ids(&pin.pause);
+                    }
                 }
-                self.release(store, |pin, _| pin.pause.readers.is_empty());
+                self.release(store, |pin| pin.pause.readers.is_empty());
             }
             (CutStep::Pause(_) | CutStep::Resume { .. } | CutStep::Probe, _) => {}
         }
@@ -300,9 +356,9 @@ impl Cuts {
             return self.check_backup_room(group, pause).is_ok() || (may_exceed && backups < 2 * BACKUPS_MAX);
         }
         if let Some(displaced) = self.displaced_by(pause, now) {
-            self.release(store, |pin, _| pin.pause.id == displaced);
+            self.release(store, |pin| pin.pause.id == displaced);
         }
-        matches!(store.pin_room(), PinRoom::Ample | PinRoom::Scarce) && self.snapshots().count() < 2 * SNAPSHOT_PINS_MAX
+        store.pin_room() != PinRoom::LacksMemory && self.snapshots().count() < 2 * SNAPSHOT_PINS_MAX
     }
 
     /// Reads from a pin. The inner error is the response to the request.
@@ -330,9 +386,9 @@ impl Cuts {
         pin.read(replica, read)
     }
 
-    /// Releases the pins that have expired or must give way, and frees the memory of written ones.
+    /// Releases the pins that have expired, and frees the memory of written ones.
     pub(super) fn tick(&mut self, store: &mut Store, now: Mono) {
-        self.release(store, |pin, store| pin.is_over(store, now));
+        self.release(store, |pin| pin.is_over(now));
         for pin in self.pins.iter_mut().filter(|pin| !pin.is_written) {
             if let Some(state) = store.written_pin(&pin.id) {
                 pin.state = state;
@@ -341,9 +397,8 @@ impl Cuts {
         }
     }
 
-    fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedCut, &Store) -> bool) {
-        let released: Vec<PinnedCut> = self.pins.extract_if(.., |pin| is_over(pin, store)).collect();
-        for PinnedCut { id, .. } in released {
+    fn release(&mut self, store: &mut Store, is_over: impl Fn(&PinnedCut) -> bool) {
+        for PinnedCut { id, .. } in self.pins.extract_if(.., |pin| is_over(pin)) {
             store.unpin(id.group, Some(&id.label));
         }
     }
@@ -353,8 +408,11 @@ fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestE
     if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
 }
 
-/// Returns the token id of all readers of a cut, unless they have several.
-fn sole_token_id(pause: &CutPause) -> Option<u16> {
-    let token_id = pause.readers.first()?.token_id();
-    pause.readers.iter().all(|reader| reader.token_id() == token_id).then_some(token_id)
+/// Whether a cut is the backup of a client that can read all keyspaces.
+fn serves_operator(pause: &CutPause) -> bool {
+    !pause.is_limited && !pause.id.is_restricted()
+}
+
+fn token_ids(pause: &CutPause) -> BTreeSet<u16> {
+    pause.readers.iter().map(|reader| reader.token_id()).collect()
 }

@@ -3,7 +3,7 @@
 //! **Backfills.** A node awaits at most 4 pages, and requests them only on ticks and while its checkpoints keep up.
 //! `kv/watches/backfill.rs` has the protocol.
 //!
-//! `disk_space/margin.rs` shortens the history on a filling disk.
+//! `disk_space/reclaim.rs` shortens the history on a filling disk.
 
 use super::disk_space::DiskBudget;
 use super::replicas::{Replicas, inheritance};
@@ -44,11 +44,10 @@ struct PageRequest {
 }
 
 impl HistorySchedule {
-    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, budget: &mut DiskBudget, now: Mono) {
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, budget: &DiskBudget, now: Mono) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_EVERY;
             self.sweep(node, replicas, now);
-            budget.limit_histories(node, replicas, now);
         }
         self.expire_awaited_pages(replicas, now);
         self.request_pages(node, replicas, budget, now);
@@ -113,7 +112,7 @@ impl HistorySchedule {
     }
 
     fn request_pages(&mut self, node: &mut NodeContext, replicas: &mut Replicas, budget: &DiskBudget, now: Mono) {
-        if !self.backfilling.is_empty() && !budget.has_room_for_backfills(&node.io.store) {
+        if !self.backfilling.is_empty() && !budget.has_room_for_backfills() {
             for group in self.backfilling.drain(..) {
                 let Some(service) = replicas.service_mut(group) else { continue };
                 service.backfill().pause_for_space(now);

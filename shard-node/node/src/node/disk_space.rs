@@ -1,14 +1,17 @@
 //! Divides the spare space of the disk among its users.
 //!
 //! The writes of clients come first, and stop only on a [full disk](full_disk). Incoming [`snapshots`] and the
-//! [`copies`] of leaderless replicas wait until they fit. The change history gives way to all of them ([`margin`]).
+//! [`copies`] of leaderless replicas wait until they fit. [`priorities`] decides what gives way to them.
 
 mod copies;
 mod deleted_data;
 mod full_disk;
-mod margin;
+mod priorities;
+mod reclaim;
 mod shortage;
 mod snapshots;
+
+pub use priorities::DiskUse;
 
 use super::replicas::Replicas;
 use crate::context::NodeContext;
@@ -17,10 +20,9 @@ use deleted_data::DeletedData;
 use fulcrum_cluster::space::Fit;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::StateSize;
-use fulcrum_storage::Store;
 use fulcrum_types::{GroupId, Mono, NodeId, Now};
 use full_disk::RoomAnnouncer;
-use margin::HistoryMargin;
+use reclaim::Reclaimer;
 use shortage::{ADMIT_TIGHT_AFTER, ShortageTimer};
 use snapshots::{Admission, Offer, SnapshotAdmission};
 
@@ -31,14 +33,14 @@ pub(super) struct DiskBudget {
     deleted_data: DeletedData,
     snapshots: SnapshotAdmission,
     copies: CopyAdmission,
-    margin: HistoryMargin,
+    reclaimer: Reclaimer,
     shortage: ShortageTimer,
 }
 
 impl DiskBudget {
     /// Announces the room on this disk, and resumes the replicas that must react to a full one.
     pub(super) fn update_rooms(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
-        self.announcer.tick(node, replicas, now);
+        self.announcer.tick(node, replicas, now, self.reclaimable_bytes());
     }
 
     /// Records the size of the state that the primary of a suspended replica has.
@@ -61,6 +63,7 @@ impl DiskBudget {
         self.deleted_data.tick(node, replicas, now);
         self.snapshots.tick(node, replicas, now);
         self.admit_copies(node, replicas, now);
+        self.reclaimer.tick(node, replicas, now.mono);
     }
 
     /// Decides whether a message may reach its replica. The sender repeats a message that is dropped.
@@ -83,13 +86,19 @@ impl DiskBudget {
         }
     }
 
-    /// Shortens change histories while the disk lacks its margin.
-    pub(super) fn limit_histories(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Mono) {
-        self.margin.keep(node, replicas, now);
+    /// The space that gives way before writes do, at the last measurement.
+    pub(super) fn uses(&self) -> DiskUse {
+        self.reclaimer.uses()
     }
 
-    pub(super) fn has_room_for_backfills(&self, store: &Store) -> bool {
-        store.spare_bytes().saturating_sub(store.reserve_bytes()) > self.margin.bytes(store)
+    /// The sum of [`Self::uses`].
+    fn reclaimable_bytes(&self) -> u64 {
+        let DiskUse { surplus_history_bytes, reader_pin_bytes, history_bytes, backup_pin_bytes } = self.uses();
+        surplus_history_bytes + reader_pin_bytes + history_bytes + backup_pin_bytes
+    }
+
+    pub(super) fn has_room_for_backfills(&self) -> bool {
+        !self.reclaimer.pauses_backfills()
     }
 
     fn admit_offer(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, offer: &Offer) -> bool {
@@ -140,10 +149,10 @@ impl DiskBudget {
         self.shortage.end();
     }
 
-    /// Makes garbage, the change history and stalled snapshots give way to a transfer of `bytes`.
+    /// Makes garbage, histories, pins and stalled snapshots give way to a transfer of `bytes`.
     fn free_space(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, bytes: u64) {
         node.io.store.want_space();
-        self.margin.make_room(now.mono, bytes);
+        self.reclaimer.make_room(now.mono, bytes);
         self.snapshots.abandon_stalled(node, replicas, now);
     }
 }

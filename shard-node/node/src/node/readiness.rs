@@ -43,7 +43,7 @@ impl Node {
             }
             if replica.keyspace().options.has_history()
                 && replica.ordered().is_some_and(|service| service.expects_history(now.mono))
-                && self.disk_budget.has_room_for_backfills(&self.context.io.store)
+                && self.disk_budget.has_room_for_backfills()
             {
                 return Err(format!("{group}: the replica on this node is copying its change history"));
             }

@@ -1,7 +1,7 @@
 //! What a node reports about itself and its replicas, for status, metrics and checks.
 
 use super::hosted::HostedReplica;
-use super::{GroupStatus, Node, ReplicaView};
+use super::{DiskUse, GroupStatus, Node, ReplicaView};
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
 use bytes::Bytes;
@@ -47,6 +47,8 @@ pub struct NodeStatus {
     pub staged_bytes: usize,
     /// Space on the node's disk. None if unknown.
     pub disk: Option<DiskSpace>,
+    /// The part of the disk that gives way before writes do.
+    pub disk_use: DiskUse,
     /// Whether the disk has reached its reserve, so that the node rejects writes that add data.
     pub is_disk_full: bool,
     /// Counts of the storage.
@@ -95,6 +97,7 @@ impl Node {
             staged_bytes: self.context.io.store.pending_bytes(),
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
+            disk_use: self.disk_budget.uses(),
             is_disk_full: self.context.io.store.fullness() != Fullness::Normal,
             storage: self.context.io.store.counts(),
             fatal: self.replicas.fatal().map(str::to_owned),

@@ -76,31 +76,81 @@ impl Growth {
     }
 }
 
+/// Whether a short disk rewrites a file of which the live trees use this much.
+pub(super) fn is_sparse_on_short_disk(used_bytes: u64, size: u64) -> bool {
+    100 * used_bytes < size * USED_PERCENT.full_disk
+}
+
 impl Maintenance {
     /// Samples the trees that are due, and begins to merge those with much garbage. Returns whether
     /// more trees are due.
     pub(super) fn begin_garbage_merges(&mut self, now: Mono) -> Result<bool, StorageError> {
         let due = self.take_due_for_sampling(now);
-        for DueTree { id, merge_percent, is_idle } in &due {
+        for tree in &due {
             // The samples of many trees take too long for a waiting fork.
             self.store_forks()?;
-            let Some(tree) = self.manifest.trees.get(id) else { continue };
-            // Only a merge of all runs drops the garbage.
-            if self.first_mergeable_run(tree) > 0 {
-                continue;
-            }
-
-            // Merge the whole tree if it has much garbage. Otherwise an idle tree merges some runs, for faster reads.
-            let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
-            if garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= merge_percent * tree.bytes() {
-                // The merge may leave out the newest runs, so the tree needs another sample afterwards.
-                self.growth.entry(*id).or_insert_with(|| Growth::new(now, tree.bytes()));
-                self.begin_merge_of(*id, 0);
-            } else if *is_idle && let Some(first) = self.oldest_run_to_settle(*id, tree) {
-                self.begin_merge_of(*id, first);
-            }
+            self.sample(tree, now)?;
         }
         Ok(due.len() == TREES_PER_STEP)
+    }
+
+    /// Samples a tree, and begins or postpones the merge that it needs.
+    fn sample(&mut self, due: &DueTree, now: Mono) -> Result<(), StorageError> {
+        let DueTree { id, merge_percent, is_idle } = *due;
+        self.pinned.forget_postponed_merge(id);
+        let Some(tree) = self.manifest.trees.get(&id) else { return Ok(()) };
+        // Only a merge of all runs drops the garbage. The rewrite of shared tables comes first, and can wait for a pin.
+        if self.first_mergeable_run(tree) > 0 {
+            if let Some(file) = self.pinned.protected_file(tree.runs()) {
+                let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
+                self.pinned.postpone_merge(id, file, garbage);
+            }
+            return Ok(());
+        }
+
+        // Merge the whole tree if it has much garbage. Otherwise an idle tree merges some runs, for faster reads.
+        let garbage = unless_damaged(self.garbage_bytes(tree))?.unwrap_or(0);
+        let reaches = |percent: u64| garbage >= scaled(GARBAGE_BYTES_MIN) && 100 * garbage >= percent * tree.bytes();
+        let has_much_garbage = reaches(merge_percent);
+        let first = match self.oldest_run_to_settle(id, tree) {
+            _ if has_much_garbage => 0,
+            Some(first) if is_idle => first,
+            _ => return Ok(()),
+        };
+
+        // A merge is optional if a busy tree would do without it.
+        if !reaches(GARBAGE_PERCENT.recent) {
+            if let Some(file) = self.pinned.protected_file(&tree.runs()[first..]) {
+                self.pinned.postpone_merge(id, file, if has_much_garbage { garbage } else { 0 });
+                return Ok(());
+            }
+            self.optional_merges.insert(id);
+        }
+        if has_much_garbage {
+            // The merge may leave out the newest runs, so the tree needs another sample afterwards.
+            self.growth.entry(id).or_insert_with(|| Growth::new(now, tree.bytes()));
+        }
+        self.begin_merge_of(id, first);
+        Ok(())
+    }
+
+    /// Makes a tree due for sampling, as an idle one.
+    pub(super) fn sample_soon(&mut self, id: TreeId) {
+        self.growth.insert(id, Growth::new(Mono::default(), 0));
+    }
+
+    /// Ends the optional merges whose inputs a pin has protected since their start. They keep their progress.
+    pub(super) fn abandon_optional_merges(&mut self) {
+        for id in std::mem::take(&mut self.optional_merges) {
+            let Some(tree) = self.manifest.trees.get_mut(&id) else { continue };
+            let Some(output) = tree.merges().last() else { continue };
+            if self.pinned.protected_file(tree.merge_inputs(output)).is_some() {
+                Arc::make_mut(tree).abandon_merge(output);
+                self.sample_soon(id);
+            } else {
+                self.optional_merges.insert(id);
+            }
+        }
     }
 
     /// Returns the oldest run that an idle tree merges only to make reads cheaper.
@@ -167,7 +217,7 @@ impl Maintenance {
         due
     }
 
-    /// Estimates the size of the dead records in a tree.
+    /// Estimates the size of the dead records in a tree, without those of other slots.
     fn garbage_bytes(&self, tree: &Tree) -> Result<u64, StorageError> {
         let files = &*self.engine.files;
         let mut pacer = self.engine.merge_urgency.pacer();
@@ -181,7 +231,8 @@ impl Maintenance {
                 while offset < table.bytes() {
                     let record = table.sample(files, offset)?;
                     let is_live = record.value.is_some() && table.keys.contains(&record.key);
-                    if !is_live || tree.has_newer_record(position, files, &record.key)? {
+                    let is_foreign = tree.kept.is_some_and(|kept| kept.is_foreign(&record.key));
+                    if !is_foreign && (!is_live || tree.has_newer_record(position, files, &record.key)?) {
                         garbage += stride;
                     }
                     offset += stride;
@@ -260,7 +311,8 @@ impl Maintenance {
         for (&file, usage) in &self.usage {
             let used_bytes = usage.used_bytes.saturating_sub(merged_bytes.get(&file).copied().unwrap_or(0));
             let size = self.manifest.files.get(&file).map_or(0, |summary| summary.bytes);
-            let needs_rewrite = 100 * used_bytes < size * percent(usage) || damage.files.contains(&file);
+            let is_sparse = 100 * used_bytes < size * percent(usage);
+            let needs_rewrite = (is_sparse && !self.pinned.is_protected(file)) || damage.files.contains(&file);
             // A file with an unreadable table stays until the replica is rebuilt.
             if needs_rewrite && !damage.has_unreadable_table(file) {
                 due.push((used_bytes, file));

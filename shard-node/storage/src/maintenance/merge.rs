@@ -34,7 +34,7 @@ const RUNS_URGENT: usize = 16;
 /// Each run above that puts this many merge steps before a checkpoint.
 const STEPS_PER_EXCESS_RUN: usize = 2;
 /// A checkpoint waits while a tree has this many runs, unless damage or a full disk prevents its merges.
-const RUNS_MAX: usize = 24;
+pub(super) const RUNS_MAX: usize = 24;
 
 /// What a copy does with the records of deleted keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Maintenance {
         deep_trees.any(|(id, tree)| self.has_merge_work(*id, tree) || self.has_shared_tables(tree.runs()))
     }
 
-    fn has_shared_tables(&self, runs: &[Run]) -> bool {
+    pub(super) fn has_shared_tables(&self, runs: &[Run]) -> bool {
         runs.iter().flat_map(|run| &run.tables).any(|table| self.shared_tables.contains(&table.id()))
     }
 

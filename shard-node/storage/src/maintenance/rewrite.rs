@@ -7,7 +7,7 @@
 //! parent and its child do until both have their kept slots. No user key is therefore ever stored twice.
 
 use super::garbage::Growth;
-use super::merge::Tombstones;
+use super::merge::{RUNS_MAX, Tombstones};
 use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
@@ -135,20 +135,19 @@ impl Maintenance {
         self.rewrite_tables(Claim::Merge, &step)
     }
 
-    /// Returns the files with foreign keys. On a short disk, it returns only those whose rewrite frees their space.
+    /// Returns the files with foreign keys whose rewrite need not wait.
     fn files_with_foreign_keys(&self) -> BTreeSet<u64> {
-        let tables = self.manifest.trees.values().flat_map(|tree| tree.tables_with_foreign_keys());
-        let mut files: BTreeSet<u64> = tables.map(|table| table.file).collect();
-        if files.is_empty() || !self.engine.reserve.is_short() {
+        let mut files = BTreeSet::new();
+        let obsolete_bytes: u64 = self.obsolete.iter().map(|(_, summary)| summary.bytes).sum();
+        if obsolete_bytes > OBSOLETE_STEPS_MAX * self.step_bytes() && self.engine.reserve.is_short() {
             return files;
         }
 
-        let obsolete_bytes: u64 = self.obsolete.iter().map(|(_, summary)| summary.bytes).sum();
-        if obsolete_bytes > OBSOLETE_STEPS_MAX * self.step_bytes() {
-            return BTreeSet::new();
-        }
-        for pinned in self.manifest.pins.values().flat_map(Trees::values).flat_map(|tree| tree.tables()) {
-            files.remove(&pinned.file);
+        for tree in self.manifest.trees.values() {
+            // Checkpoints wait for a merge of such a tree, and only a rewrite makes one possible.
+            let blocks_writes = tree.depth() >= RUNS_MAX && self.has_shared_tables(&tree.runs()[RUNS_MAX - 2..]);
+            let own = tree.tables_with_foreign_keys().map(|table| table.file);
+            files.extend(own.filter(|file| blocks_writes || !self.pinned.is_protected(*file)));
         }
         files
     }

@@ -220,6 +220,18 @@ impl Backend for MirroredBackend {
         self.process.enter_mut().pin(id, newer, delay);
     }
 
+    fn pin_room(&self) -> PinRoom {
+        self.process.enter().pin_room()
+    }
+
+    fn pin_costs(&self) -> Arc<PinCosts> {
+        self.process.enter().pin_costs()
+    }
+
+    fn allow_pinned_copies(&mut self, bytes: u64) {
+        self.process.enter_mut().allow_pinned_copies(bytes);
+    }
+
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         self.process.enter_mut().unpin(group, label);
     }

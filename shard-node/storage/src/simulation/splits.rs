@@ -98,6 +98,65 @@ fn a_group_with_three_quarters_of_the_disk_splits_without_filling_it() {
     driver.check_all().unwrap();
 }
 
+/// Returns an idle store whose only group has 1 MB, and a pin of it.
+fn start_with_pin() -> Driver {
+    let mut driver = start(64 * 1024, 1024 * MIB);
+    (0..20).for_each(|_| write(&mut driver, 1, 50));
+    driver.idle(10 * IDLE_AFTER).unwrap();
+    driver.store().pin(PinId { group: GroupId(1), label: "cut".into() }, Duration::ZERO);
+    driver
+}
+
+fn pinned_percent(driver: &mut Driver, total_bytes: u64) -> u64 {
+    100 * driver.store().pin_costs().written_bytes() / total_bytes
+}
+
+#[test]
+fn a_split_copies_pinned_data_only_with_room_for_all_of_it() {
+    let mut driver = start_with_pin();
+    let before = file_bytes();
+    driver.store().allow_pinned_copies(before / 2);
+    split_all(&mut driver, 1);
+    driver.idle(10 * IDLE_AFTER).unwrap();
+    assert!(file_bytes() < before / 10 * 11, "{} after {before}", file_bytes());
+    assert!(pinned_percent(&mut driver, before) < 10);
+
+    // Writes continue, and the driver checks the number of runs.
+    (0..40).for_each(|_| write(&mut driver, 1, 64));
+    assert!(has_foreign_keys(&mut driver, 2));
+
+    driver.store().allow_pinned_copies(before);
+    run_until(&mut driver, 10 * IDLE_AFTER, |driver| {
+        !has_foreign_keys(driver, 2) && pinned_percent(driver, before) > 80
+    });
+    driver.store().unpin(GroupId(1), None);
+    run_until(&mut driver, IDLE_AFTER, |driver| pinned_percent(driver, before) == 0);
+    driver.check_all().unwrap();
+}
+
+#[test]
+fn garbage_that_waits_for_a_pin_counts_as_its_cost() {
+    for is_split in [false, true] {
+        let mut driver = start_with_pin();
+        let before = file_bytes();
+        if is_split {
+            split_all(&mut driver, 1);
+        }
+        let range = state_range(GroupId(1), Generation(0), StateKind::Value);
+        let keys = Vec::from_iter(driver.store().range(Space::State, &range.0, &range.1).map(|found| found.unwrap().0));
+        for key in keys.into_iter().take(300) {
+            driver.stage(Space::State, Change::Put(key, "small".into()));
+        }
+        driver.end_step(Durability::Synced).unwrap();
+        driver.idle(10 * IDLE_AFTER).unwrap();
+        assert!(file_bytes() < before / 10 * 11, "{} after {before}", file_bytes());
+        assert!((15..50).contains(&pinned_percent(&mut driver, before)));
+
+        driver.store().unpin(GroupId(1), None);
+        run_until(&mut driver, 10 * IDLE_AFTER, |_| file_bytes() < before / 10 * 9);
+    }
+}
+
 #[test]
 fn quick_splits_into_64_groups_read_the_data_only_a_few_times() {
     let mut driver = start(256 * 1024, 1024 * MIB);

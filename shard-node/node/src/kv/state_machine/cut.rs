@@ -66,6 +66,11 @@ pub(crate) struct Pauses {
 }
 
 impl StateMachine {
+    /// Whether this cut pauses the group at its last applied entry.
+    pub(crate) fn has_pause(&self, id: CutId) -> bool {
+        self.pauses.recent.iter().any(|pause| pause.id == id && pause.is_active(self.time()))
+    }
+
     /// Returns the longest time for which the group stays paused, or `None` if it is not paused at `now`.
     pub(crate) fn pause_left(&self, now: ReplicatedTime) -> Option<Duration> {
         let active = self.pauses.recent.iter().filter(|pause| pause.is_active(now));

@@ -33,12 +33,13 @@ pub(super) struct RoomAnnouncer {
 }
 
 impl RoomAnnouncer {
-    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now) {
+    /// `reclaimable_bytes` would give way to writes, so they count as room.
+    pub(super) fn tick(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Now, reclaimable_bytes: u64) {
         node.room_reports.expire(now.mono);
         let announced = self.known.of(node.io.node);
         if now.mono >= self.next_announcement || node.room_of(node.io.node) != announced {
             self.next_announcement = now.mono + ANNOUNCE_ROOM_EVERY;
-            let room = self.measure(&node.io.store, replicas, now.mono);
+            let room = self.measure(&node.io.store, replicas, now.mono, reclaimable_bytes);
             announce(node, now.mono, announced, room);
         }
 
@@ -58,7 +59,7 @@ impl RoomAnnouncer {
         }
     }
 
-    fn measure(&mut self, store: &Store, replicas: &Replicas, now: Mono) -> Room {
+    fn measure(&mut self, store: &Store, replicas: &Replicas, now: Mono, reclaimable_bytes: u64) -> Room {
         if now >= self.next_measurement {
             self.next_measurement = now + MEASURE_DATA_EVERY;
             self.data_bytes = replicas.running().keys().map(|group| store.state_bytes(*group)).sum();
@@ -68,7 +69,7 @@ impl RoomAnnouncer {
         match store.fullness() {
             Fullness::Exhausted => Room::Exhausted,
             Fullness::Full => Room::Full,
-            Fullness::Normal if store.spare_bytes() >= ample_bytes => Room::Ample,
+            Fullness::Normal if store.spare_bytes().saturating_add(reclaimable_bytes) >= ample_bytes => Room::Ample,
             Fullness::Normal => Room::Tight,
         }
     }

@@ -2,6 +2,7 @@
 //! time.
 
 use super::*;
+use crate::DiskUse;
 use crate::kv::{BACKUPS_MAX, SNAPSHOT_PINS_MAX};
 use crate::timers::PIN_LEASE;
 use bytes::Bytes;
@@ -143,26 +144,43 @@ fn a_pinned_snapshot_expires_unless_it_is_renewed() {
 }
 
 #[test]
-fn a_full_disk_releases_only_snapshots_and_restricted_backups() {
+fn a_filling_disk_releases_the_costly_pins_of_readers_and_then_those_of_backups() {
     let mut world = world();
-    world.put("a", "1");
-    let restricted = CutId(2).restricted().0;
-    let points = [1, restricted].map(|id| {
-        let point = world.pause(id);
-        world.resume(id);
-        point
-    });
     let primary = world.primary();
-    assert_eq!(world.pinned(primary, restricted, points[1]), rows(&[("a", "1")]));
-    let shared = world.share(3, &[30]);
+    let reserve_bytes = world.nodes[&primary].context.io.store.reserve_bytes();
+    let store_value = |world: &mut World, bytes: u64| {
+        world.ask(primary, write(vec![WriteOp::new("a", Mutation::put(vec![7; bytes as usize]))])).unwrap();
+        world.pass(200);
+        world.nodes.get_mut(&primary).unwrap().context.io.store.checkpoint();
+        world.pass(200);
+    };
+    store_value(&mut world, reserve_bytes / 4);
+    let mut cuts = Vec::new();
+    for id in [1, CutId(2).restricted().0] {
+        cuts.push((id, world.pause(id)));
+        world.resume(id);
+    }
+    cuts.push((30, world.share(3, &[30])));
+    store_value(&mut world, 1);
+    cuts.push((40, world.share(4, &[40])));
 
-    world.disks[&primary].set_fullness(fulcrum_storage::Fullness::Full);
-    world.pass(500);
-    assert_eq!(world.pinned(primary, 1, points[0]), rows(&[("a", "1")]));
-    assert_eq!(world.pinned(primary, restricted, points[1]), GONE);
-    assert_eq!(world.pinned(primary, 30, shared), GONE);
-    let refused = world.ask(primary, step(CutStep::Pause(for_snapshots(4, &[40])))).unwrap_err();
+    let mut keeps_at = |capacity| {
+        world.disks[&primary].set_capacity(capacity);
+        world.pass(500);
+        let DiskUse { reader_pin_bytes, backup_pin_bytes, .. } = world.nodes[&primary].status().disk_use;
+        let kept = cuts.iter().filter(|(id, point)| world.pinned(primary, *id, *point).is_ok());
+        (
+            Vec::from_iter(kept.map(|(id, _)| *id as u8)),
+            [reader_pin_bytes, backup_pin_bytes].map(|bytes| 4 * bytes / reserve_bytes),
+        )
+    };
+    assert_eq!(keeps_at(2 * reserve_bytes), (vec![1, 2, 30, 40], [2, 1]));
+    assert_eq!(keeps_at(reserve_bytes), (vec![1, 40], [0, 1]));
+    assert_eq!(keeps_at(reserve_bytes / 2), (vec![40], [0, 0]));
+
+    let refused = world.ask(primary, step(CutStep::Pause(for_snapshots(5, &[50])))).unwrap_err();
     assert!(refused.to_string().contains("almost full"), "{refused}");
+    world.pause(6);
 }
 
 #[test]
@@ -268,6 +286,47 @@ fn at_the_limit_only_hoarded_and_abandoned_snapshots_give_way() {
     world.share(1_003, &[1_003]);
     assert_eq!(world.pinned(primary, 1, first), rows(&[]));
     assert_eq!(world.nodes[&primary].status().pinned, SNAPSHOT_PINS_MAX);
+}
+
+#[test]
+fn several_tokens_cannot_hold_all_cuts() {
+    let reader = |id: u64, token_id: u64| CutId(id).with_token_id(token_id as u16).0;
+    for tokens_per_cut in [1, 2] {
+        let mut world = world();
+        let primary = world.primary();
+        for id in 1..=SNAPSHOT_PINS_MAX as u64 {
+            let readers = Vec::from_iter((id..id + tokens_per_cut).map(|turn| reader(id, turn % 3)));
+            let pause = CutPause { duration: Duration::from_millis(1), ..for_snapshots(id, &readers) };
+            world.begin(primary, step(CutStep::Pause(pause)));
+            world.pass(20);
+        }
+        world.pass(200);
+
+        // One of those tokens shares the first cut, which must stay all the same.
+        let point = world.share(1_000, &[reader(1_000, 9), reader(1_000, 1)]);
+        world.share(1_001, &[reader(1_001, 8)]);
+        assert_eq!(world.pinned(primary, reader(1_000, 9), point), rows(&[]));
+        assert_eq!(world.nodes[&primary].status().pinned, SNAPSHOT_PINS_MAX);
+    }
+}
+
+#[test]
+fn forged_ends_and_releases_add_little_to_the_log() {
+    let mut world = world();
+    let primary = world.primary();
+    world.share(7, &[4_000]);
+    let log_bytes = |world: &World| -> usize {
+        world.disks[&primary].dump(fulcrum_storage::Space::Log).iter().map(|(_, entries)| entries.len()).sum()
+    };
+    let before = log_bytes(&world);
+    world.step(primary, CutStep::Release { readers: (1..=4_000).map(CutId).collect() });
+    assert!(log_bytes(&world) < before + 1_000);
+    assert_eq!(world.nodes[&primary].status().pinned, 0);
+
+    let forged =
+        Vec::from_iter((0..200).map(|id| world.begin(primary, step(CutStep::End { id: CutId(id).restricted() }))));
+    world.pass(200);
+    assert!(matches!(world.replies[&forged[199]], Err(RequestError::Overloaded)));
 }
 
 #[test]
