@@ -131,7 +131,7 @@ impl Cutter {
         Some(map)
     }
 
-    /// Returns those groups of a client's cut that exist. Their keyspaces come from the map, because a cut can be forged.
+    /// Returns the existing groups of a client's cut. The map names their keyspaces, because a cut can be forged.
     /// Fails unless the caller can read all of them. The error does not reveal the name of a keyspace.
     pub(crate) fn readable_groups(
         &self,

@@ -246,8 +246,8 @@ impl BackupService {
         loaded.map_err(late)?.map_err(store_error)
     }
 
-    /// Decodes a cut to keep or to end. A caller with restricted cuts can name no other cut, and only groups that it can
-    /// read. Each group gets a log entry.
+    /// Decodes a cut to keep or to end. A caller with restricted cuts can name no other cut, and only readable groups.
+    /// Each group gets a log entry.
     async fn decode_own_cut(&self, caller: &Caller, wire: Option<&v1::Cut>) -> Result<Cut, Status> {
         let cut = decode_cut(wire)?;
         if caller.sees(Scope::ALL) {

@@ -222,7 +222,7 @@ impl Cuts {
         check_count(replica.id, self.snapshots().count(), SNAPSHOT_PINS_MAX)
     }
 
-    /// Scarce memory belongs to the access tokens that use none of it here, so that one token cannot exclude all others.
+    /// Scarce memory belongs to the access tokens that use none of it here, so that no token excludes the others.
     fn has_memory_for(&self, pause: &CutPause, room: PinRoom) -> bool {
         let uses_memory = |token_id| self.snapshots().any(|pin| !pin.is_written && pin.token_ids.contains(&token_id));
         room == PinRoom::Ample || (room == PinRoom::Scarce && !token_ids(pause).into_iter().all(uses_memory))
