@@ -4,8 +4,13 @@
 //! fails, and a [`Pool`] of threads loads the block. The caller parks its request, and tries again when the fetch is no
 //! longer pending. An attempt must therefore change nothing.
 //!
-//! An attempt waits for a block that 4 earlier attempts of the same fetch have missed. Each fetch thus ends, even if the
-//! block is damaged or too large for the cache.
+//! **Each fetch ends, with any cache.** It remembers which blocks the pool has read for it. An attempt that misses none
+//! of them has advanced. Any other attempt is a *setback*: the cache has evicted a block, or the block is damaged.
+//!
+//! | setbacks | the next attempt itself reads |
+//! | --- | --- |
+//! | 3 | the blocks that the pool has read. The operating system most likely still has them in memory |
+//! | 20 | all blocks, so it is the last attempt |
 //!
 //! The running attempt is a property of the thread, so that it covers the store and all snapshots.
 //!
@@ -18,15 +23,17 @@
 use super::tables::FileOffset;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Maximum number of reads that one attempt starts. It bounds the queue of the pool by the number of parked requests.
 const READS_PER_ATTEMPT: usize = 64;
-/// An attempt waits for a block after this many misses. Other reads can push a block out of the cache before the retry.
-const MISSES_MAX: u32 = 4;
+/// After this many setbacks, an attempt itself reads the blocks that the pool has read before.
+const SETBACKS_UNTIL_REREAD: u32 = 3;
+/// After this many, it reads all blocks. Each attempt repeats the earlier reads, so their total grows quadratically.
+const SETBACKS_MAX: u32 = 20;
 /// Limits for the number of reads that the pool runs at once.
 const THREADS_MIN: usize = 8;
 const THREADS_MAX: usize = 32;
@@ -40,11 +47,13 @@ const THREAD_IDLE_MAX: Duration = Duration::from_secs(5);
 thread_local! {
     /// The fetch whose attempt runs on this thread.
     static RUNNING: RefCell<Option<Fetch>> = const { RefCell::new(None) };
+    /// The blocks that the running job of the pool has used.
+    static LOADED: RefCell<Vec<FileOffset>> = const { RefCell::new(Vec::new()) };
     /// The bytes that this thread has read from the disk.
     static READ_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The attempts of one read.
+/// The attempts of one read. Concurrent reads cannot share it, because a complete attempt resets it.
 #[derive(Debug, Default)]
 pub struct Fetch {
     /// `None` until the first miss, so that a read from memory allocates nothing.
@@ -53,19 +62,29 @@ pub struct Fetch {
 
 #[derive(Debug, Default)]
 struct Misses {
-    /// How often earlier attempts have missed each block.
-    earlier: BTreeMap<FileOffset, u32>,
+    /// Number of earlier attempts that were setbacks.
+    setbacks: u32,
+    /// Whether the running attempt is one.
+    is_setback: bool,
     /// The blocks that the running attempt has missed.
     latest: Vec<FileOffset>,
+    reads: Arc<PoolReads>,
+}
+
+/// The part of a fetch that the threads of the pool update.
+#[derive(Debug, Default)]
+struct PoolReads {
     /// Number of reads that have not ended.
-    pending_reads: Arc<AtomicUsize>,
+    pending: AtomicUsize,
+    /// The blocks that the pool has read or has tried to read, including those ahead of a miss.
+    blocks: Mutex<BTreeSet<FileOffset>>,
 }
 
 impl Fetch {
     /// Whether the pool still reads for the last attempt.
     #[must_use]
     pub fn is_pending(&self) -> bool {
-        self.misses.as_ref().is_some_and(|misses| misses.pending_reads.load(Ordering::Acquire) > 0)
+        self.misses.as_ref().is_some_and(|misses| misses.reads.pending.load(Ordering::Acquire) > 0)
     }
 
     /// Runs `read`. Returns `None` if it has missed a block, whatever its result.
@@ -79,7 +98,8 @@ impl Fetch {
     /// Forgets the misses of earlier attempts, after a read has advanced beyond them.
     pub fn forget_earlier(&mut self) {
         if let Some(misses) = &mut self.misses {
-            misses.earlier.clear();
+            misses.setbacks = 0;
+            misses.reads.blocks.lock().clear();
         }
     }
 
@@ -98,13 +118,9 @@ impl Fetch {
             return true;
         }
 
-        // Count only the blocks for which a read has started, and each of them once.
-        misses.latest.truncate(READS_PER_ATTEMPT);
-        misses.latest.sort_unstable();
-        misses.latest.dedup();
-        for block in misses.latest.drain(..) {
-            *misses.earlier.entry(block).or_default() += 1;
-        }
+        // Remember only the blocks for which a read has started.
+        misses.reads.blocks.lock().extend(misses.latest.drain(..).take(READS_PER_ATTEMPT));
+        misses.setbacks += u32::from(std::mem::take(&mut misses.is_setback));
         self.misses = Some(misses);
         false
     }
@@ -118,12 +134,20 @@ pub(super) fn must_wait(block: FileOffset) -> bool {
         };
 
         let misses = fetch.misses.get_or_insert_default();
-        let is_repeated = misses.earlier.get(&block).is_some_and(|count| *count >= MISSES_MAX);
-        if !is_repeated {
-            misses.latest.push(block);
+        let was_read = misses.reads.blocks.lock().contains(&block);
+        misses.is_setback |= was_read;
+        let limit = if was_read { SETBACKS_UNTIL_REREAD } else { SETBACKS_MAX };
+        if misses.setbacks >= limit {
+            return true;
         }
-        is_repeated
+        misses.latest.push(block);
+        false
     })
+}
+
+/// Records that the pool's job on this thread needs a block.
+pub(super) fn note_loaded(block: FileOffset) {
+    LOADED.with_borrow_mut(|loaded| loaded.push(block));
 }
 
 /// Records that this thread has read a block from the disk.
@@ -132,7 +156,7 @@ pub(super) fn note_read(bytes: usize) {
 }
 
 /// A read for a fetch. The fetch is pending until all such values are dropped.
-pub(super) struct PendingRead(std::sync::Weak<AtomicUsize>);
+pub(super) struct PendingRead(std::sync::Weak<PoolReads>);
 
 impl PendingRead {
     /// Starts a read for the last miss of the running attempt, unless the attempt has started too many.
@@ -142,9 +166,16 @@ impl PendingRead {
             if misses.latest.len() > READS_PER_ATTEMPT {
                 return None;
             }
-            misses.pending_reads.fetch_add(1, Ordering::Relaxed);
-            Some(Self(Arc::downgrade(&misses.pending_reads)))
+            misses.reads.pending.fetch_add(1, Ordering::Relaxed);
+            Some(Self(Arc::downgrade(&misses.reads)))
         })
+    }
+
+    /// Ends the read, and tells the fetch which blocks it has used.
+    fn finish(self, blocks: Vec<FileOffset>) {
+        if let Some(reads) = self.0.upgrade() {
+            reads.blocks.lock().extend(blocks);
+        }
     }
 
     /// Whether the request has dropped its fetch.
@@ -155,8 +186,8 @@ impl PendingRead {
 
 impl Drop for PendingRead {
     fn drop(&mut self) {
-        if let Some(pending_reads) = self.0.upgrade() {
-            pending_reads.fetch_sub(1, Ordering::Release);
+        if let Some(reads) = self.0.upgrade() {
+            reads.pending.fetch_sub(1, Ordering::Release);
         }
     }
 }
@@ -201,9 +232,9 @@ impl Pool {
 
     /// Runs `read` outside an attempt. `fetch` is pending until it ends. The read is dropped if no thread can start.
     pub(super) fn read_for(self: &Arc<Self>, fetch: &mut Fetch, read: impl FnOnce() + Send + 'static) {
-        let pending_reads = &fetch.misses.get_or_insert_default().pending_reads;
-        pending_reads.fetch_add(1, Ordering::Relaxed);
-        self.submit(Job { pending: PendingRead(Arc::downgrade(pending_reads)), read: Box::new(read) });
+        let reads = &fetch.misses.get_or_insert_default().reads;
+        reads.pending.fetch_add(1, Ordering::Relaxed);
+        self.submit(Job { pending: PendingRead(Arc::downgrade(reads)), read: Box::new(read) });
     }
 
     fn submit(self: &Arc<Self>, job: Job) {
@@ -269,7 +300,7 @@ impl Pool {
             (job.read)();
         }
         // The event loop must find the read ended when it wakes.
-        drop(job.pending);
+        job.pending.finish(LOADED.take());
         (self.wake)();
     }
 
@@ -296,5 +327,12 @@ mod tests {
                 == Some(true)
         });
         assert_eq!(waits, Some(4));
+    }
+
+    #[test]
+    fn a_read_of_many_blocks_ends_soon_without_any_cache() {
+        let mut fetch = Fetch::default();
+        let read = || (0..1_000).all(|offset| must_wait(FileOffset { file: 1, offset }));
+        assert_eq!((0..100).position(|_| fetch.attempt(read).is_some()), Some(1 + SETBACKS_MAX as usize));
     }
 }

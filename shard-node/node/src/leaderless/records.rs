@@ -13,12 +13,13 @@ use crate::kv::state_machine::Cache;
 use crate::log::ReplicaFault;
 use bytes::Bytes;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
+use fulcrum_replication::leaderless::{self, BackgroundRead, Fault, Table, Visitor};
 use fulcrum_storage::{
     Fetch, Generation, KeptSlots, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key,
     state_range,
 };
 use fulcrum_types::{Direction, GroupId, Slot};
+use std::collections::BTreeMap;
 
 /// Smaller records do not count towards [`Records::loaded_bytes`].
 const LARGE_RECORD_BYTES: usize = 16 * 1024;
@@ -32,8 +33,8 @@ pub(super) struct Records {
     cache_bytes: usize,
     /// Total size of the large objects that the core has read since [`Self::take_loaded_bytes`].
     loaded_bytes: usize,
-    /// The reads of the core's background work.
-    background_reads: Fetch,
+    /// The unfinished reads of the core's background work.
+    background_reads: BTreeMap<BackgroundRead, Fetch>,
 }
 
 impl Records {
@@ -44,7 +45,7 @@ impl Records {
             cache: Cache::new(cache_bytes),
             cache_bytes,
             loaded_bytes: 0,
-            background_reads: Fetch::default(),
+            background_reads: BTreeMap::new(),
         }
     }
 
@@ -192,17 +193,22 @@ impl leaderless::Store for Tables<'_> {
         Ok(())
     }
 
-    fn begin_attempt(&mut self) -> bool {
-        if self.records.background_reads.is_pending() {
+    fn begin_attempt(&mut self, kind: BackgroundRead) -> bool {
+        let fetch = self.records.background_reads.entry(kind).or_default();
+        if fetch.is_pending() {
             return false;
         }
-        self.records.background_reads.begin();
+        fetch.begin();
         true
     }
 
-    fn end_attempt(&mut self) -> bool {
+    fn end_attempt(&mut self, kind: BackgroundRead) -> bool {
         self.error.take_if(|error| *error == StorageError::NotInMemory);
-        self.records.background_reads.end()
+        let is_complete = self.records.background_reads.entry(kind).or_default().end();
+        if is_complete {
+            self.records.background_reads.remove(&kind);
+        }
+        is_complete
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {

@@ -15,7 +15,7 @@
 //! | marks | a pass over all marks | they are older than `remember_for` |
 
 use super::actor::last_dot_below;
-use super::contract::{Fault, Table};
+use super::contract::{BackgroundRead, Fault, Table};
 use super::garbage::{Garbage, hiding_dot, removable_after};
 use super::marks::{Mark, MarkSweep, Request};
 use super::mutation;
@@ -86,7 +86,9 @@ impl Collector {
         }
 
         let start = self.next_task.as_deref().unwrap_or_default();
-        let page = step.try_read(|step| step.read_forward(Table::Tasks, (start, &[UNLISTED]), limit, STEP_BYTES))?;
+        let page = step.try_read(BackgroundRead::ForeignTasks, |step| {
+            step.read_forward(Table::Tasks, (start, &[UNLISTED]), limit, STEP_BYTES)
+        })?;
         let Some(page) = page else { return Ok(()) };
         for (task, _) in &page.records {
             let (_, key) = split_timed(task)?;
@@ -145,7 +147,8 @@ fn sweep_index(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Resu
         Some(last) => (dot_key(Dot { counter: swept.get(last.actor) + 1, ..last }), after_dot(last)),
         None => (Vec::new(), after_dot(last_dot_below(floor.retired_below()))),
     };
-    let Some(page) = read_with_objects(step, Table::Dots, (&start, &end), limit, GARBAGE_PREFIX_BYTES)? else {
+    let kind = target.map_or(BackgroundRead::Garbage(Table::Dots), |last| BackgroundRead::DotsOf(last.actor));
+    let Some(page) = read_with_objects(step, kind, Table::Dots, (&start, &end), limit, GARBAGE_PREFIX_BYTES)? else {
         return Ok(());
     };
 
@@ -182,7 +185,8 @@ fn run_due_tasks(replica: &mut Replica, step: &mut Step<'_>, limit: usize) -> Re
     // Read the tasks that are due, and collect the object of each.
     let start = timed_key(first_due_ms, &[]);
     let end = timed_key(until_ms.saturating_add(1), &[]);
-    let Some(tasks) = read_with_objects(step, Table::Tasks, (&start, &end), limit, TIMED_PREFIX_BYTES)? else {
+    let kind = BackgroundRead::Garbage(Table::Tasks);
+    let Some(tasks) = read_with_objects(step, kind, Table::Tasks, (&start, &end), limit, TIMED_PREFIX_BYTES)? else {
         return Ok(());
     };
 
@@ -271,12 +275,13 @@ fn lowest_peer_wall_ms(replica: &Replica) -> Option<u64> {
 /// disk.
 fn read_with_objects(
     step: &mut Step<'_>,
+    kind: BackgroundRead,
     table: Table,
     range: (&[u8], &[u8]),
     limit: usize,
     prefix_bytes: usize,
 ) -> Result<Option<RecordPage>, Fault> {
-    step.try_read(|step| {
+    step.try_read(kind, |step| {
         let page = step.read_forward(table, range, limit, STEP_BYTES)?;
         step.prefetch(page.records.iter().filter_map(|(index_key, _)| index_key.get(prefix_bytes..)))?;
         Ok(page)

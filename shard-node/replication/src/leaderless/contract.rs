@@ -127,6 +127,19 @@ pub enum Table {
     Marks,
 }
 
+/// A kind of background work that reads. Each kind waits for the disk separately, so that none can starve another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackgroundRead {
+    /// Finds the due records of a table.
+    Garbage(Table),
+    /// Finds the old records of one actor in [`Table::Dots`].
+    DotsOf(DataId),
+    /// Finds the tasks of foreign keys after a split.
+    ForeignTasks,
+    /// Reads objects to compare them with those of a peer.
+    Scrub,
+}
+
 /// The core cannot continue. The runner must stop the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -174,13 +187,13 @@ pub trait Store {
         visit: Visitor<'_>,
     ) -> Result<(), Fault>;
 
-    /// Begins reads that do not wait for the disk. Returns false if the last attempt still waits for it.
-    fn begin_attempt(&mut self) -> bool {
+    /// Begins reads that do not wait for the disk. Returns false if the last attempt of this kind still waits.
+    fn begin_attempt(&mut self, _kind: BackgroundRead) -> bool {
         true
     }
 
     /// Ends these reads. Returns false if one of them needed the disk. Their results are then invalid.
-    fn end_attempt(&mut self) -> bool {
+    fn end_attempt(&mut self, _kind: BackgroundRead) -> bool {
         true
     }
 

@@ -13,7 +13,7 @@
 //! removed after `remember_for` ([`MarkSweep`]).
 
 use super::codec::{mix, mix_bytes};
-use super::contract::{Fault, Table};
+use super::contract::{BackgroundRead, Fault, Table};
 use super::counter::{DuplicateIncrement, Increment};
 use super::message::Entry;
 use super::object::{Object, Version};
@@ -202,7 +202,9 @@ impl MarkSweep {
             Self::Ended(_) => &[],
             Self::Running(key) => key,
         };
-        let Some(page) = step.try_read(|step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))? else {
+        let kind = BackgroundRead::Garbage(Table::Marks);
+        let page = step.try_read(kind, |step| step.read_forward(Table::Marks, (start, &[]), limit, usize::MAX))?;
+        let Some(page) = page else {
             return Ok(());
         };
 

@@ -7,7 +7,7 @@
 //! A *clock* is the set of writes that a replica has seen. A version is lost if the local clock contains its write, the
 //! object lacks it, and nothing has replaced it.
 
-use super::contract::{Fault, Table};
+use super::contract::{BackgroundRead, Fault, Table};
 use super::message::{Body, Entry, Fetch, Header, Page};
 use super::pages::checksum;
 use super::records::decode;
@@ -126,7 +126,9 @@ impl Scrub {
 
         // The local page defines the range. If reading it needs the disk, a later tick tries again.
         let page_bytes = replica.options.page_bytes;
-        let page = step.try_read(|step| step.read_forward(Table::Objects, (&self.start, &[]), limit, page_bytes))?;
+        let page = step.try_read(BackgroundRead::Scrub, |step| {
+            step.read_forward(Table::Objects, (&self.start, &[]), limit, page_bytes)
+        })?;
         let Some(page) = page else { return Ok(()) };
 
         // The peer may send a larger page, because it can have objects that this replica has lost.

@@ -1,6 +1,6 @@
 //! The surroundings of one step of the core: its time, the store, and the effects that it has produced.
 
-use super::contract::{Effect, Fault, Reply, RequestId, Store, Table};
+use super::contract::{BackgroundRead, Effect, Fault, Reply, RequestId, Store, Table};
 use super::message::Fetch;
 use bytes::Bytes;
 use fulcrum_types::{Direction, Now, RequestError};
@@ -115,12 +115,16 @@ impl Step<'_> {
     }
 
     /// Runs the reads of background work. Returns `None` if they need the disk, and the work must wait.
-    pub fn try_read<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Result<Option<T>, Fault> {
-        if !self.store.begin_attempt() {
+    pub fn try_read<T>(
+        &mut self,
+        kind: BackgroundRead,
+        read: impl FnOnce(&mut Self) -> Result<T, Fault>,
+    ) -> Result<Option<T>, Fault> {
+        if !self.store.begin_attempt(kind) {
             return Ok(None);
         }
         let result = read(self);
-        let is_valid = self.store.end_attempt();
+        let is_valid = self.store.end_attempt(kind);
         if is_valid { result.map(Some) } else { Ok(None) }
     }
 }

@@ -17,6 +17,7 @@ const BLOCK_BYTES: u64 = 4096;
 struct Cost {
     read_bytes: u64,
     attempts: u32,
+    blocking_reads: u64,
 }
 
 /// Returns the driver of a closed store, in which one tree has three runs.
@@ -41,8 +42,15 @@ fn loaded() -> Driver {
     driver
 }
 
-/// Opens the store, and reads `rows` records from the key number `first` on, in attempts like a node.
+/// Like [`measure_scan`], and checks that no attempt waits for the disk.
 fn cold_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction) -> Cost {
+    let cost = measure_scan(driver, first, rows, direction);
+    assert_eq!(cost.blocking_reads, 0);
+    cost
+}
+
+/// Opens the store, and reads `rows` records from the key number `first` on, in attempts like a node.
+fn measure_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction) -> Cost {
     driver.open().unwrap();
     let range = group_range(GroupId(GROUP)).rest(direction, direction.before(&key(GROUP, first)));
     let store = driver.store();
@@ -60,9 +68,9 @@ fn cold_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction)
     }
 
     let read_bytes = with_disk(|disk| disk.read_bytes) - before;
-    assert_eq!(store.counts().blocking_reads, 0);
+    let blocking_reads = store.counts().blocking_reads;
     driver.kill();
-    Cost { read_bytes, attempts }
+    Cost { read_bytes, attempts, blocking_reads }
 }
 
 #[test]
@@ -83,7 +91,17 @@ fn a_short_scan_reads_about_one_data_block_of_each_run() {
 fn a_long_scan_reads_further_ahead_with_each_attempt() {
     let mut driver = loaded();
     for (first, direction) in [(0, Direction::Forward), (KEYS - 1, Direction::Reverse)] {
-        let Cost { read_bytes, attempts } = cold_scan(&mut driver, first, KEYS as usize, direction);
+        let Cost { read_bytes, attempts, .. } = cold_scan(&mut driver, first, KEYS as usize, direction);
         assert!(read_bytes > 30 * BLOCK_BYTES && attempts <= 7, "{attempts} attempts read {read_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_scan_that_exceeds_the_cache_takes_few_attempts() {
+    let mut driver = loaded();
+    for cache_bytes in [BLOCK_BYTES, 4 * BLOCK_BYTES, 16 * BLOCK_BYTES] {
+        driver.options.cache_bytes = cache_bytes;
+        let attempts = measure_scan(&mut driver, 0, KEYS as usize, Direction::Forward).attempts;
+        assert!(attempts <= 12, "{attempts} attempts with a cache of {cache_bytes} bytes");
     }
 }

@@ -119,6 +119,9 @@ impl TableFiles {
             let counter = if cached.is_some() { &self.counters.cache_hits } else { &self.counters.cache_misses };
             counter.fetch_add(1, Ordering::Relaxed);
         }
+        if access == Access::Fetch {
+            fetch::note_loaded(id);
+        }
         if let Some(block) = cached {
             return Ok(block);
         }
