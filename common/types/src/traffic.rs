@@ -37,6 +37,8 @@ impl Sum for Rate {
 pub struct Traffic {
     /// The rate of all slots together.
     pub total: Rate,
+    /// The part of `total` from scans over several slots. It belongs to no hot slot.
+    pub wide_scans: Rate,
     /// The [hottest slots](HOT_SLOTS), in descending order of requests.
     pub hot_slots: Vec<(Slot, Rate)>,
 }
@@ -53,7 +55,7 @@ impl Traffic {
         hot_slots.sort_by_key(|(_, rate)| Reverse(rate.requests));
         let ranked = hot_slots.into_iter().enumerate();
         let kept = ranked.filter(|(rank, (slot, _))| *rank < HOT_SLOTS || by_bytes.contains(slot));
-        Self { total, hot_slots: kept.map(|(_, slot)| slot).collect() }
+        Self { total, wide_scans: Rate::default(), hot_slots: kept.map(|(_, slot)| slot).collect() }
     }
 
     /// Adds up the traffic of replicas or groups of one keyspace. The rate of a slot is a lower bound, because it
@@ -61,15 +63,26 @@ impl Traffic {
     #[must_use]
     pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut total = Rate::default();
+        let mut wide_scans = Rate::default();
         let mut slots: BTreeMap<Slot, Rate> = BTreeMap::new();
         for part in parts {
             total = total + part.total;
+            wide_scans = wide_scans + part.wide_scans;
             for (slot, rate) in &part.hot_slots {
                 let sum = slots.entry(*slot).or_default();
                 *sum = *sum + *rate;
             }
         }
-        Self::new(total, slots)
+        Self { wide_scans, ..Self::new(total, slots) }
+    }
+
+    /// The rate that a split divides. A scan over several slots visits every group, so a split only adds to its work.
+    #[must_use]
+    pub fn divisible(&self) -> Rate {
+        Rate {
+            requests: self.total.requests.saturating_sub(self.wide_scans.requests),
+            bytes: self.total.bytes.saturating_sub(self.wide_scans.bytes),
+        }
     }
 
     /// The rate of a slot. Zero if the slot is not among the hottest.

@@ -14,6 +14,8 @@ impl From<&Traffic> for v1::Traffic {
             requests_per_second: traffic.total.requests,
             bytes_per_second: traffic.total.bytes,
             hot_slots: slots.collect(),
+            wide_scan_rows_per_second: traffic.wide_scans.requests,
+            wide_scan_bytes_per_second: traffic.wide_scans.bytes,
         }
     }
 }
@@ -22,7 +24,8 @@ impl From<&Traffic> for v1::Traffic {
 impl From<&v1::Traffic> for Traffic {
     fn from(wire: &v1::Traffic) -> Self {
         let total = Rate { requests: wire.requests_per_second, bytes: wire.bytes_per_second };
-        Self::new(total, wire.hot_slots.iter().filter_map(hot_slot_from_wire))
+        let wide_scans = Rate { requests: wire.wide_scan_rows_per_second, bytes: wire.wide_scan_bytes_per_second };
+        Self { wide_scans, ..Self::new(total, wire.hot_slots.iter().filter_map(hot_slot_from_wire)) }
     }
 }
 

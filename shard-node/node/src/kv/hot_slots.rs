@@ -45,7 +45,8 @@ struct Counters {
     skipped: u32,
     /// State of the generator that chooses the gaps.
     random: u32,
-    slots: HashMap<Slot, SlotCounter, FixedState>,
+    /// `None` stands for the scans over several slots.
+    slots: HashMap<Option<Slot>, SlotCounter, FixedState>,
     /// The rates at the start of this period.
     traffic: Traffic,
 }
@@ -76,6 +77,15 @@ impl HotSlots {
     /// Counts one key. Calls `describe` for its slot and its bytes only if the key is sampled.
     #[inline]
     pub(crate) fn count(&self, now: Mono, describe: impl FnOnce() -> (Slot, usize)) {
+        self.count_row(now, || {
+            let (slot, bytes) = describe();
+            (Some(slot), bytes)
+        });
+    }
+
+    /// Like [`Self::count`] for a row of a scan. It has a slot only if the whole range of the scan lies in that slot.
+    #[inline]
+    pub(crate) fn count_row(&self, now: Mono, describe: impl FnOnce() -> (Option<Slot>, usize)) {
         match self.skip.get().checked_sub(1) {
             Some(skip) => self.skip.set(skip),
             None => self.sample(now, describe()),
@@ -87,7 +97,7 @@ impl HotSlots {
         RequestMeter { hot_slots: self, replica, now }
     }
 
-    fn sample(&self, now: Mono, (slot, bytes): (Slot, usize)) {
+    fn sample(&self, now: Mono, (slot, bytes): (Option<Slot>, usize)) {
         let mut counters = self.counters.borrow_mut();
         let counters = counters.get_or_insert_with(|| Box::new(Counters { period_start: now, ..Counters::default() }));
         counters.end_period_if_due(now);
@@ -142,7 +152,9 @@ impl Counters {
 
         // Forget the slots that have cooled down.
         self.slots.retain(|_, counter| counter.requests.per_second >= RATE_MIN);
-        self.traffic = Traffic::new(total.rate(), self.slots.iter().map(|(slot, counter)| (*slot, counter.rate())));
+        let slots = self.slots.iter().filter_map(|(slot, counter)| Some(((*slot)?, counter.rate())));
+        let wide_scans = self.slots.get(&None).map(SlotCounter::rate).unwrap_or_default();
+        self.traffic = Traffic { wide_scans, ..Traffic::new(total.rate(), slots) };
     }
 
     /// Returns the upper 16 bits of a linear congruential generator. Simulations need the same gaps in every run.
@@ -209,9 +221,10 @@ impl RequestMeter<'_> {
                 }
             }
 
-            (_, Answer::Rows { rows, .. }) => {
+            (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, .. }) => {
+                let slot = self.replica.keyspace().slot_of_range(&scan.range);
                 for (key, row) in rows {
-                    self.count_value(key, Some(row));
+                    self.hot_slots.count_row(self.now, || (slot, key.len() + row.value.len()));
                 }
             }
             _ => {}

@@ -66,7 +66,11 @@ pub(super) enum RequestKind {
     Write,
     /// The slot and the length of each key.
     Get(Vec<(Slot, usize)>),
-    Scan(Box<SlotSet>),
+    Scan {
+        slots: Box<SlotSet>,
+        /// The slot of the whole range, if it lies in one.
+        only_slot: Option<Slot>,
+    },
 }
 
 impl PendingRequest {
@@ -297,7 +301,8 @@ impl LeaderlessService {
             Query::Scan(scan) => {
                 (scan.limit, scan.max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
                 let slots = request.slots.get_or_insert_with(|| Box::new(*self.ownership.mapped()));
-                RequestKind::Scan(slots.clone())
+                let only_slot = self.keyspace.slot_of_range(&scan.range);
+                RequestKind::Scan { slots: slots.clone(), only_slot }
             }
             Query::Current(_) | Query::Changes(_) => return Err(self.no_log_error()),
         };
@@ -326,7 +331,7 @@ impl LeaderlessService {
         let is_within = |allowed: &SlotSet| match kind {
             RequestKind::Write => true,
             RequestKind::Get(keys) => keys.iter().all(|(slot, _)| allowed.contains(*slot)),
-            RequestKind::Scan(slots) => slots.is_subset(allowed),
+            RequestKind::Scan { slots, .. } => slots.is_subset(allowed),
         };
 
         if is_within(self.ownership.served()) {

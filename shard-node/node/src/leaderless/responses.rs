@@ -98,10 +98,9 @@ impl LeaderlessService {
                     }
                 }
             }
-            (_, Answer::ObjectRows { rows, .. }) => {
+            (RequestKind::Scan { only_slot, .. }, Answer::ObjectRows { rows, .. }) => {
                 for (key, found) in rows {
-                    let describe = || (self.keyspace.slot_of(key), key.len() + bytes(found));
-                    self.hot_slots.count(now, describe);
+                    self.hot_slots.count_row(now, || (*only_slot, key.len() + bytes(found)));
                 }
             }
             _ => {}

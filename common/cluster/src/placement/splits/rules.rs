@@ -6,6 +6,8 @@
 //! | size | without its largest slot, it exceeds the size of the keyspace divided by twice the number of nodes |
 //! | load | it clearly exceeds one node's share of the keyspace's load, and each half would get a third of it |
 //!
+//! Only the [load that a split divides](Traffic::divisible) counts.
+//!
 //! The placement settings bound both thresholds. Between these bounds, a keyspace has 2 to 4 groups per node.
 
 use crate::placement::cluster_state::{ClusterState, Contents, GroupEntry, KeyspaceEntry};
@@ -78,7 +80,7 @@ impl<'a> KeyspaceGroups<'a> {
         let settings = &self.cluster_state.settings;
         let bytes_max = (self.share_of_node(|contents| contents.bytes) / 2.0) as u64;
         let bytes_max = bytes_max.max(settings.split_min_bytes).min(settings.split_max_bytes);
-        let load_max = (self.share_of_node(|contents| load_of(contents.traffic.total)) * LOAD_MARGIN) as u64;
+        let load_max = (self.share_of_node(|contents| load_of(contents.traffic.divisible())) * LOAD_MARGIN) as u64;
         let load_max = load_max.max(settings.split_load);
 
         let excess = |id: GroupId, group: &GroupEntry| {
@@ -86,7 +88,7 @@ impl<'a> KeyspaceGroups<'a> {
             if contents.bytes.saturating_sub(contents.largest_slot_bytes) > bytes_max {
                 return Some(SplitReason::Size);
             }
-            let is_overloaded = load_of(contents.traffic.total) > load_max;
+            let is_overloaded = load_of(contents.traffic.divisible()) > load_max;
             (is_overloaded && halves_share(&contents.traffic, &group.slots)).then_some(SplitReason::Load)
         };
         let mut excesses = Vec::from_iter(self.groups.iter().map(|(id, group)| (*id, excess(*id, group))));
@@ -117,5 +119,5 @@ fn halves_share(traffic: &Traffic, owned: &SlotSet) -> bool {
         load_of(traffic.hot_slots.iter().filter(|(slot, _)| slots.contains(*slot)).map(|(_, rate)| *rate).sum())
     };
     let child = split_slots(owned);
-    hot_load(child).abs_diff(hot_load(*owned - child)) <= load_of(traffic.total) / 3
+    hot_load(child).abs_diff(hot_load(*owned - child)) <= load_of(traffic.divisible()) / 3
 }

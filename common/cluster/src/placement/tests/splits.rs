@@ -28,6 +28,8 @@ struct Model {
     /// The size and the requests per second of each slot.
     slot_bytes: Vec<u64>,
     slot_requests: Vec<u64>,
+    /// The rows per second that scans of the whole keyspace read from each group.
+    scanned_rows: u64,
     disk_bytes: fn(NodeId) -> u64,
     replicas: Replicas,
     /// For how many seconds both halves have foreign keys.
@@ -54,6 +56,7 @@ impl Model {
             world,
             slot_bytes: vec![100; SLOTS.into()],
             slot_requests: vec![0; SLOTS.into()],
+            scanned_rows: 0,
             disk_bytes: |_| 1000 * GIB,
             replicas: Replicas::Decide,
             foreign_for: 40,
@@ -82,11 +85,13 @@ impl Model {
         let rate = |slot: &Slot| Rate { requests: self.slot_requests[usize::from(slot.0)], bytes: 0 };
         // The replicas apply a split a moment after they have received its map.
         let factor = if self.split_at.get(&id) == Some(&self.world.second) { 2 } else { 1 };
+        let wide_scans = Rate { requests: self.scanned_rows, bytes: 0 };
+        let total = slots.iter().map(rate).sum::<Rate>() + wide_scans;
         Contents {
             slots: slots.len(),
             bytes: factor * sizes.clone().sum::<u64>(),
             largest_slot_bytes: sizes.max().unwrap(),
-            traffic: Traffic::new(slots.iter().map(rate).sum(), slots.iter().map(|slot| (*slot, rate(slot)))),
+            traffic: Traffic { wide_scans, ..Traffic::new(total, slots.iter().map(|slot| (*slot, rate(slot)))) },
             has_foreign_keys: self.has_foreign_keys(id),
         }
     }
@@ -356,4 +361,15 @@ fn long_search_a_cluster_grows_to_300_nodes_and_20_terabytes_and_settles() {
     println!("{groups} groups after {} s; the longest turn took {longest_turn:?}", model.world.second);
     assert!(longest_turn < Duration::from_secs(1));
     model.assert_even();
+}
+
+#[test]
+fn scans_of_all_groups_cause_no_split_even_beside_a_hot_slot() {
+    let mut model = Model::new(World::new(3, 0, 1, 3));
+    model.scanned_rows = 100_000;
+    assert_eq!(model.settle(), 1);
+    model.slot_requests[1] = 10_000;
+    assert_eq!(model.settle(), 1);
+    model.slot_requests.fill(8);
+    assert_eq!(model.settle(), 2);
 }

@@ -98,3 +98,22 @@ fn a_position_is_lost_if_a_later_primary_has_kept_an_older_entry_there() {
         assert_eq!(error, RequestError::HistoryLost { group: GROUP, seen }, "{level:?}");
     }
 }
+
+#[test]
+fn only_scans_within_one_slot_count_as_load_that_a_split_divides() {
+    for (prefix, is_divisible) in [("k", false), ("k{a}", true)] {
+        let mut world = World::new(options(Mode::Sync, Fsync::Always));
+        let primary = world.primary();
+        world.until_in_sync(3);
+        world.ask(primary, write(vec![put("k{a}1", "v")])).unwrap();
+        for _ in 0..100 {
+            let scan = Query::Scan(ScanQuery::new(KeyRange::prefix(prefix.as_bytes()), 10, 1_000));
+            world.ask(primary, Operation::Read(ReadRequest::new(Level::Eventual, scan))).unwrap();
+        }
+        world.pass(1_100);
+
+        let traffic = world.nodes[&primary].group_statuses(at(world.ms)).next().unwrap().traffic;
+        assert!(traffic.total.requests > 3, "{traffic:?}");
+        assert_eq!(traffic.divisible().requests > 1, is_divisible, "{traffic:?}");
+    }
+}
