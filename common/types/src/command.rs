@@ -12,9 +12,10 @@ use crate::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Positions of [`Command::Write`] and [`Command::Split`] among the variants.
+/// Positions of [`Command::Write`], [`Command::Split`] and [`Command::Sweep`] among the variants.
 const WRITE: u8 = 0;
 const SPLIT: u8 = 7;
+const SWEEP: u8 = 9;
 
 /// A command of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +50,11 @@ pub enum Command {
     Split(Box<SplitStep>),
     /// Raises the cluster version by which the group applies all later entries.
     Upgrade(ClusterVersion),
+    /// Removes old records of retries and transactions in a group with too few other entries.
+    Sweep {
+        /// The time that the clock of the retry table has reached, according to the primary's monotonic clock.
+        retry_clock_ms: u64,
+    },
 }
 
 impl Command {
@@ -62,6 +68,12 @@ impl Command {
     #[must_use]
     pub fn is_split(encoded: &[u8]) -> bool {
         encoded.starts_with(&[FORMAT, SPLIT])
+    }
+
+    /// Whether an encoded command is a [`Command::Sweep`].
+    #[must_use]
+    pub fn is_sweep(encoded: &[u8]) -> bool {
+        encoded.starts_with(&[FORMAT, SWEEP])
     }
 
     /// Encodes the command for a log entry.
@@ -103,6 +115,7 @@ impl Command {
             | Command::Forget(_)
             | Command::Cut(_)
             | Command::Split(_)
+            | Command::Sweep { .. }
             | Command::Upgrade(_) => Vec::new(),
         }
     }
@@ -134,5 +147,6 @@ mod tests {
         let step = SplitStep { owned: SlotSet::ALL, map_version: MapVersion(1), plan: None, seals: false };
         let step = Command::Split(Box::new(step)).encode();
         assert!(Command::is_split(&step) && !Command::is_split(&write) && !Command::is_transactional(&write));
+        assert!(Command::is_sweep(&Command::Sweep { retry_clock_ms: 1 }.encode()) && !Command::is_sweep(&step));
     }
 }

@@ -161,6 +161,7 @@ fn command(command: Command) -> Content {
     let step = match command {
         Command::Write(requests) => return writes(requests.iter().flat_map(|request| &request.ops)),
         Command::Split(step) => return content(Kind::Split, if step.plan.is_some() { "seal" } else { "settle" }),
+        Command::Sweep { .. } => return content(Kind::Other, "sweep"),
         Command::Upgrade(_) => return content(Kind::Other, "upgrade"),
         Command::Cut(_) => return content(Kind::Other, "backup cut"),
         Command::Transact { request, .. } => TransactionOperation::Transact(request),

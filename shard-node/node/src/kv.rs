@@ -42,6 +42,7 @@ mod scrub;
 mod splits;
 pub mod state_machine;
 mod status;
+mod sweeps;
 mod transaction_reads;
 mod transaction_tasks;
 mod transactions;
@@ -78,6 +79,7 @@ use replica::LocalReplica;
 use scrub::Scrub;
 use splits::SplitTimers;
 use std::sync::Arc;
+use sweeps::SweepProposer;
 use transaction_tasks::TransactionTasks;
 use upgrade::UpgradeProposer;
 use watches::{Backfill, Watched, Watches};
@@ -94,6 +96,7 @@ pub(crate) struct KeyValueService {
     watched: Watched,
     backfill: Backfill,
     expiry: ExpiryTicker,
+    sweeps: SweepProposer,
     split_timers: SplitTimers,
     upgrades: UpgradeProposer,
     /// The pins that backups and snapshots read.
@@ -140,6 +143,7 @@ impl KeyValueService {
             watched: Watched::default(),
             backfill: Backfill::default(),
             expiry: ExpiryTicker::default(),
+            sweeps: SweepProposer::default(),
             split_timers: SplitTimers::default(),
             upgrades: UpgradeProposer::default(),
             cuts: Cuts::default(),
@@ -197,6 +201,11 @@ impl KeyValueService {
             self.replica.machine.has_leases() || expiry_tick::has_turn(tick.number, self.replica.id, tick.replicas);
         if has_turn && self.expiry.tick(&mut self.replica, &self.writes, now.mono) {
             self.run_core(node, now)?;
+        }
+
+        self.sweeps.observe(&self.replica, now.mono);
+        if has_turn {
+            self.sweeps.tick(&self.replica, &mut self.writes, node, now);
         }
         Ok(())
     }

@@ -14,7 +14,7 @@
 //! checked in addition to that limit.
 //!
 //! **Out of scope.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to
-//! clients, and the next entry removes them.
+//! clients, so [`super::sweeps`] removes them less promptly.
 
 use super::replica::LocalReplica;
 use super::write_table::Writes;

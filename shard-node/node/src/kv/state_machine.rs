@@ -64,6 +64,7 @@ pub use limits::Limits;
 pub use outcome::{ApplyError, ApplyOutcome, ApplyRejection};
 pub(crate) use pinned::PinnedState;
 pub use read::Rows;
+pub(crate) use retry::RetryClock;
 pub use transactions::{
     CommitRecord, Intent, LockKeys, PreparedTransaction, TransactionEvent, TransactionReadError, waits_for_any_holder,
 };
@@ -84,6 +85,8 @@ use writer::EntryWriter;
 
 /// Number of due records that an entry with few writes may sweep.
 const SWEEP_PER_ENTRY: usize = 64;
+/// Number of due transaction records that a [`Command::Sweep`] may remove.
+const SWEEP_PER_COMMAND: usize = 256;
 
 /// How many due records of each kind one entry sweeps at most. The limits grow with the entry, so the sweeps keep up
 /// with the writes without delaying them noticeably.
@@ -94,7 +97,11 @@ struct SweepLimits {
 }
 
 impl SweepLimits {
-    fn for_writes(writes: usize) -> Self {
+    fn of(command: Option<&Command>, writes: usize) -> Self {
+        if matches!(command, Some(Command::Sweep { .. })) {
+            return Self { values: SWEEP_PER_ENTRY, transactions: SWEEP_PER_COMMAND, retries: 2 * SWEEP_PER_COMMAND };
+        }
+
         let values = SWEEP_PER_ENTRY.max(2 * writes);
         // One write of a new client later costs the retry table three steps: two visits and one deletion.
         Self { values, transactions: SWEEP_PER_ENTRY, retries: 2 * values }
@@ -165,6 +172,11 @@ impl StateMachine {
 
     pub(crate) fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The clock of the retry table at the last entry. `None` if the table is empty.
+    pub(crate) fn retry_clock(&self) -> Option<RetryClock> {
+        self.retries.read_clock(self.time)
     }
 
     /// Returns and clears the transaction events of the entries applied since the last call, in order.
@@ -285,6 +297,10 @@ impl StateMachine {
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),
             Some(Command::Cut(step)) => pauses.apply(writer, self.place, transactions, step)?,
             Some(Command::Split(step)) => ownership::apply(writer, transactions, pauses, step),
+            Some(Command::Sweep { retry_clock_ms }) => {
+                retries.confirm_clock(entry.time, *retry_clock_ms);
+                ApplyOutcome::Noop
+            }
             Some(Command::Upgrade(version)) => {
                 self.cluster_version = upgrade::raise(writer.store, self.place, self.cluster_version, *version)?;
                 ApplyOutcome::Noop
@@ -292,7 +308,7 @@ impl StateMachine {
         };
 
         // Only entries remove old records, so that all replicas remove the same ones.
-        let sweep_limits = SweepLimits::for_writes(outcome.writes());
+        let sweep_limits = SweepLimits::of(command, outcome.writes());
         writer.sweep_values(sweep_limits.values, |key| transactions.has_intent(key))?;
         transactions.sweep(writer, sweep_limits.transactions)?;
         retries.sweep(writer, sweep_limits.retries)?;

@@ -85,6 +85,7 @@ impl KeyValueService {
         has_requests
             || has_open_work
             || self.replica.is_unsettled()
+            || self.sweeps.is_due(&self.replica, now)
             || must_expire_within(&self.replica, now, expiry_within)
     }
 

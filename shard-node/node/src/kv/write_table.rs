@@ -125,11 +125,13 @@ impl Writes {
     /// retries later.
     pub(super) fn queue_own(&mut self, node: &mut NodeContext, command: &Command) {
         let id = node.next_internal_id();
+        // No other group or client relies on a sweep, so it follows the rules of a write.
+        let is_sweep = matches!(command, Command::Sweep { .. });
         self.queue.push(Proposal {
             id,
             command: command.encode(),
-            ends_doubt: true,
-            transactional: true,
+            ends_doubt: !is_sweep,
+            transactional: !is_sweep,
             protected: matches!(command, Command::Split(_)),
         });
     }

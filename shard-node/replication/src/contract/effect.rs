@@ -32,10 +32,12 @@ pub struct Divergence {
 }
 
 impl Divergence {
-    /// Whether a client may have received a success response for this entry. No client waits for a no-op or a split.
+    /// Whether a client may have received a success response for this entry. No client waits for a no-op, a split
+    /// or a sweep.
     #[must_use]
     pub fn may_be_acknowledged(&self, entry: &Entry) -> bool {
-        let has_client = matches!(&entry.payload, Payload::Command(command) if !Command::is_split(command));
+        let Payload::Command(command) = &entry.payload else { return false };
+        let has_client = !Command::is_split(command) && !Command::is_sweep(command);
         has_client && entry.position.index <= self.acknowledged_through
     }
 

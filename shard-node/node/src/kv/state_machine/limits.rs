@@ -15,7 +15,7 @@ pub struct Limits {
     pub retry_window_min: Duration,
     /// How long the retry table keeps a client's low-water mark after its last outcome.
     pub idle_client: Duration,
-    /// How far one entry advances the retry table's clock at most.
+    /// How far one entry advances the retry table's clock at most, unless a sweep confirms the rest.
     pub retry_clock_step: Duration,
     /// How long a tombstone is kept. This must be at least twice the maximum transaction age.
     pub tombstones: Duration,

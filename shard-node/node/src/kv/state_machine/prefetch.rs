@@ -42,11 +42,11 @@ impl StateMachine {
                     drop(self.transactions.cut_verdict(store, *id, now));
                 }
             }
-            Some(Command::Split(_) | Command::Cut(_) | Command::Upgrade(_)) | None => {}
+            Some(Command::Split(_) | Command::Cut(_) | Command::Sweep { .. } | Command::Upgrade(_)) | None => {}
         }
 
         // Every entry also sweeps due records.
-        let sweep_limits = SweepLimits::for_writes(writes);
+        let sweep_limits = SweepLimits::of(command, writes);
         let expiry_time = self.expiry_clock.read_at(entry.position.epoch, now);
         for due in self.values.due().prefetch(store, expiry_time.0, sweep_limits.values) {
             self.values.prefetch(store, &due.subject, &Condition::None);

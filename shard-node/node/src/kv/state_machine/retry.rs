@@ -21,6 +21,10 @@
 //! Ages are measured on the table's own clock. It follows replicated time, but leaves out jumps. A wrong wall clock
 //! therefore cannot make the table forget a recent write.
 //!
+//! A long gap between two entries looks like a jump, so it stays *unconfirmed*. A later `Sweep` command says how much
+//! time the primary's monotonic clock has measured, and the table's clock catches up by at most these gaps. A new
+//! record counts its age from the time after all unconfirmed gaps, so no confirmation shortens its retention.
+//!
 //! [`Limits::idle_client`]: super::Limits::idle_client
 
 mod prefetch;
@@ -49,6 +53,8 @@ use std::collections::BTreeMap;
 /// outcomes of a busy client library thus never reach the disk.
 const TRIM_EVERY: u64 = 64;
 const TRIM_MAX: usize = 2 * TRIM_EVERY as usize;
+/// At most this many retention periods are unconfirmed. The records that follow a real jump stay that much longer.
+const UNCONFIRMED_PERIODS_MAX: u64 = 2;
 
 /// What the table knows about a request before it is applied.
 pub(super) enum RetryStatus {
@@ -66,6 +72,8 @@ pub(crate) struct RetryTable {
     limits: Limits,
     /// How far the table's clock is behind replicated time, in milliseconds.
     skipped_ms: u64,
+    /// The part of `skipped_ms` that a `Sweep` command can still confirm.
+    unconfirmed_ms: u64,
     /// When the sweep visits each client, on the table's clock.
     visits: DueIndex,
     staged_times: StoredTimes,
@@ -77,7 +85,26 @@ pub(crate) struct RetryTable {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredTimes {
     skipped_ms: u64,
+    unconfirmed_ms: u64,
     next_visit_ms: u64,
+}
+
+/// A reading of the table's clock, from which the primary plans its sweeps.
+#[derive(Clone, Copy)]
+pub(crate) struct RetryClock {
+    pub(crate) now_ms: u64,
+    /// Whether the clock has no unconfirmed gaps.
+    pub(crate) is_confirmed: bool,
+    next_visit_ms: u64,
+    retention_ms: u64,
+}
+
+impl RetryClock {
+    /// When the table needs a sweep, if its clock was last confirmed at `confirmed_ms`. The unconfirmed time is limited,
+    /// so a distant visit needs a sweep in each retention period.
+    pub(crate) fn next_sweep_ms(self, confirmed_ms: u64) -> u64 {
+        self.next_visit_ms.min(confirmed_ms.saturating_add(self.retention_ms))
+    }
 }
 
 impl Place {
@@ -98,11 +125,12 @@ impl Place {
 impl RetryTable {
     pub(super) fn load(reader: &impl Reader, place: Place, limits: &Limits) -> Result<Self, StorageError> {
         let stored = read_decoded(reader, &place.times(), "retry table")?;
-        let times = stored.unwrap_or(StoredTimes { skipped_ms: 0, next_visit_ms: NEVER });
+        let times = stored.unwrap_or(StoredTimes { skipped_ms: 0, unconfirmed_ms: 0, next_visit_ms: NEVER });
         Ok(Self {
             place,
             limits: limits.clone(),
             skipped_ms: times.skipped_ms,
+            unconfirmed_ms: times.unconfirmed_ms,
             visits: DueIndex::starting_at(place, StateKind::ClientDue, times.next_visit_ms),
             staged_times: times,
             unstaged_clients: BTreeMap::new(),
@@ -115,7 +143,11 @@ impl RetryTable {
             store.put_encoded(self.place.prefix(StateKind::Client), &id.0.to_be_bytes(), |to| codec::put(to, &client));
         }
 
-        let times = StoredTimes { skipped_ms: self.skipped_ms, next_visit_ms: self.visits.next_ms() };
+        let times = StoredTimes {
+            skipped_ms: self.skipped_ms,
+            unconfirmed_ms: self.unconfirmed_ms,
+            next_visit_ms: self.visits.next_ms(),
+        };
         if times != self.staged_times {
             store.put(Space::State, self.place.times(), codec::encode(&times));
             self.staged_times = times;
@@ -124,10 +156,38 @@ impl RetryTable {
 
     /// Advances the table's clock from the previous entry to the next one. Call it before that entry is executed.
     pub(super) fn advance_clock(&mut self, previous: ReplicatedTime, next: ReplicatedTime) {
-        if self.visits.next_ms() != NEVER {
-            let passed_ms = next.0.saturating_sub(previous.0);
-            self.skipped_ms += passed_ms.saturating_sub(millis(self.limits.retry_clock_step));
+        if self.visits.next_ms() == NEVER {
+            self.unconfirmed_ms = 0;
+            return;
         }
+
+        let gap_ms = next.0.saturating_sub(previous.0).saturating_sub(millis(self.limits.retry_clock_step));
+        let unconfirmed_max_ms = self.limits.retry_window_ms().saturating_mul(UNCONFIRMED_PERIODS_MAX);
+        self.skipped_ms += gap_ms;
+        self.unconfirmed_ms = self.unconfirmed_ms.saturating_add(gap_ms).min(unconfirmed_max_ms);
+    }
+
+    /// Advances the clock towards `reached_ms`, by at most the unconfirmed gaps. The rest of them counts as a jump.
+    pub(super) fn confirm_clock(&mut self, time: ReplicatedTime, reached_ms: u64) {
+        let confirmed_ms = reached_ms.saturating_sub(self.clock(time)).min(self.unconfirmed_ms);
+        self.skipped_ms = self.skipped_ms.saturating_sub(confirmed_ms);
+        self.unconfirmed_ms = 0;
+    }
+
+    /// Reads the clock at the replicated time of the last entry. Returns `None` if the table is empty.
+    pub(super) fn read_clock(&self, time: ReplicatedTime) -> Option<RetryClock> {
+        let next_visit_ms = self.visits.next_ms();
+        (next_visit_ms != NEVER).then(|| RetryClock {
+            now_ms: self.clock(time),
+            is_confirmed: self.unconfirmed_ms == 0,
+            next_visit_ms,
+            retention_ms: self.limits.retry_window_ms(),
+        })
+    }
+
+    /// What the clock would show if all gaps were confirmed.
+    fn latest_clock(&self, time: ReplicatedTime) -> u64 {
+        self.clock(time).saturating_add(self.unconfirmed_ms)
     }
 
     /// Converts the replicated time of the current entry to the table's clock.
@@ -211,7 +271,7 @@ impl RetryTable {
             None => self.stored_client(writer.store, id)?.unwrap_or_default(),
         };
         let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
-        client.keep_until(self.clock(writer.moment.time).saturating_add(life_ms));
+        client.keep_until(self.latest_clock(writer.moment.time).saturating_add(life_ms));
         client.raise_mark(key.low_water.0);
 
         // Prefer the client's record, which costs no further write.

@@ -39,7 +39,7 @@ use super::Backup;
 use super::certificate::{has_led_earlier_epoch, record_nothing_lost};
 use crate::contract::{Divergence, Effect, LogChange, SnapshotMeta};
 use crate::ordered::local::LocalState;
-use fulcrum_types::{Entry, Epoch, Index, LogPosition, NodeId, Payload};
+use fulcrum_types::{Command, Entry, Epoch, Index, LogPosition, NodeId, Payload};
 
 impl Backup {
     /// Whether the entries from `from` on must be kept for now, although they conflict with the primary's log.
@@ -164,7 +164,10 @@ impl Backup {
         // An unverified election usually loses nothing, so only the writes of clients count.
         let unverified_epoch = local.configuration().unverified.max(self.unverified);
         let through = acknowledged_through(local, from);
-        let is_write = |entry: &Entry| entry.position.index <= through && entry.payload != Payload::Noop;
+        let is_write = |entry: &Entry| match &entry.payload {
+            Payload::Command(command) => entry.position.index <= through && !Command::is_sweep(command),
+            Payload::Noop => false,
+        };
         is_older_than(unverified_epoch) && local.log().entries_from(from).any(is_write)
     }
 

@@ -64,7 +64,7 @@ impl RetryTable {
     /// Reads the records that [`RetryTable::sweep`] needs.
     pub(crate) fn prefetch_sweep(&self, store: &Store, now: ReplicatedTime, limit: usize) {
         let mut budget = limit;
-        for visit in self.visits.prefetch(store, self.clock(now), limit) {
+        for visit in self.visits.prefetch(store, self.latest_clock(now), limit) {
             let Ok([id]) = key_numbers(&visit.subject) else { continue };
             let Ok(Some(client)) = self.client(store, ClientId(id)) else { continue };
             budget -= self.prefetch_outcomes(store, ClientId(id), &client, client.next_low_water.unwrap_or(0), budget);

@@ -31,7 +31,8 @@ impl RetryTable {
         if client.next_low_water.is_none() {
             client.next_low_water = client.outcomes_end();
             if client.next_low_water.is_some() {
-                let retained_until = self.clock(writer.moment.time).saturating_add(self.limits.retry_window_ms());
+                let retained_until =
+                    self.latest_clock(writer.moment.time).saturating_add(self.limits.retry_window_ms());
                 client.due_ms = self.schedule_visit(writer.store, id, retained_until);
             } else if !client.has_scheduled_visit() {
                 client.due_ms = self.schedule_visit(writer.store, id, client.forget_ms);

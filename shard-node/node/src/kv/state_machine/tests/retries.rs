@@ -242,3 +242,30 @@ fn no_request_is_applied_twice_and_replicas_agree() {
         assert!(written.len() > 200);
     }
 }
+
+fn sweep(retry_clock_ms: u64) -> Payload {
+    Payload::Command(Command::Sweep { retry_clock_ms }.encode())
+}
+
+#[test]
+fn a_sweep_confirms_long_gaps_without_shortening_any_retention() {
+    let mut bench = Bench::new(short_retention(100_000));
+    bench.add(1, plain(7, 1));
+    bench.add(60_000, plain(8, 1));
+    bench.restart();
+
+    // Even a wrong measurement cannot take the clock beyond replicated time.
+    for (time, outcomes) in [(100_000, 2), (100_001, 1), (159_999, 1), (160_000, 0)] {
+        bench.apply(time, sweep(u64::MAX)).unwrap();
+        assert_eq!(bench.count(StateKind::Outcome), outcomes, "at {time}");
+    }
+    assert_eq!(bench.add(160_000, plain(7, 1)), EXPIRED);
+}
+
+#[test]
+fn a_sweep_does_not_confirm_a_jump() {
+    let mut bench = Bench::new(short_retention(100_000));
+    bench.add(1, plain(7, 1));
+    bench.apply(HOUR, sweep(50_000)).unwrap();
+    assert!(is_repeated(&bench.add(HOUR, plain(7, 1))));
+}

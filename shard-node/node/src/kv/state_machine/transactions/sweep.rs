@@ -36,6 +36,11 @@ impl Transactions {
         self.too_old_at(id).max(retained_until)
     }
 
+    /// A replicated time before which no record expires. `u64::MAX` if none is scheduled.
+    pub(crate) fn next_expiry_ms(&self) -> u64 {
+        self.expiries.next_ms()
+    }
+
     /// Removes up to `limit` expired records.
     pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, limit: usize) -> Result<(), StorageError> {
         for entry in self.expiries.take(writer.store, writer.moment.time.0, limit)? {

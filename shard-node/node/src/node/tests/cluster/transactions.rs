@@ -7,6 +7,7 @@ mod intent_reads;
 mod lock_waits;
 mod pauses;
 mod ranges;
+mod sweeps;
 
 use super::*;
 use bytes::Bytes;
