@@ -272,6 +272,7 @@ fn add_keyspaces(cluster_state: &mut ClusterState, map: &ClusterMap) {
             groups: keyspace.options.groups as usize,
             max_groups: keyspace.options.max_groups as usize,
             target_groups: keyspace.scaling.target.map(|groups| groups as usize),
+            idempotency_retention: keyspace.options.idempotency_retention,
             is_altering: keyspace.alteration.becoming.is_some(),
         };
         cluster_state.keyspaces.insert(keyspace.id, entry);

@@ -25,7 +25,7 @@ use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement, SplitEnd};
 use fulcrum_os::Clock;
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{Backends, RoutingTable, isolated_nodes};
-use fulcrum_types::{GroupId, Mono, NodeId};
+use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,8 @@ const CHECKS_PER_LEASE: u32 = 10;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The longest interval between two checks while splits are in progress.
 const SPLIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same for two surveys. Each split doubles the records that the last survey has missed.
+const SPLIT_SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
@@ -48,7 +50,31 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct Survey {
     asked_at: Option<Mono>,
+    /// The number of groups at that time.
+    groups: usize,
     reports: BTreeMap<NodeId, NodeStatusResponse>,
+    /// The keyspaces with a scale in progress at the last check.
+    scaling: BTreeSet<KeyspaceId>,
+}
+
+impl Survey {
+    /// Returns whether all nodes must report now. A new scale must not rely on earlier reports.
+    fn begin_if_due(&mut self, now: Mono, cluster_state: &ClusterState) -> bool {
+        let scaling = cluster_state.keyspaces.iter().filter(|(_, keyspace)| keyspace.target_groups.is_some());
+        let earlier = std::mem::replace(&mut self.scaling, scaling.map(|(id, _)| *id).collect());
+        let has_new_scale = !self.scaling.is_subset(&earlier);
+
+        let mut interval = cluster_state.settings.survey_interval();
+        if cluster_state.groups.len() > self.groups {
+            interval = interval.min(SPLIT_SURVEY_INTERVAL);
+        }
+        let is_due = has_new_scale || self.asked_at.is_none_or(|asked_at| now.since(asked_at) >= interval);
+        if is_due {
+            self.asked_at = Some(now);
+            self.groups = cluster_state.groups.len();
+        }
+        is_due
+    }
 }
 
 /// The state of placement while it is active on this node.
@@ -179,12 +205,7 @@ impl Placer {
 
     /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.
     async fn refresh_survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
-        let now = self.clock.now().mono;
-        let interval = cluster_state.settings.survey_interval();
-        let is_due = survey.asked_at.is_none_or(|asked_at| now.since(asked_at) >= interval);
-        if is_due {
-            survey.asked_at = Some(now);
-        }
+        let is_due = survey.begin_if_due(self.clock.now().mono, cluster_state);
 
         // An unknown disk counts as unlimited, so each check asks such a node again.
         survey.reports.retain(|node, _| cluster_state.is_alive(*node));

@@ -317,6 +317,7 @@ impl EventLoop {
                     disk_id: self.disk.disk_id(),
                     spare_bytes: self.node.spare_bytes(),
                     replica_bytes: self.node.replica_bytes(),
+                    bookkeeping_bytes: self.node.bookkeeping_bytes(),
                     failovers: self.effects.failovers().to_vec(),
                     commit_waits: self.metrics.commit_waits(),
                     invalid_aborts: self.metrics.invalid_aborts(),

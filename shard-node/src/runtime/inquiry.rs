@@ -44,6 +44,8 @@ pub(crate) struct NodeHealth {
     pub(crate) spare_bytes: u64,
     /// See [`fulcrum_node::Node::replica_bytes`].
     pub(crate) replica_bytes: BTreeMap<GroupId, u64>,
+    /// See [`fulcrum_node::Node::bookkeeping_bytes`].
+    pub(crate) bookkeeping_bytes: BTreeMap<GroupId, u64>,
     /// Oldest first.
     pub(crate) failovers: Vec<PastFailover>,
     /// How often a commit waited only for one peer, by peer.

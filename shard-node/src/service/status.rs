@@ -35,6 +35,7 @@ pub(super) fn status_to_wire(
         failovers: failovers.collect(),
         commit_waits: health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits)).collect(),
         largest_slot_bytes: groups.iter().map(|group| (group.group.0, group.largest_slot.with_overhead())).collect(),
+        bookkeeping_bytes: health.bookkeeping_bytes.iter().map(|(group, bytes)| (group.0, *bytes)).collect(),
         disk: disk_to_wire(health),
         oldest_cuts: groups.iter().filter_map(|group| Some((group.group.0, group.oldest_cut?.0))).collect(),
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),

@@ -131,6 +131,11 @@ impl Batch {
         self.spaces[Space::State as usize].by_group.get(&group.0).map_or(0, |part| part.bytes() as u64)
     }
 
+    /// The part of [`Self::state_bytes`] that a split copies.
+    pub(super) fn bookkeeping_bytes(&self, group: GroupId) -> u64 {
+        self.spaces[Space::State as usize].by_group.get(&group.0).map_or(0, |part| part.bookkeeping_bytes() as u64)
+    }
+
     /// Whether the batch changes or clears some of a group's state.
     pub(super) fn changes_state_of(&self, group: GroupId) -> bool {
         self.spaces[Space::State as usize].by_group.get(&group.0).is_some_and(|part| part.len() > 0)

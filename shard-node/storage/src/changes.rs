@@ -11,7 +11,7 @@
 //!
 //! A snapshot shares the map. A copy of a large map would stall the event loop, so later changes form a new *layer*.
 
-use super::keys::GROUP_BYTES;
+use super::keys::{GENERATION_END, GROUP_BYTES, StateKind};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange};
 use std::collections::BTreeMap;
@@ -78,6 +78,11 @@ impl Key {
 
     fn len(&self) -> usize {
         self.head_len() + self.tail().len()
+    }
+
+    /// See [`StateKind::is_bookkeeping`]. The result has a meaning only for the key of a state.
+    fn is_bookkeeping(&self) -> bool {
+        StateKind::is_bookkeeping(self.head.0.to_be_bytes()[GENERATION_END - GROUP_BYTES])
     }
 
     /// Returns the whole key, including its group id.
@@ -158,6 +163,8 @@ pub(super) struct Changes {
     small: Vec<u8>,
     /// Size of the keys and values in `by_key`.
     bytes: usize,
+    /// The part of `bytes` that is [bookkeeping](StateKind::is_bookkeeping).
+    bookkeeping_bytes: usize,
     /// Ranges whose older records are gone. The changes of all layers come after these clears.
     cleared: Vec<KeyRange>,
     /// The layer below this one. Its `cleared` has no effect here.
@@ -218,7 +225,11 @@ impl Changes {
             Arc::make_mut(older).forget(range);
         }
         for (key, change) in self.by_key.extract_if(bounds, |_, _| true) {
-            self.bytes -= key.len() + change.value.len();
+            let bytes = key.len() + change.value.len();
+            self.bytes -= bytes;
+            if key.is_bookkeeping() {
+                self.bookkeeping_bytes -= bytes;
+            }
         }
 
         let is_covered = |cleared: &KeyRange| cleared.clone().intersect(range.clone()) == *cleared;
@@ -251,6 +262,15 @@ impl Changes {
 
     /// Adds a change. If its value is `Value::Small`, that value must be the last one in the `small` buffer.
     fn insert(&mut self, key: Key, change: Change) {
+        let is_bookkeeping = key.is_bookkeeping();
+        let bytes_before = self.bytes;
+        self.replace(key, change);
+        if is_bookkeeping {
+            self.bookkeeping_bytes = self.bookkeeping_bytes + self.bytes - bytes_before;
+        }
+    }
+
+    fn replace(&mut self, key: Key, change: Change) {
         self.bytes += change.value.len();
         let mut existing = match self.by_key.entry(key) {
             Entry::Vacant(new) => {
@@ -368,6 +388,10 @@ impl Changes {
     /// Total size of the keys and values of all layers, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.layers().map(|layer| layer.bytes).sum()
+    }
+
+    pub(super) fn bookkeeping_bytes(&self) -> usize {
+        self.layers().map(|layer| layer.bookkeeping_bytes).sum()
     }
 }
 

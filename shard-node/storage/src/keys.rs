@@ -111,6 +111,13 @@ impl StateKind {
         Self::ALL.into_iter().find(|kind| *kind as u8 == tag)
     }
 
+    /// Whether the records with this tag are *bookkeeping*: they grow with the requests, and belong to no slot. Both
+    /// halves of a split therefore keep all of them.
+    pub(crate) fn is_bookkeeping(tag: u8) -> bool {
+        use StateKind::{Client, ClientDue, Dot, Mark, Outcome, Task, Transaction, TransactionDue};
+        [Outcome, Client, ClientDue, Transaction, TransactionDue, Dot, Task, Mark].iter().any(|kind| *kind as u8 == tag)
+    }
+
     /// Returns the user key within the whole key of a state record, if records of its kind belong to a slot.
     #[must_use]
     pub fn user_key(key: &[u8]) -> Option<&[u8]> {

@@ -40,6 +40,9 @@ pub trait Splits {
     /// Estimates the size of the foreign keys of a state, in bytes. It is 0 only if none are left to drop.
     fn foreign_bytes(&self, group: GroupId, generation: Generation, kept: &KeptSlots) -> u64;
 
+    /// The backend's part of [`Store::bookkeeping_bytes`](super::Store::bookkeeping_bytes).
+    fn bookkeeping_bytes(&self, group: GroupId) -> u64;
+
     /// See [`Store::prepare_fork`](super::Store::prepare_fork). The parent has `newer_bytes` above the backend.
     fn prepare_fork(&mut self, parent: GroupId, newer_bytes: u64) -> bool;
 

@@ -75,6 +75,8 @@ fn add_contents(contents: &mut Contents, group: &Group, report: &NodeStatusRespo
         contents.bytes = bytes;
         contents.largest_slot_bytes = report.largest_slot_bytes.get(&group.id).copied().unwrap_or(0);
     }
+    let bookkeeping_bytes = report.bookkeeping_bytes.get(&group.id).copied().unwrap_or(0);
+    contents.bookkeeping_bytes = contents.bookkeeping_bytes.max(bookkeeping_bytes);
     contents.traffic = Traffic::sum([&contents.traffic, &group.traffic()]);
     contents.has_foreign_keys |= group.replicas.iter().any(|replica| replica.has_foreign_keys);
 }

@@ -126,6 +126,8 @@ pub struct Contents {
     pub bytes: u64,
     /// The part of `bytes` in the largest slot.
     pub largest_slot_bytes: u64,
+    /// Size of the records that a split stores twice, at the member with the most. `bytes` does not include them.
+    pub bookkeeping_bytes: u64,
     /// The requests that the members serve together.
     pub traffic: Traffic,
     /// Whether a member is still dropping the keys that a split has given to another group.
@@ -193,6 +195,8 @@ pub struct KeyspaceEntry {
     pub target_groups: Option<usize>,
     /// Whether its options are changing. Splits wait for that.
     pub is_altering: bool,
+    /// How long its groups keep the outcomes of writes and commits.
+    pub idempotency_retention: Duration,
 }
 
 /// A group.

@@ -3,6 +3,7 @@
 //! This file keeps the timers. They delay the next attempt after an abort, end a plan that the replicas have not ended,
 //! and prevent decisions on measurements from before a split.
 
+mod bookkeeping;
 mod obstacles;
 mod rules;
 
@@ -13,6 +14,7 @@ use crate::placement::cluster_state::ClusterState;
 use crate::placement::effect::{Effect, SplitProposal, SplitReason};
 use crate::placement::turn::Turn;
 use crate::ring::split_slots;
+use bookkeeping::{CopiedBookkeeping, inherited_for};
 use fulcrum_types::{GroupId, Mono};
 use rules::KeyspaceGroups;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +39,8 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 struct History {
     /// Until this time, measurements can include the other half.
     stale_until: Mono,
+    /// Until this time, the group can have bookkeeping from before the split.
+    inherits_until: Mono,
     /// The planned child, and when placement first saw it.
     plan: Option<(GroupId, Mono)>,
     /// The pause after the last attempt. Zero before the first one.
@@ -101,7 +105,10 @@ impl Splitter {
             if let Some(parent) = group.parent
                 && !self.histories.contains_key(id)
             {
-                self.histories.extend([parent, *id].map(|half| (half, History { stale_until, ..History::default() })));
+                let keyspace = cluster_state.keyspaces.get(&group.keyspace);
+                let inherits_until = now + keyspace.map(inherited_for).unwrap_or_default();
+                let history = History { stale_until, inherits_until, ..History::default() };
+                self.histories.extend([parent, *id].map(|half| (half, history)));
             }
         }
         self.histories.retain(|id, _| cluster_state.groups.contains_key(id));
@@ -136,10 +143,13 @@ impl Splitter {
         self.hold_or_abort(now, turn, effects);
 
         let cluster_state = turn.cluster_state;
+        let recently_split = self.histories.iter().filter(|(_, history)| now < history.inherits_until);
+        let mut copied = CopiedBookkeeping::new(cluster_state, recently_split.map(|(id, _)| *id).collect());
         let mut proposals = Vec::new();
         for &(reason, parent) in &self.wanted {
             let history = self.histories.entry(parent).or_default();
-            if now < history.next_attempt || SplitObstacle::of(cluster_state, parent).is_some() {
+            let obstacle = SplitObstacle::of(cluster_state, parent).or_else(|| copied.obstacle(parent));
+            if now < history.next_attempt || obstacle.is_some() {
                 continue;
             }
 
@@ -154,6 +164,7 @@ impl Splitter {
                 history.next_attempt = now + history.pause;
                 let slots = split_slots(&cluster_state.groups[&parent].slots);
                 turn.splitting.insert(parent);
+                copied.add_copy(parent);
                 proposals.push(SplitProposal { parent, slots, reason });
             }
         }

@@ -139,6 +139,13 @@ impl Node {
         groups.map(|group| (group, self.context.io.store.state_bytes(group))).collect()
     }
 
+    /// The part of [`Self::replica_bytes`] that a split would store twice.
+    #[must_use]
+    pub fn bookkeeping_bytes(&self) -> BTreeMap<GroupId, u64> {
+        let groups = self.replicas.groups();
+        groups.map(|group| (group, self.context.io.store.bookkeeping_bytes(group))).collect()
+    }
+
     /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
     /// staleness bounds matter.
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {

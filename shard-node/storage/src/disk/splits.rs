@@ -13,7 +13,7 @@ use crate::maintenance::{ForkJob, ForkResult};
 use crate::os::{os, scaled};
 use crate::pace::FULL_SPEED;
 use crate::splits::{Fork, ForkProgress, Splits};
-use crate::tables::TreeId;
+use crate::tables::{Table, TreeId};
 use crate::writer::Job;
 use fulcrum_types::{GroupId, Mono};
 use std::collections::BTreeMap;
@@ -103,6 +103,11 @@ impl Splits for DiskBackend {
         // The checkpoint that writes the kept slots drops the foreign keys in memory.
         let awaits_checkpoint = tree.is_none_or(|tree| tree.kept != Some(*kept));
         tree.map_or(0, |tree| tree.foreign_bytes(kept)).max(u64::from(awaits_checkpoint))
+    }
+
+    fn bookkeeping_bytes(&self, group: GroupId) -> u64 {
+        let tables = self.tables.trees.range(TreeId::of_state(group)).flat_map(|(_, tree)| tree.tables());
+        tables.map(Table::bookkeeping_bytes).chain(self.layers().map(|layer| layer.bookkeeping_bytes(group))).sum()
     }
 
     fn prepare_fork(&mut self, parent: GroupId, newer_bytes: u64) -> bool {

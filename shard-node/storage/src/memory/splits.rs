@@ -6,7 +6,7 @@ use crate::backend::BatchId;
 use crate::batch::Batch;
 use crate::health::Fullness;
 use crate::kept_slots::{KeptSlots, SlotFilters};
-use crate::keys::{GENERATION_END, Generation, generation_range};
+use crate::keys::{GENERATION_END, Generation, StateKind, generation_range, group_range};
 use crate::layers::records_through;
 use crate::space::Space;
 use crate::splits::{Fork, ForkProgress, Splits};
@@ -95,6 +95,13 @@ impl Splits for MemoryBackend {
 
         let foreign = map.range(bounds(&generation_range(group, generation))).filter(|(key, _)| kept.is_foreign(key));
         foreign.map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>().max(u64::from(!is_stored))
+    }
+
+    fn bookkeeping_bytes(&self, group: GroupId) -> u64 {
+        let disk = self.disk.lock();
+        let records = disk.spaces[Space::State as usize].range(bounds(&group_range(group)));
+        let copied = records.filter(|(key, _)| key.get(GENERATION_END).copied().is_some_and(StateKind::is_bookkeeping));
+        copied.map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
     fn prepare_fork(&mut self, _: GroupId, _: u64) -> bool {

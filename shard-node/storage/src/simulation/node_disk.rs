@@ -305,6 +305,10 @@ impl Splits for MirroredBackend {
         self.process.enter().foreign_bytes(group, generation, kept)
     }
 
+    fn bookkeeping_bytes(&self, group: GroupId) -> u64 {
+        self.process.enter().bookkeeping_bytes(group)
+    }
+
     fn prepare_fork(&mut self, parent: GroupId, newer_bytes: u64) -> bool {
         self.process.enter_mut().prepare_fork(parent, newer_bytes)
     }

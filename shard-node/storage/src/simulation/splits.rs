@@ -293,3 +293,33 @@ fn a_created_child_opens_and_its_snapshot_has_no_foreign_keys() {
     assert!(sent == received && (30..70).contains(&sent.len()));
     assert!(!driver.store().has_foreign_keys(GroupId(3)));
 }
+
+#[test]
+fn both_halves_report_the_bookkeeping_until_its_space_is_free() {
+    let mut driver = start(8 * MIB, 1024 * MIB);
+    let keys = |group| {
+        (0..500_u32).map(move |id| state_key(GroupId(group), Generation(0), StateKind::Transaction, &id.to_be_bytes()))
+    };
+    let assert_reported = |driver: &mut Driver, group| {
+        let bytes = driver.store().bookkeeping_bytes(GroupId(group));
+        assert!((50_000..60_000).contains(&bytes), "group {group} reports {bytes} bytes");
+    };
+    for key in keys(1) {
+        let mut value = vec![0; 100];
+        driver.random.fill(&mut value);
+        driver.stage(Space::State, Change::Put(key, value.into()));
+    }
+    assert_reported(&mut driver, 1);
+
+    write(&mut driver, 1, 20);
+    split_all(&mut driver, 1);
+    run_until(&mut driver, 30 * IDLE_AFTER, |driver| !has_foreign_keys(driver, 2));
+    for group in [1, 2] {
+        assert_reported(&mut driver, group);
+        keys(group).for_each(|key| driver.stage(Space::State, Change::Delete(key)));
+    }
+    driver.end_step(Durability::Synced).unwrap();
+    run_until(&mut driver, 30 * IDLE_AFTER, |driver| {
+        file_bytes() < 50_000 && driver.store().bookkeeping_bytes(GroupId(2)) == 0
+    });
+}

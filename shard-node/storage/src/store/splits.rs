@@ -43,6 +43,14 @@ impl Store {
         self.filters.of_group(group).map(|(state, kept)| splits.foreign_bytes(group, state.generation(), &kept)).sum()
     }
 
+    /// Estimates the size of the records that a split of the group would store twice, such as those of retries and
+    /// transactions. It includes their garbage, and reads nothing from the disk.
+    #[must_use]
+    pub fn bookkeeping_bytes(&self, group: GroupId) -> u64 {
+        let unsubmitted = self.deferred.bookkeeping_bytes(group) + self.open.bookkeeping_bytes(group);
+        self.backend.splits().bookkeeping_bytes(group) + unsubmitted
+    }
+
     /// Returns whether a fork of `parent` would be quick now. Hurries a checkpoint if the parent has many changes only
     /// in memory. Call it on each tick until it returns true, which takes at most 3 s with the default options.
     pub fn prepare_fork(&mut self, parent: GroupId) -> bool {

@@ -26,7 +26,7 @@ use super::files::{Access, TableFiles};
 use crate::changes::group_of;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
-use crate::keys::GENERATION_END;
+use crate::keys::{GENERATION_END, StateKind};
 use crate::reader::Record;
 use crate::space::Space;
 use bytes::{Bytes, BytesMut};
@@ -78,6 +78,8 @@ pub(crate) struct Table {
     prefix_bytes: usize,
     /// Number of slots that the writer has kept. States only lose slots, so one with fewer has foreign keys here.
     slots: u16,
+    /// Size of the [bookkeeping](StateKind::is_bookkeeping) records, without compression.
+    bookkeeping_bytes: u64,
     /// See [`FileSummary::users`](super::file::FileSummary::users).
     #[serde(skip)]
     pub(super) users: Arc<()>,
@@ -108,6 +110,11 @@ impl Table {
     pub(crate) fn foreign_bytes(&self, kept_slots: usize) -> u64 {
         let slots = u64::from(self.slots);
         (self.bytes() * slots.saturating_sub(kept_slots as u64)).div_ceil(slots.max(1))
+    }
+
+    /// Estimates the size of the records that a split copies, including garbage.
+    pub(crate) fn bookkeeping_bytes(&self) -> u64 {
+        self.bookkeeping_bytes.min(self.bytes())
     }
 
     /// Returns the place of a block in the file.
@@ -313,6 +320,7 @@ pub(crate) struct TableWriter<F> {
     hashes: Vec<u64>,
     /// How many of them are below the open block of level 1. The others are in the last data block.
     indexed_keys: usize,
+    bookkeeping_bytes: u64,
 }
 
 impl<F: BorrowMut<FileWriter>> TableWriter<F> {
@@ -331,6 +339,7 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
             levels,
             hashes: Vec::new(),
             indexed_keys: 0,
+            bookkeeping_bytes: 0,
         }
     }
 
@@ -350,9 +359,17 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
         }
 
         let key = &record.key[self.prefix_bytes..];
-        self.hashes.push(xxh3_64(key));
+        self.note_record(key, record.value.as_deref());
         self.levels[0].add(key, record.value.as_deref());
         Ok(())
+    }
+
+    /// Adds a record to the next filter and to the sizes. `key` omits the prefix.
+    fn note_record(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.hashes.push(xxh3_64(key));
+        if self.prefix_bytes > 0 && key.first().copied().is_some_and(StateKind::is_bookkeeping) {
+            self.bookkeeping_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+        }
     }
 
     fn begin(&mut self, first_key: &[u8]) {
@@ -425,6 +442,7 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
             depth,
             prefix_bytes: self.prefix_bytes,
             slots: self.kept.map_or(SLOTS, |kept| kept.slots.len() as u16),
+            bookkeeping_bytes: self.bookkeeping_bytes,
             users: self.file.borrow().users.clone(),
         }))
     }

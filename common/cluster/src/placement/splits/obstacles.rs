@@ -1,5 +1,6 @@
 //! Tells why a group cannot split now. Placement and the status of a scale use the same test.
 
+use super::bookkeeping::CopiedBookkeeping;
 use super::rules::KeyspaceGroups;
 use crate::limits::MAX_CLUSTER_GROUPS;
 use crate::placement::cluster_state::ClusterState;
@@ -27,6 +28,12 @@ pub enum SplitObstacle {
     /// A rebuild, a drain or a relocation is in progress or due.
     #[error("{0} must first complete a change of its replicas")]
     ChangingReplicas(GroupId),
+    /// A disk has too little space for another copy of the group's bookkeeping.
+    #[error("{1} has no room to copy the records of retries and transactions of {0}; add space, or let them expire")]
+    NoRoomForRecords(GroupId, NodeId),
+    /// Recent splits have already copied much bookkeeping of the keyspace.
+    #[error("the records of retries and transactions that {0} has from its last split must first expire")]
+    InheritedRecords(GroupId),
 }
 
 impl SplitObstacle {
@@ -72,12 +79,18 @@ pub struct ScaleStatus {
 }
 
 pub(crate) fn running_scales(cluster_state: &ClusterState) -> Vec<ScaleStatus> {
+    // Only the placement leader knows when a group has split. Here, all splits count as recent.
+    let halves = cluster_state.groups.iter().filter_map(|(id, group)| Some([group.parent?, *id]));
+    let copied = CopiedBookkeeping::new(cluster_state, halves.flatten().collect());
+
     let status = |groups: KeyspaceGroups| {
+        let wanted = groups.to_scale();
+        let certain = wanted.iter().find_map(|id| SplitObstacle::of(cluster_state, *id));
         Some(ScaleStatus {
             target_groups: groups.keyspace.target_groups?,
             keyspace: groups.keyspace.name.clone(),
             groups: groups.keyspace.groups,
-            waiting: groups.to_scale().into_iter().find_map(|id| SplitObstacle::of(cluster_state, id)),
+            waiting: certain.or_else(|| wanted.iter().find_map(|id| copied.obstacle(*id))),
         })
     };
     KeyspaceGroups::all(cluster_state).filter_map(status).collect()

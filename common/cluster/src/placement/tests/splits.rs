@@ -1,5 +1,6 @@
 //! Tests of splits, in a model with a size and a load for each slot.
 
+mod bookkeeping;
 mod used_space;
 
 use super::KINDS;
@@ -30,6 +31,8 @@ struct Model {
     slot_requests: Vec<u64>,
     /// The rows per second that scans of the whole keyspace read from each group.
     scanned_rows: u64,
+    /// The bookkeeping of each group.
+    bookkeeping_bytes: u64,
     disk_bytes: fn(NodeId) -> u64,
     replicas: Replicas,
     /// For how many seconds both halves have foreign keys.
@@ -57,6 +60,7 @@ impl Model {
             slot_bytes: vec![100; SLOTS.into()],
             slot_requests: vec![0; SLOTS.into()],
             scanned_rows: 0,
+            bookkeeping_bytes: 0,
             disk_bytes: |_| 1000 * GIB,
             replicas: Replicas::Decide,
             foreign_for: 40,
@@ -91,6 +95,7 @@ impl Model {
             slots: slots.len(),
             bytes: factor * sizes.clone().sum::<u64>(),
             largest_slot_bytes: sizes.max().unwrap(),
+            bookkeeping_bytes: self.bookkeeping_bytes,
             traffic: Traffic { wide_scans, ..Traffic::new(total, slots.iter().map(|slot| (*slot, rate(slot)))) },
             has_foreign_keys: self.has_foreign_keys(id),
         }

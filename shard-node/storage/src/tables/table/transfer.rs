@@ -12,7 +12,6 @@ use crate::tables::block::{Block, Handle};
 use crate::tables::{Access, FileWriter, TableFiles, TreeId};
 use bytes::{Bytes, BytesMut};
 use std::io;
-use xxhash_rust::xxh3::xxh3_64;
 
 /// Reads the visible data blocks of one table in order. It waits for the disk, and leaves the cache to requests.
 pub(crate) struct BlockCursor {
@@ -119,7 +118,9 @@ impl TableWriter<FileWriter> {
         self.close_block(0)?;
 
         let block = &received.block;
-        self.hashes.extend((0..block.len()).map(|position| xxh3_64(block.key(position))));
+        for position in 0..block.len() {
+            self.note_record(block.key(position), block.value(position));
+        }
         let in_file = self.file.append(&received.stored)?;
         self.index_block(0, block.key(block.len() - 1), Handle { offset: in_file.offset - self.start, ..in_file })
     }
