@@ -4,9 +4,12 @@
 //! no new transactions. Plain writes, aborts and resolves continue. A pause expires at a fixed replicated time, and
 //! `Resume` reports whether it was applied before the expiry. Pauses can overlap, so cuts never compete for a group.
 //!
-//! **Limited pauses** take at most a twelfth of the time, whatever the routers do. Each millisecond in which the group
+//! **Limited pauses** take at most a tenth of the time, whatever the routers do. Each millisecond in which the group
 //! has one adds 12 ms to its *debt*, which shrinks as time passes. A probe tells a router when the debt will be low.
 //! All waiting routers thus pause the group at the same time, and that time counts once.
+//!
+//! A failover can prolong one pause to 2 s, whose debt would stop snapshots for 21 s. The debt therefore has a cap.
+//! A group cannot tell why a pause is long, so the cap holds only while a second, *long-term debt* is low.
 //!
 //! **Out of scope.** Each replica manages its own pins (`kv/cuts.rs`).
 
@@ -30,6 +33,13 @@ const LOW_DEBT_MS: u64 = 1_000;
 const REPAY_FOR_MS: u64 = 500;
 /// Above this debt, the group rejects limited pauses. A router can be about 180 ms later than the first one.
 const DEBT_MAX_MS: u64 = 3_000;
+/// The cap of the debt. After a long pause, routers wait 3.1 s, which is less than the default deadline.
+const DEBT_CAP_MS: u64 = 4_100;
+/// The long-term debt for one millisecond. It is lower than [`DEBT_PER_MS`], so it shrinks even during steady cuts.
+const LONG_TERM_DEBT_PER_MS: u64 = 10;
+/// The long-term debt beyond this value counts as debt, without a cap. It covers two of the longest pauses.
+const LONG_TERM_DEBT_ALLOWED_MS: u64 = 40_000;
+const _: () = assert!(DEBT_MAX_MS < DEBT_CAP_MS, "a group must rest after a long pause");
 /// Above this number of records, the group drops those of ended pauses.
 const RECORDS_KEPT: usize = 8;
 /// At this number of records, the group rejects limited pauses.
@@ -61,7 +71,8 @@ pub(crate) struct Pauses {
     /// Oldest first.
     recent: Vec<Pause>,
     debt_ms: u64,
-    /// The replicated time of `debt_ms`.
+    long_term_debt_ms: u64,
+    /// The replicated time of both debts.
     debt_at_ms: u64,
 }
 
@@ -109,21 +120,28 @@ impl Pauses {
         Ok(ApplyOutcome::Cut(answer))
     }
 
-    fn debt_at(&self, now: ReplicatedTime) -> u64 {
+    /// Returns the debt and the long-term debt.
+    fn debts_at(&self, now: ReplicatedTime) -> (u64, u64) {
         let limited = self.recent.iter().filter(|pause| pause.is_limited && !pause.resumed);
         let paused_until_ms = limited.map(|pause| pause.until_ms.min(now.0)).max().unwrap_or(0);
-        let added_ms = paused_until_ms.saturating_sub(self.debt_at_ms).saturating_mul(DEBT_PER_MS);
-        self.debt_ms.saturating_add(added_ms).saturating_sub(now.0.saturating_sub(self.debt_at_ms))
+        let paused_ms = paused_until_ms.saturating_sub(self.debt_at_ms);
+        let rested_ms = now.0.saturating_sub(self.debt_at_ms + paused_ms);
+
+        // A debt also shrinks during a pause.
+        let after_pause = |debt_ms: u64, per_ms: u64| debt_ms.saturating_add(paused_ms.saturating_mul(per_ms - 1));
+        let capped_ms = after_pause(self.debt_ms, DEBT_PER_MS).min(DEBT_CAP_MS).saturating_sub(rested_ms);
+        let long_term_ms = after_pause(self.long_term_debt_ms, LONG_TERM_DEBT_PER_MS).saturating_sub(rested_ms);
+        (capped_ms.max(long_term_ms.saturating_sub(LONG_TERM_DEBT_ALLOWED_MS)), long_term_ms)
     }
 
     /// Call it before any change of the pauses.
     fn update_debt(&mut self, now: ReplicatedTime) {
-        self.debt_ms = self.debt_at(now);
+        (self.debt_ms, self.long_term_debt_ms) = self.debts_at(now);
         self.debt_at_ms = now.0;
     }
 
     fn resting(&self, now: ReplicatedTime) -> CutAnswer {
-        let debt_ms = self.debt_at(now);
+        let (debt_ms, _) = self.debts_at(now);
         let repaid_ms = debt_ms.min(self.debt_at_ms.saturating_add(REPAY_FOR_MS).saturating_sub(now.0));
         CutAnswer::Resting(Duration::from_millis(repaid_ms.max(debt_ms.saturating_sub(LOW_DEBT_MS))))
     }

@@ -29,6 +29,49 @@ fn a_probe_waits_for_the_whole_debt_for_500_ms_and_then_for_a_low_debt() {
     assert_eq!(after_limited_pause(200).probe(T + 200), 1_200);
 }
 
+/// Requests a limited pause of 2 s. Returns whether the group has paused.
+fn pause_for_2_s(bench: &mut Bench, now: u64) -> bool {
+    let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(now), Duration::from_secs(2)) };
+    matches!(bench.command(now, Command::Cut(CutStep::Pause(pause))), ApplyOutcome::Cut(CutAnswer::Paused(_)))
+}
+
+#[test]
+fn a_pause_that_a_failover_prolongs_delays_the_next_one_by_about_3_s() {
+    let mut bench = bench();
+    let mut now = T;
+    for failover in 0..12 {
+        assert!(pause_for_2_s(&mut bench, now));
+        // The cut fails, succeeds late, or loses its router.
+        let id = CutId(now);
+        let ends = [CutStep::End { id }, CutStep::Resume { id, transactions: Vec::new() }, CutStep::Probe];
+        now += 2_000;
+        bench.command(now, Command::Cut(ends[failover % 3].clone()));
+        assert_eq!(bench.probe(now), 3_100, "failover {failover}");
+
+        // Between the failovers, readers take all the time that they can get.
+        for _ in 0..80 {
+            now += bench.probe(now);
+            assert!(bench.pause_for_snapshots(now, now));
+            bench.resume(now + 100, CutId(now));
+            now += 100;
+        }
+        now += bench.probe(now);
+    }
+}
+
+#[test]
+fn repeated_long_pauses_take_a_tenth_of_the_time() {
+    let mut bench = bench();
+    let mut paused_ms = 0;
+    for elapsed_ms in (0..600_000).step_by(500) {
+        if pause_for_2_s(&mut bench, T + elapsed_ms) {
+            assert!(paused_ms <= elapsed_ms / 10 + 4_300, "{paused_ms} of {elapsed_ms} ms");
+            paused_ms += 2_000;
+        }
+    }
+    assert!(paused_ms >= 60_000, "{paused_ms} ms");
+}
+
 #[test]
 fn overlapping_pauses_count_once_even_if_they_end_without_a_resume() {
     let mut bench = bench();
