@@ -73,6 +73,13 @@ pub(crate) fn store_error(error: StoreError) -> Status {
     status::error_to_status(&error)
 }
 
+/// Makes a change only if this router trusts the metadata, because the repair of a restored store would discard it.
+/// The commands that recover from the loss of most nodes must not use this function.
+async fn if_trusted<T>(store: &ClusterStore, change: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    store.check_trusted().map_err(|error| status::error_to_status(&error.into()))?;
+    change.await
+}
+
 pub(crate) fn invalid(reason: impl Into<String>) -> Status {
     status::error_to_status(&RequestError::Invalid { reason: reason.into() })
 }

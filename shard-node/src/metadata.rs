@@ -92,7 +92,7 @@ pub(crate) struct MetadataConnection {
     leaving: CancellationToken,
     /// Cancelled when the registration has ended.
     left: CancellationToken,
-    _tasks: [AbortOnDropHandle<()>; 8],
+    _tasks: [AbortOnDropHandle<()>; 9],
 }
 
 impl MetadataConnection {
@@ -124,6 +124,7 @@ impl MetadataConnection {
         let peers =
             Peers { dial: placement.dialer.to_function(), secret: followers.guard.to_show(), seeds: Vec::new() };
         let peer_exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
+        let token_admission = metadata.guarded().map(|guarded| followers.guard.clone().withhold_tokens(guarded));
         let watched_store = ClusterStore::new(metadata, cluster);
 
         // Placement acts only while the registration holds a lease.
@@ -159,6 +160,7 @@ impl MetadataConnection {
             tokio::spawn(recorder),
             tokio::spawn(splits),
             tokio::spawn(OptionFuture::from(peer_exchange).map(drop)),
+            tokio::spawn(OptionFuture::from(token_admission).map(drop)),
             tokio::spawn(caller.run(queued_calls)),
         ];
         Self { calls, split_ends, disk_version, inbox, leaving, left, _tasks: tasks.map(AbortOnDropHandle::new) }

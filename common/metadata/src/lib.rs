@@ -55,7 +55,7 @@ mod watcher;
 pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease};
 pub use embedded::EmbeddedMetadata;
 pub use error::StartError;
-pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens};
+pub use peers::{MetadataPeerService, Occupant, Peers, UnsavedTokens, UntrustedMetadata};
 pub use placing::{Leader, PlacementView, Replacement};
 pub use rollback::{GuardedMetadata, Repair};
 pub use scaling::SplitEnd;

@@ -9,9 +9,9 @@
 //!   shard-nodes, and takes a newer one. It passes its own copy to a node that is behind and has no route to the store.
 //!   The processes therefore agree on one map even if none of them reaches the store.
 //!
-//! `confirmation` decides when a process may start from its copy. `occupant` finds a second process of a node.
-//! `service` is the shard-node's side of both mechanisms. Only the cluster's own processes may call it, through
-//! `network`.
+//! `confirmation` decides when a process may start from its copy, and `trust` when it may accept stored tokens.
+//! `occupant` finds a second process of a node. `service` is the shard-node's side of both mechanisms. Only the
+//! cluster's own processes may call it, through `network`.
 
 mod confirmation;
 mod network;
@@ -21,6 +21,7 @@ mod saved_tokens;
 mod service;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 pub use network::Peers;
 pub(super) use network::{Connection, Network};
@@ -28,6 +29,7 @@ pub use occupant::Occupant;
 pub(super) use relay::Relay;
 pub use saved_tokens::UnsavedTokens;
 pub use service::MetadataPeerService;
+pub use trust::UntrustedMetadata;
 
 use super::GuardedMetadata;
 use super::rollback::Stamp;
@@ -63,7 +65,11 @@ impl Peer {
 
     /// Asks the node for the state of its copy and of its route to the store. Returns `None` if it does not answer.
     async fn describe(&self) -> Option<DescribeResponse> {
-        let described = timeout(DESCRIBE_TIMEOUT, self.client.describe(Request::new(DescribeRequest {}))).await;
+        self.describe_with(DescribeRequest::default()).await
+    }
+
+    async fn describe_with(&self, request: DescribeRequest) -> Option<DescribeResponse> {
+        let described = timeout(DESCRIBE_TIMEOUT, self.client.describe(Request::new(request))).await;
         Some(described.ok()?.ok()?.into_inner())
     }
 }
@@ -89,7 +95,8 @@ impl GuardedMetadata {
         on_addresses: impl Fn(&[String]) + Send + Sync,
     ) {
         self.relay().network.get_or_init(|| network.clone());
-        tokio::join!(self.relay().probe(), self.exchange_copies(&*network, &seeds, on_addresses));
+        let exchange = self.exchange_copies(&*network, &seeds, on_addresses);
+        tokio::join!(self.relay().probe(), exchange, self.establish_trust(&*network));
     }
 
     /// Describes the problem if this process has no connection of its own to the store.

@@ -27,6 +27,8 @@ pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two attempts of a starting process to read the cluster map.
 pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
+/// First pause before a starting process asks the nodes again to vouch for its metadata. It doubles up to a round.
+pub(crate) const TRUST_RETRY: Duration = Duration::from_millis(20);
 
 /// Minimum pause between two writes of a node's copy to its disk.
 pub(crate) const SAVE_PAUSE: Duration = Duration::from_millis(50);

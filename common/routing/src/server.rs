@@ -6,7 +6,7 @@
 #[cfg(feature = "etcd")]
 mod supervise;
 
-use crate::timers::DRAIN_TIMEOUT;
+use crate::timers::{DRAIN_TIMEOUT, FIRST_TRUST_TIMEOUT};
 use crate::{Backends, ClusterClock, Prober, RequestTap, RoutingTable, StreamedGroupClient, follow};
 use fulcrum_api::sockets::ReservedPort;
 use fulcrum_cluster::ClusterMap;
@@ -257,6 +257,9 @@ impl ServerContext {
         let guard = Guard::open(&config.auth, clock.clone(), &metrics)?;
         guard.learn(&tokens);
         guard.warn_if_open(config.listen);
+        if config.auth.required {
+            withhold_untrusted_tokens(&guard, &store).await;
+        }
 
         // Routing to the shard-nodes, which authenticate this process by its internal secret.
         let table = Arc::new(RoutingTable::new(map));
@@ -278,6 +281,16 @@ impl ServerContext {
             guard,
             tls,
         })
+    }
+}
+
+/// Makes the guard reject stored tokens until the shard-nodes have vouched for them. Waits briefly for that, so that an
+/// ordinary restart rejects no client. The server then starts in any case, because a recovery needs it.
+async fn withhold_untrusted_tokens(guard: &Arc<Guard>, store: &ClusterStore) {
+    let Some(metadata) = store.untyped().guarded() else { return };
+    let admitted = tokio::spawn(guard.clone().withhold_tokens(metadata));
+    if tokio::time::timeout(FIRST_TRUST_TIMEOUT, admitted).await.is_err() {
+        tracing::warn!("accepting only the root token until a majority of the shard-nodes vouches for the metadata");
     }
 }
 

@@ -10,6 +10,8 @@ use std::time::Duration;
 /// How long calls in flight may continue during a shutdown. Pipelines and watches do not wait for this timeout: they
 /// end themselves when the shutdown begins.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a start waits for the shard-nodes to vouch for the stored tokens. A silent node delays that by 1 s.
+pub(crate) const FIRST_TRUST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// First timeout of an attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.

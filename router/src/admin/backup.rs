@@ -202,10 +202,8 @@ impl v1::backup_server::Backup for BackupService {
         // The audit log gets no hashes.
         let logged = tokens.iter().map(|token| json!({"id": token.id, "name": token.name, "rights": token.rights}));
         let arguments = json!({"tokens": logged.collect::<Vec<_>>()});
-        self.audit
-            .verb(&request, Verb::RestoreTokens, arguments, None, self.add_tokens(tokens))
-            .await
-            .map(Response::new)
+        let work = super::if_trusted(&self.store, self.add_tokens(tokens));
+        self.audit.verb(&request, Verb::RestoreTokens, arguments, None, work).await.map(Response::new)
     }
 
     async fn record_verified(

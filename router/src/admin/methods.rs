@@ -6,7 +6,7 @@
 use super::cluster_status::status_response;
 use super::drops::DropError;
 use super::placement::placement_status;
-use super::{AdminService, in_time, invalid, store_error, visible};
+use super::{AdminService, if_trusted, in_time, invalid, store_error, visible};
 use crate::calls::deadline_of;
 use fulcrum_api::wire::{map, status, v1};
 use fulcrum_cluster::keyspace::KeyspaceSpec;
@@ -66,7 +66,7 @@ impl v1::admin_server::Admin for AdminService {
                 .ok_or_else(|| invalid("the keyspace was created, but another client has since dropped it"))?;
             Ok(map::keyspace_to_wire(keyspace, created.groups_of(id)))
         };
-        self.audited(&request, Verb::CreateKeyspace, Some(name), work).await
+        self.audited_if_trusted(&request, Verb::CreateKeyspace, Some(name), work).await
     }
 
     async fn alter_keyspace(
@@ -75,13 +75,16 @@ impl v1::admin_server::Admin for AdminService {
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = deadline_of(&request, self.default_deadline);
         let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
+        let spec: KeyspaceSpec = spec.clone().unwrap_or_default().into();
 
         let work = async {
-            let spec = spec.clone().unwrap_or_default().into();
             let begun = in_time(until, self.store.begin_alter(name, &spec)).await?.map_err(store_error)?;
             self.changed_keyspace(&begun, name, until).await
         };
-        self.audited(&request, Verb::AlterKeyspace, Some(name), work).await
+        if is_for_recovery(&spec) {
+            return self.audited(&request, Verb::AlterKeyspace, Some(name), work).await;
+        }
+        self.audited_if_trusted(&request, Verb::AlterKeyspace, Some(name), work).await
     }
 
     async fn scale_keyspace(
@@ -95,7 +98,7 @@ impl v1::admin_server::Admin for AdminService {
             let begun = in_time(until, self.store.begin_scale(name, *groups)).await?.map_err(store_error)?;
             self.changed_keyspace(&begun, name, until).await
         };
-        self.audited(&request, Verb::ScaleKeyspace, Some(name), work).await
+        self.audited_if_trusted(&request, Verb::ScaleKeyspace, Some(name), work).await
     }
 
     async fn list_keyspaces(
@@ -144,7 +147,11 @@ impl v1::admin_server::Admin for AdminService {
             self.wait_for_map(dropped.version(), until).await;
             Ok(v1::DropKeyspaceResponse {})
         };
-        self.audited(&request, Verb::DropKeyspace, Some(name), work).await
+        // A keyspace that has lost all replicas would otherwise prevent the removal of their nodes.
+        if *force {
+            return self.audited(&request, Verb::DropKeyspace, Some(name), work).await;
+        }
+        self.audited_if_trusted(&request, Verb::DropKeyspace, Some(name), work).await
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
@@ -302,7 +309,7 @@ impl v1::admin_server::Admin for AdminService {
             self.wait_for_map(map.version(), until).await;
             Ok(v1::FinalizeUpgradeResponse { previous_version: previous.0, cluster_version: map.cluster_version.0 })
         };
-        self.audited(&request, Verb::FinalizeUpgrade, None, work).await
+        self.audited_if_trusted(&request, Verb::FinalizeUpgrade, None, work).await
     }
 
     async fn force_start(
@@ -321,7 +328,7 @@ impl v1::admin_server::Admin for AdminService {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        self.audited(&request, Verb::CreateToken, None, self.issue_token(request.get_ref())).await
+        self.audited_if_trusted(&request, Verb::CreateToken, None, self.issue_token(request.get_ref())).await
     }
 
     async fn list_tokens(
@@ -336,7 +343,8 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::SetTokenRightsRequest>,
     ) -> Result<Response<v1::Token>, Status> {
         let until = deadline_of(&request, self.default_deadline) - REPLY_MARGIN;
-        self.audited(&request, Verb::SetTokenRights, None, self.replace_rights(request.get_ref(), until)).await
+        self.audited_if_trusted(&request, Verb::SetTokenRights, None, self.replace_rights(request.get_ref(), until))
+            .await
     }
 
     async fn revoke_token(
@@ -344,7 +352,7 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
         let until = deadline_of(&request, self.default_deadline) - REPLY_MARGIN;
-        self.audited(&request, Verb::RevokeToken, None, self.revoke(&request.get_ref().token, until)).await
+        self.audited_if_trusted(&request, Verb::RevokeToken, None, self.revoke(&request.get_ref().token, until)).await
     }
 }
 
@@ -360,6 +368,17 @@ impl AdminService {
         self.audit.verb(request, verb, json!(request.get_ref()), keyspace, work).await.map(Response::new)
     }
 
+    /// Like [`Self::audited`], for a change that no recovery needs. See [`if_trusted`].
+    async fn audited_if_trusted<Q: Serialize + Sync, A>(
+        &self,
+        request: &Request<Q>,
+        verb: Verb,
+        keyspace: Option<&str>,
+        work: impl Future<Output = Result<A, Status>>,
+    ) -> Result<Response<A>, Status> {
+        self.audited(request, verb, keyspace, if_trusted(&self.store, Box::pin(work))).await
+    }
+
     /// Checks whether the caller may perform the operation on a group. The error does not reveal the group's keyspace,
     /// nor whether the group exists.
     fn permitted_in(&self, call: &AuditedCall, group: GroupId) -> Result<(), RequestError> {
@@ -368,6 +387,12 @@ impl AdminService {
         let permitted = call.permitted(keyspace.map(|keyspace| keyspace.name.as_str()));
         permitted.map_err(|_| RequestError::Denied { scope: format!("group {group}"), right: Right::Admin })
     }
+}
+
+/// Whether a change has only options with which a keyspace can continue on fewer nodes.
+fn is_for_recovery(spec: &KeyspaceSpec) -> bool {
+    let others = KeyspaceSpec { replication_factor: None, min_in_sync: None, wait_after_restart: None, ..spec.clone() };
+    others == KeyspaceSpec::default()
 }
 
 /// Sends the cluster map after each change, until the client disconnects or the router stops.

@@ -42,9 +42,12 @@ impl GuardedMetadata {
 
     /// Whether a node with this description vouches for this process's copy.
     pub(super) fn is_vouched_for_by(&self, node: &DescribeResponse) -> bool {
-        let stamp = Stamp::of(node);
-        let has_copy_of_cluster = node.instance == self.instance() && stamp != Stamp::default();
-        has_copy_of_cluster && !stamp.is_ahead_of(self.stamp())
+        self.has_copy_of_cluster(node) && !Stamp::of(node).is_ahead_of(self.stamp())
+    }
+
+    /// Whether a node with this description has a copy of the same cluster instance.
+    pub(super) fn has_copy_of_cluster(&self, node: &DescribeResponse) -> bool {
+        node.instance == self.instance() && Stamp::of(node) != Stamp::default()
     }
 
     /// Confirms this process's copy if the store or enough nodes show that it is recent. `vouchers` has the nodes that
@@ -77,7 +80,7 @@ impl GuardedMetadata {
     }
 
     /// Whether these nodes are a majority, together with this process if it is a node.
-    fn is_majority(&self, vouchers: &BTreeSet<NodeId>) -> bool {
+    pub(super) fn is_majority(&self, vouchers: &BTreeSet<NodeId>) -> bool {
         let (own, others) = self.node_addresses();
         // A node votes for its own copy.
         let own_vote = usize::from(own.is_some());

@@ -31,7 +31,7 @@ impl GuardedMetadata {
 
     pub(super) async fn ask_occupant(&self, network: &dyn Network, address: &str, time_limit: Duration) -> Occupant {
         let Some(peer) = self.connect(network, self.own_node(), address) else { return Occupant::Absent };
-        match timeout(time_limit, peer.client.describe(Request::new(DescribeRequest {}))).await {
+        match timeout(time_limit, peer.client.describe(Request::new(DescribeRequest::default()))).await {
             Ok(Ok(found)) if found.get_ref().process == self.relay().process => Occupant::ThisProcess,
             Ok(Ok(_)) => Occupant::Duplicate,
             Ok(Err(_)) => Occupant::Absent,

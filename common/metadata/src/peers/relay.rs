@@ -9,6 +9,7 @@
 //! | `Lost` | the last probe has failed, and none of the nodes just asked reaches the store |
 
 use super::confirmation::Confirmation;
+use super::trust::Trust;
 use super::{Network, Peer};
 use crate::timers::{CALL_TIMEOUT, PROBE_EVERY};
 use crate::{
@@ -54,6 +55,8 @@ pub(crate) struct Relay {
     pub(super) process: u64,
     /// Whether this process may serve from its copy of the metadata while no route works.
     pub(super) confirmation: Confirmation,
+    /// Whether this process may accept stored tokens, and change the cluster.
+    pub(super) trust: Trust,
     /// How this process reaches the shard-nodes. It is set when the exchange of copies starts.
     pub(super) network: OnceLock<Arc<dyn Network>>,
     /// The result of the latest probe.
@@ -69,6 +72,7 @@ impl Relay {
             root,
             process,
             confirmation: Confirmation::default(),
+            trust: Trust::default(),
             network: OnceLock::new(),
             last_probe: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),

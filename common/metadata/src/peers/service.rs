@@ -141,8 +141,11 @@ fn unavailable(error: impl ToString) -> Status {
 impl MetadataPeer for MetadataPeerService {
     type RelayWatchStream = RelayedEvents;
 
-    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
+    async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         let relay = self.metadata.relay();
+        // Read the trust first, because it does not cover an earlier state of the copy.
+        let is_trusted = self.metadata.is_trusted();
+        let newest_keys = if request.get_ref().wants_newest_keys { self.metadata.newest_keys() } else { Vec::new() };
         Ok(Response::new(DescribeResponse {
             stamp: Some(self.metadata.stamp().into()),
             reaches_store: relay.reaches_store() == Some(true),
@@ -150,6 +153,8 @@ impl MetadataPeer for MetadataPeerService {
             saved_tokens: self.metadata.saved_tokens().0,
             instance: self.metadata.instance(),
             process: relay.process,
+            is_trusted,
+            newest_keys: newest_keys.into_iter().map(|(key, revision)| (key, revision.0)).collect(),
         }))
     }
 

@@ -1,5 +1,7 @@
 //! Tests with shard-nodes that only access the metadata, and serve it to each other over real connections.
 
+mod trust;
+
 use super::*;
 use crate::{
     ClusterEvent, ClusterStore, Compare, EmbeddedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op,

@@ -12,8 +12,10 @@
 use super::copy::{CopyVersion, StoreCopy};
 use super::guard::{GuardedMetadata, KnownState};
 use super::keeper::{save_copy, witnessed_cluster_size};
+use crate::cluster_store::tokens_from;
 use crate::peers::Relay;
-use crate::{KeyValue, Listing, Revision, StoreError};
+use crate::stored_map::MapKeys;
+use crate::{Compare, KeyValue, Listing, Revision, StoreError, TokenTable};
 use bytes::Bytes;
 use fulcrum_api::recipient::ClusterCredentials;
 use fulcrum_api::secret::Internal;
@@ -106,6 +108,45 @@ impl GuardedMetadata {
         let CopyVersion { repairs, revision } = memory.copy.version(keys);
         let sum = *memory.revision_sum.get_or_insert_with(|| memory.copy.revision_sum(keys));
         Stamp { repairs, revision, sum }
+    }
+
+    /// Returns the keys of this process's fence, the map and the tokens, each with its revision in the copy.
+    pub(crate) fn newest_keys(&self) -> Vec<(String, Revision)> {
+        let keys = &self.shared.keys;
+        let memory = self.shared.memory.lock();
+        let map_and_tokens = [memory.copy.get(MapKeys::new(&keys.root).head()), memory.copy.get(&keys.tokens())];
+        let newest = self.shared.fenced_keys(&memory.copy).into_iter().chain(map_and_tokens).flatten();
+        newest.map(|found| (found.key.clone(), found.mod_revision)).collect()
+    }
+
+    /// Whether this process's copy has the [newest keys](Self::newest_keys) of a node. The witnesses and the revision
+    /// count only if the copy `follows_store`, because processes exchange no copies that differ only in those.
+    pub(crate) fn includes_copy_of(&self, node: &DescribeResponse, follows_store: bool) -> bool {
+        let keys = &self.shared.keys;
+        let memory = self.shared.memory.lock();
+        let own = memory.copy.version(keys);
+        let theirs = Stamp::of(node);
+        if own.repairs != theirs.repairs {
+            return own.repairs > theirs.repairs;
+        }
+        if follows_store && own.revision < theirs.revision {
+            return false;
+        }
+
+        let mut newest = node.newest_keys.iter().filter(|(key, _)| follows_store || keys.is_cluster_state(key));
+        newest.all(|(key, revision)| memory.copy.satisfies(&Compare::at_least(key, Revision(*revision))))
+    }
+
+    /// Returns the tokens in this process's copy. Without any, the empty table has the revision of the copy.
+    ///
+    /// # Errors
+    /// The tokens cannot be read.
+    pub fn tokens_in_copy(&self) -> Result<TokenTable, StoreError> {
+        let memory = self.shared.memory.lock();
+        match memory.copy.get(&self.shared.keys.tokens()) {
+            Some(found) => tokens_from(found),
+            None => Ok(TokenTable { revision: memory.copy.revision, ..TokenTable::default() }),
+        }
     }
 
     /// Returns the revision of the token table in this process's copy.

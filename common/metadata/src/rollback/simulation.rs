@@ -127,6 +127,8 @@ enum Property {
     SavedCopy,
     /// No process starts from a copy that lacks a change of the tokens which a majority has saved.
     ConfirmedStart,
+    /// No process trusts such tokens after its start, even if they come from a restored store.
+    TrustedTokens,
     /// After the faults and the repair, every process follows the store, and writes succeed.
     Recovery,
     NoPanic,

@@ -8,6 +8,8 @@
 //! | a direct call to the store | [`Guard::learn`] | if its revision is higher |
 //! | an event of the metadata watch | [`Guard::hear`] | if its revision is higher |
 //! | a listing by the metadata watch | [`Guard::hear`] | unless a direct call has since returned a newer table |
+//!
+//! After a start, all three can come from a restored store. See [`Guard::withhold_tokens`].
 
 use super::caller::{ActiveToken, Caller, EndReason};
 use super::config::AuthConfig;
@@ -18,7 +20,7 @@ use fulcrum_api::secret::Internal;
 use fulcrum_api::secret::TokenId;
 use fulcrum_api::secret::{self, INTERNAL, ROOT, Secret, SecretHash};
 use fulcrum_metadata::error::StartError;
-use fulcrum_metadata::{ClusterEvent, TokenTable};
+use fulcrum_metadata::{ClusterEvent, GuardedMetadata, TokenTable, UntrustedMetadata};
 use fulcrum_metadata::{Revision, StoreError};
 use fulcrum_os::clock::Clock;
 use fulcrum_types::RequestError;
@@ -62,6 +64,8 @@ struct KnownTokens {
     tokens: HashMap<TokenId, Arc<ActiveToken>>,
     /// The error, if the latest token table in the metadata store could not be read.
     unreadable: Option<String>,
+    /// Whether the table may come from a restored store. No stored token is accepted then.
+    is_withheld: bool,
 }
 
 /// How a received token table compares with the known table.
@@ -146,6 +150,31 @@ impl Guard {
                 %listen,
                 "any machine that can connect here has all rights; set auth.required (see docs/guides/security.md)"
             );
+        }
+    }
+
+    /// Rejects all stored tokens with a retryable error. The returned future ends that state when the shard-nodes have
+    /// vouched for the metadata.
+    pub fn withhold_tokens(self: Arc<Self>, metadata: GuardedMetadata) -> impl Future<Output = ()> {
+        self.known.write().is_withheld = true;
+        async move {
+            metadata.wait_for_trust().await;
+            self.admit_tokens(&metadata);
+        }
+    }
+
+    /// Takes the tokens of the trusted copy, because the watch may still be delivering those of a restored store.
+    fn admit_tokens(&self, metadata: &GuardedMetadata) {
+        // The copy has each change before the watch reports it. Under this lock, it cannot undo a reported one.
+        let mut known = self.known.write();
+        let table = metadata.tokens_in_copy();
+        self.install(&mut known, table.as_ref().unwrap_or(&TokenTable::default()));
+        known.direct_read_at = Some(Instant::now());
+        known.is_withheld = false;
+        drop(known);
+
+        if let Err(error) = table {
+            self.cannot_read(&error, Revision::ABSENT, None);
         }
     }
 
@@ -320,6 +349,7 @@ impl Guard {
         let is_correct = hash.is_of(secret);
         match token {
             None if known.revision.is_none() => Err(Reason::NoTokensKnown),
+            _ if known.is_withheld => Err(Reason::UntrustedMetadata),
             None => Err(Reason::Unknown),
             Some(_) if !is_correct => Err(Reason::WrongSecret),
             Some(token) if token.record.is_expired(self.clock.now().wall_ms) => Err(Reason::Expired),
@@ -335,6 +365,7 @@ impl Guard {
         match reason {
             // The token may be valid, so the client must retry.
             Reason::NoTokensKnown => RequestError::NotReady,
+            Reason::UntrustedMetadata => UntrustedMetadata.into(),
             _ => RequestError::Unauthenticated,
         }
     }

@@ -28,19 +28,21 @@ pub(super) enum Reason {
     WrongSecret,
     Expired,
     NoTokensKnown,
+    UntrustedMetadata,
     NotInternal,
     /// The caller was authenticated but lacks a right.
     Denied,
 }
 
 impl Reason {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Missing,
         Self::Malformed,
         Self::Unknown,
         Self::WrongSecret,
         Self::Expired,
         Self::NoTokensKnown,
+        Self::UntrustedMetadata,
         Self::NotInternal,
         Self::Denied,
     ];
@@ -61,6 +63,7 @@ impl fmt::Display for Reason {
             Reason::NoTokensKnown => {
                 "this service has not received any tokens yet; check its connection to the metadata store"
             }
+            Reason::UntrustedMetadata => "too few shard-nodes have vouched for the stored tokens; start a majority",
             Reason::NotInternal => {
                 "the caller did not send the cluster's internal secret; compare auth.internal_secret_file of all \
                  services: the secret must be the same"

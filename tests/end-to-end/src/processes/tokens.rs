@@ -70,6 +70,34 @@ async fn a_cluster_with_required_tokens_rejects_calls_without_rights() {
     no_secret_is_logged_or_stored(&tokens, &app).await;
 }
 
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_router_that_starts_first_does_not_trust_a_restored_etcd() {
+    let mut tokens = started(World::new()).await;
+    let root = tokens.file("root", &tokens.root);
+    let app = an_operator_creates_tokens(&tokens, &root).await;
+    let snapshot = tokens.world.etcd.save_snapshot("snapshot");
+    tokens.ok(&root, &["--deadline", "20s", "token", "revoke", "app"]);
+    tokens.world.cluster.kill_all();
+    tokens.world.etcd.restore(&snapshot);
+    tokens.world.start_router();
+    tokens.world.wait_for_router();
+
+    let create = ["token", "create", "second", "--right", "*:admin"];
+    for token in [&app, &root] {
+        let output = tokens.fulcrum(Some(token), &create);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("have vouched"), "{output:?}");
+    }
+    tokens.ok(&root, &["placement", "set", "--rebuild-after", "10s"]);
+
+    (1..=3).for_each(|node| tokens.world.restart_node(node));
+    eventually!("the router knows that the token is revoked", {
+        let output = tokens.fulcrum(Some(&app), &["keyspace", "list"]);
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("UNAUTHENTICATED")
+    });
+}
+
 pub async fn started(mut world: World) -> Tokens {
     let [root, internal] = [ROOT, INTERNAL].map(|id| Secret::random().unwrap().to_text(id));
     let hash = fulcrum_api::secret::parse(&root).unwrap().1.hash().to_hex();

@@ -5,6 +5,7 @@
 //! the conditions that the store has no mark, and has the newest changes that this process knows.
 
 use super::{GuardState, Verdict};
+use crate::rollback::copy::StoreCopy;
 use crate::{Compare, KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 
 /// Maximum number of fences that one transaction tries. A fence also fails if one of its keys was just deleted.
@@ -58,21 +59,23 @@ impl GuardState {
         }
     }
 
-    /// A snapshot that has the newest change also has all older ones. But a process that has missed all changes since
-    /// the snapshot can overwrite that key. It never writes another node's witness, so the fence adds two witnesses.
     fn fence(&self) -> Vec<Compare> {
         let memory = self.memory.lock();
-        let copy = &memory.copy;
+        let mut fence = vec![Compare::new(self.keys.mark(), Revision::ABSENT)];
+        for known in self.fenced_keys(&memory.copy).into_iter().flatten() {
+            fence.push(Compare::at_least(&known.key, known.mod_revision));
+        }
+        fence
+    }
+
+    /// A snapshot that has the newest change also has all older ones. But a process that has missed all changes since
+    /// the snapshot can overwrite that key. It never writes another node's witness, so the fence adds two witnesses.
+    pub(in crate::rollback) fn fenced_keys<'a>(&self, copy: &'a StoreCopy) -> [Option<&'a KeyValue>; 3] {
         let newest_change = newest(copy.entries().filter(|entry| self.keys.is_cluster_state(&entry.key)));
         let witnesses = self.keys.witnesses();
         let newest_witness = newest(copy.with_prefix(&witnesses));
         let own_witness = self.node.as_ref().and_then(|(node, _)| copy.get(&self.keys.witness(*node)));
-
-        let mut fence = vec![Compare::new(self.keys.mark(), Revision::ABSENT)];
-        for known in [newest_change, newest_witness, own_witness].into_iter().flatten() {
-            fence.push(Compare::at_least(&known.key, known.mod_revision));
-        }
-        fence
+        [newest_change, newest_witness, own_witness]
     }
 
     /// Tests a fence without a write. A lagging member of etcd can answer that, so the answer counts only from the

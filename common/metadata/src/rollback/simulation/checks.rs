@@ -8,7 +8,7 @@
 //! all changes since the snapshot may send the first one.
 
 use super::world::{ROUTER, TOKENS, TRACKED, World};
-use super::{Property, Situation};
+use super::{Feature, Property, Situation};
 use crate::rollback::{parse_counter, revision_of};
 use crate::{KeyValue, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use bytes::Bytes;
@@ -80,6 +80,8 @@ pub(super) struct Episode {
     pub(super) lost_node: Option<usize>,
     /// The last value of the tokens that a majority has saved.
     pub(super) saved_tokens: usize,
+    /// Whether a running node had missed that value at a restore. It can vouch for the restored store.
+    pub(super) has_outdated_voucher: bool,
 }
 
 /// What the checks know about a process.
@@ -277,6 +279,25 @@ impl World {
     pub(super) fn record_saved_tokens(&mut self, value: usize) {
         self.note(Situation::SavedTokens);
         self.episode.saved_tokens = self.episode.saved_tokens.max(value);
+    }
+
+    /// Whether a node trusts a copy that lacks the tokens which a majority has saved.
+    pub(super) fn has_outdated_voucher(&self) -> bool {
+        self.machines[1..].iter().filter_map(|machine| machine.process.as_ref()).any(|node| {
+            node.guarded.is_trusted() && !self.history.descends(node.observed.values[TOKENS], self.episode.saved_tokens)
+        })
+    }
+
+    /// Checks a process that begins to trust its copy. A node that has lost its copy vouches for any store.
+    pub(super) fn check_trust(&mut self, machine: usize, saved_tokens: usize) {
+        self.observe(machine);
+        let Some(process) = &self.machines[machine].process else { return };
+        let own = process.observed.values[TOKENS];
+        let is_excused =
+            self.episode.has_early_write || self.episode.has_outdated_voucher || self.has(Feature::LostCopy);
+        if !is_excused && !self.history.descends(own, saved_tokens) {
+            self.fail(Property::TrustedTokens, format!("m{machine} trusts tokens {own}, not {saved_tokens}"));
+        }
     }
 
     /// Checks a process that starts without the store. After a restore, the tokens can have forked.

@@ -268,6 +268,7 @@ impl World {
 
         self.episode.restored_at = Some(back);
         self.episode.needs_repair = true;
+        self.episode.has_outdated_voucher |= self.has_outdated_voucher();
         (0..self.machines.len()).for_each(|machine| self.classify(machine));
 
         let Some(node) = lone_node else { return };
@@ -314,7 +315,7 @@ impl World {
             let has_listed = process.observed.listed_at >= Some(self.episode.restored_at.unwrap_or_default());
             let has_best_route = process.guarded.connection_problem().is_none() || machine.cut_until == FOREVER;
             let is_current = process.observed.values == self.stored_values() && process.guarded.rollback().is_none();
-            has_listed && has_best_route && is_current
+            has_listed && has_best_route && is_current && process.guarded.is_trusted()
         });
         all_follow && !self.is_marked() && Instant::now() > self.last_arrival
     }

@@ -47,6 +47,7 @@ pub(super) fn start(world: &SharedWorld, machine: usize) {
     let mut tasks = JoinSet::new();
     tasks.spawn(guarded.clone().follow_peers_over(shared, seeds, |_| {}));
     tasks.spawn(serve(handle.clone(), guarded.clone(), world.episode.saved_tokens));
+    tasks.spawn(check_trust(handle.clone(), guarded.clone(), world.episode.saved_tokens));
     let service = Arc::new(MetadataPeerService::new(guarded.clone(), Default::default()));
     let observed = Observations::default();
     world.machines[machine].process = Some(Process { handle, guarded, service, tasks, is_serving: false, observed });
@@ -111,6 +112,12 @@ async fn serve(handle: Handle, guarded: GuardedMetadata, saved_tokens: usize) {
         };
         handle.world.lock().record_event(handle.machine, key, Revision(version), is_listed);
     }
+}
+
+/// Checks the tokens that a process would accept first.
+async fn check_trust(handle: Handle, guarded: GuardedMetadata, saved_tokens: usize) {
+    guarded.wait_for_trust().await;
+    handle.world.lock().check_trust(handle.machine, saved_tokens);
 }
 
 /// Replaces the value of a key by compare-and-swap.

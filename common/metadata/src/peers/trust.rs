@@ -1,0 +1,108 @@
+//! Decides when a process that has just started may accept stored tokens and change the cluster.
+//!
+//! Such a process cannot tell a restored store from a current one. It **trusts** its metadata once a majority of the
+//! nodes has vouched for it, or one node that trusts its own. Trust is final, because the process's copy then reveals
+//! every later restore.
+//!
+//! A node **vouches** for a copy that has the node's newest keys. The revision of the copy proves nothing, because that
+//! of a restored store can be higher. The map is among those keys, so a node never counts in a map older than its own.
+
+use super::Network;
+use crate::timers::{ROUND_EVERY, TRUST_RETRY};
+use crate::{ClusterStore, GuardedMetadata, Metadata};
+use fulcrum_api::wire::internal::{DescribeRequest, DescribeResponse};
+use fulcrum_types::{NodeId, RequestError};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use thiserror::Error;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// Whether a process trusts its metadata. Only this module sets it.
+#[derive(Default)]
+pub(super) struct Trust(watch::Sender<bool>);
+
+/// Too few shard-nodes have vouched for the metadata of this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error(
+    "too few shard-nodes have vouched for the metadata since this server started; the request was not applied; start a \
+     majority of the nodes and retry, or replace lost ones with the root token (docs/runbooks/majority-lost.md)"
+)]
+pub struct UntrustedMetadata;
+
+impl From<UntrustedMetadata> for RequestError {
+    fn from(error: UntrustedMetadata) -> Self {
+        Self::Unreachable { reason: error.to_string() }
+    }
+}
+
+impl ClusterStore {
+    /// Checks that this process trusts its metadata. An embedded store is always trusted.
+    ///
+    /// # Errors
+    /// The shard-nodes have not vouched for it yet.
+    pub fn check_trusted(&self) -> Result<(), UntrustedMetadata> {
+        let is_trusted = self.metadata.guarded().is_none_or(|guarded| guarded.is_trusted());
+        if is_trusted { Ok(()) } else { Err(UntrustedMetadata) }
+    }
+}
+
+impl GuardedMetadata {
+    /// Returns when the shard-nodes have vouched for this process's copy. [`Self::follow_peers`] must be running.
+    pub async fn wait_for_trust(&self) {
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self.relay().trust.0.subscribe().wait_for(|is_trusted| *is_trusted).await;
+    }
+
+    pub(crate) fn is_trusted(&self) -> bool {
+        *self.relay().trust.0.borrow()
+    }
+
+    /// Asks the nodes until enough of them vouch.
+    pub(super) async fn establish_trust(&self, network: &dyn Network) {
+        while !self.has_read_store() && !self.serves_from_copy() {
+            sleep(TRUST_RETRY).await;
+        }
+
+        let mut pause = TRUST_RETRY;
+        while !self.has_enough_vouchers(network).await {
+            sleep(pause).await;
+            pause = (2 * pause).min(ROUND_EVERY);
+        }
+        tracing::info!("the shard-nodes have vouched for the metadata");
+        self.relay().trust.0.send_replace(true);
+    }
+
+    /// Asks all nodes once.
+    pub(super) async fn has_enough_vouchers(&self, network: &dyn Network) -> bool {
+        let mut nodes = self.describe_nodes(network).await;
+        let has_trusted_node = nodes.values().any(|node| node.is_trusted);
+        if !has_trusted_node && !self.is_majority(&nodes.keys().copied().collect()) {
+            return false;
+        }
+
+        // A listing after the responses has all that they name, unless the store was restored.
+        let is_offline = self.relay().is_offline();
+        if !is_offline && self.list(&self.relay().root).await.is_err() {
+            return false;
+        }
+
+        let follows_store = !is_offline && self.rollback().is_none();
+        let responses = nodes.len();
+        nodes.retain(|_, node| self.includes_copy_of(node, follows_store));
+        // A trusted node may have been cut off, so it does not overrule a node that knows more.
+        let is_unanimous = nodes.len() == responses;
+        (has_trusted_node && is_unanimous) || self.is_majority(&nodes.into_keys().collect())
+    }
+
+    /// Returns the descriptions of the other nodes that respond, and that have a copy of this cluster's metadata.
+    async fn describe_nodes(&self, network: &dyn Network) -> BTreeMap<NodeId, DescribeResponse> {
+        let (_, others) = self.node_addresses();
+        let responses = others.into_iter().map(|(node, address)| async move {
+            let peer = self.connect(network, Some(node), &address)?;
+            let described = peer.describe_with(DescribeRequest { wants_newest_keys: true }).await?;
+            self.has_copy_of_cluster(&described).then_some((node, described))
+        });
+        join_all(responses).await.into_iter().flatten().collect()
+    }
+}
