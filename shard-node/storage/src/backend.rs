@@ -67,6 +67,11 @@ pub struct DiskLimits {
     pub checkpoint_bytes: u64,
 }
 
+impl DiskLimits {
+    /// The sizes for a disk in memory that has no limit.
+    pub(super) const IN_MEMORY: Self = Self { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX };
+}
+
 /// Callback for completed batches. The backend calls it from its own thread, so it must not block.
 pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 
@@ -155,7 +160,7 @@ pub trait Backend: Reader + Send {
 
     /// The sizes for this disk. The default suits a disk in memory.
     fn limits(&self) -> DiskLimits {
-        DiskLimits { reserve_bytes: 1 << 20, checkpoint_bytes: u64::MAX }
+        DiskLimits::IN_MEMORY
     }
 
     /// Tells the backend that the node waits for space, so that even a little garbage is worth removing for a while.

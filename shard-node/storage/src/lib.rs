@@ -109,7 +109,7 @@ pub use kept_slots::{KeptSlots, SlotFilters};
 pub use keys::{Generation, StateKind, state_key, state_range};
 pub use keys::{STATE_PREFIX, StatePrefix, generation_range, group_range, state_prefix};
 pub use log::LogBase;
-pub use memory::{MemoryBackend, MemoryDisk};
+pub use memory::{MemoryBackend, MemoryDisk, VolumeUsage};
 pub use pins::{HeldSpace, PinCosts, PinId, PinRoom};
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use salvage::{salvage, set_aside_folder};

@@ -12,8 +12,11 @@
 
 mod pins;
 mod splits;
+mod volume;
 
-use super::backend::{Backend, BatchDone, BatchId, Notifier};
+pub use volume::VolumeUsage;
+
+use super::backend::{Backend, BatchDone, BatchId, DiskLimits, Notifier};
 use super::batch::Batch;
 use super::changes::group_of;
 use super::error::StorageError;
@@ -30,12 +33,14 @@ use super::tables::FileOffset;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, Index, KeyRange};
 use parking_lot::{Mutex, MutexGuard};
+use pins::MemoryPins;
 use splits::MemoryFork;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use volume::Volume;
 
 /// Only every so many batches can bring a checkpoint, so that crashes also undo compactions.
 const CHECKPOINT_EVERY: u64 = 4;
@@ -65,13 +70,14 @@ struct Disk {
     fullness: Fullness,
     /// The disk is also full once the state takes this many bytes.
     capacity: Option<u64>,
+    /// `None` unless the disk has a limited size.
+    volume: Option<Volume>,
     /// The reads of attempts that wait for [`MemoryDisk::release_reads`]. `None` while all data counts as in memory.
     held_reads: Option<Vec<PendingRead>>,
     blocking_reads: u64,
     /// The forks since the disk was opened, by child.
     forks: BTreeMap<GroupId, MemoryFork>,
-    /// The stored state at each pin since the disk was opened. It only takes space, and serves no read.
-    pins: BTreeMap<PinId, Arc<Map>>,
+    pins: MemoryPins,
     keeps_foreign_keys: bool,
     unreadable: Vec<UnreadableKey>,
 }
@@ -139,7 +145,8 @@ impl MemoryDisk {
         disk.is_dirty = true;
         disk.queue.clear();
         disk.forks.clear();
-        disk.pins.clear();
+        disk.pins = MemoryPins::default();
+        disk.note_change();
         for unreadable in &mut disk.unreadable {
             unreadable.is_found = Arc::default();
             unreadable.is_reported = false;
@@ -297,6 +304,7 @@ impl Disk {
             None => {
                 self.write(&submitted.batches);
                 self.complete_forks(submitted.id);
+                self.note_written(&submitted.batches);
                 if submitted.sync {
                     self.undo_log.clear();
                 }
@@ -368,7 +376,15 @@ impl Disk {
             Some(capacity) => {
                 capacity.saturating_sub(self.state_bytes(&KeyRange::default()) + self.pin_costs().written_bytes())
             }
-            None => u64::MAX,
+            None => self.volume.as_ref().map_or(u64::MAX, Volume::spare_bytes),
+        }
+    }
+
+    fn fullness(&self) -> Fullness {
+        match &self.volume {
+            Some(volume) => volume.fullness(),
+            None if self.spare_bytes() == 0 => self.fullness.max(Fullness::Full),
+            None => Fullness::Normal,
         }
     }
 
@@ -456,7 +472,8 @@ impl Backend for MemoryBackend {
     }
 
     fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        self.expects_foreign_keys || (self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears())
+        let is_due = self.disk.lock().volume.as_ref().is_some_and(|volume| volume.wants_checkpoint(deferred));
+        is_due || self.expects_foreign_keys || (self.batches.is_multiple_of(CHECKPOINT_EVERY) && deferred.has_clears())
     }
 
     fn checkpoint(&mut self, deferred: Arc<Batch>) {
@@ -464,6 +481,10 @@ impl Backend for MemoryBackend {
         let mut disk = self.disk.lock();
         if disk.incarnation != self.incarnation || disk.failure.is_some() {
             return;
+        }
+
+        if let Some(volume) = &mut disk.volume {
+            volume.note_checkpoint();
         }
 
         // A waiting batch takes the deferred changes with it.
@@ -479,18 +500,26 @@ impl Backend for MemoryBackend {
         }
     }
 
-    fn pin(&mut self, id: PinId, _: Vec<Batch>, _: Duration) {
-        let mut disk = self.disk.lock();
-        let state = disk.spaces[Space::State as usize].clone();
-        disk.pins.insert(id, state);
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
+        self.disk.lock().pin(id, &newer, delay);
     }
 
     fn pin_costs(&self) -> Arc<PinCosts> {
-        Arc::new(self.disk.lock().pin_costs())
+        self.disk.lock().pin_costs()
+    }
+
+    fn allow_pinned_copies(&mut self, bytes: u64) {
+        self.disk.lock().pins.copy_bytes_max = bytes;
     }
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
-        self.disk.lock().pins.retain(|id, _| id.group != group || label.is_some_and(|label| id.label != label));
+        let mut disk = self.disk.lock();
+        disk.pins.release(group, label);
+        disk.note_change();
+    }
+
+    fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
+        Some(Box::new(self.disk.lock().pins.written(id)?))
     }
 
     fn splits(&self) -> &dyn Splits {
@@ -502,8 +531,11 @@ impl Backend for MemoryBackend {
     }
 
     fn fullness(&self) -> Fullness {
-        let disk = self.disk.lock();
-        if disk.spare_bytes() == 0 { disk.fullness.max(Fullness::Full) } else { Fullness::Normal }
+        self.disk.lock().fullness()
+    }
+
+    fn limits(&self) -> DiskLimits {
+        self.disk.lock().volume.as_ref().map_or(DiskLimits::IN_MEMORY, Volume::limits)
     }
 
     fn spare_bytes(&self) -> u64 {
@@ -515,7 +547,7 @@ impl Backend for MemoryBackend {
         match disk.capacity {
             _ if disk.fullness != Fullness::Normal => u64::MAX,
             Some(capacity) => (disk.state_bytes(&KeyRange::default()) + 1).saturating_sub(capacity),
-            None => 0,
+            None => disk.volume.as_ref().map_or(0, Volume::missing_bytes),
         }
     }
 

@@ -23,6 +23,7 @@
 mod ballast;
 mod spare_inodes;
 
+use super::backend::DiskLimits;
 use super::directory::Directory;
 use super::health::Fullness;
 use super::os::{os, scaled};
@@ -103,11 +104,11 @@ struct State {
 impl Reserve {
     /// Chooses the reserve for checkpoints of at most `checkpoint_bytes`.
     pub(super) fn new(directory: &Directory, checkpoint_bytes: u64) -> Self {
-        let bytes_max = space(directory.path()).map_or(u64::MAX, |space| space.size / DISK_DIVISOR);
+        let limits = limits_of(space(directory.path()).map_or(u64::MAX, |space| space.size), checkpoint_bytes);
         let has_inode_limit = os().free_inodes(directory.path()).is_some();
         let reserve = Self {
-            checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
-            bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
+            checkpoint_bytes: limits.checkpoint_bytes,
+            bytes: limits.reserve_bytes,
             directory: directory.path().to_owned(),
             ballast: Ballast::open(directory.file(BALLAST_FILE)),
             spare_inodes: has_inode_limit.then(|| SpareInodes::new(directory.file(SPARE_INODES_FOLDER), SHARES)),
@@ -127,7 +128,7 @@ impl Reserve {
         // reserve.
         let for_files = WORKING_FILES * state.largest_table_bytes.max(state.largest_journal_bytes);
         let least = self.checkpoint_bytes.saturating_mul(WORKING_CHECKPOINTS).min(scaled(SMALL_WORKING_BYTES));
-        for_files.max(least).min(self.bytes / 4 * 3) / SHARES * count
+        for_files.max(least).min(working_bytes_max(self.bytes)) / SHARES * count
     }
 
     /// The size that the ballast should have. If another program fills the disk during a flood of writes, their
@@ -155,7 +156,7 @@ impl Reserve {
         }
 
         let left_bytes = state.available_bytes.saturating_sub(unwritten_bytes);
-        if left_bytes < self.shares(&state, EXHAUSTED_SHARES) { Fullness::Exhausted } else { Fullness::Full }
+        fullness_within(left_bytes, self.shares(&state, SHARES))
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -196,12 +197,7 @@ impl Reserve {
 
     /// The space that a full disk must gain until it accepts new data again, in bytes.
     pub(super) fn missing_bytes(&self) -> u64 {
-        if self.is_full() { self.resume_bytes().saturating_sub(self.available_bytes()) } else { 0 }
-    }
-
-    /// The available space at which writes resume. It exceeds the reserve, so that they do not stop again at once.
-    fn resume_bytes(&self) -> u64 {
-        self.bytes + self.bytes / 2
+        if self.is_full() { resume_bytes(self.bytes).saturating_sub(self.available_bytes()) } else { 0 }
     }
 
     /// The space for one kind of write, in bytes.
@@ -237,7 +233,7 @@ impl Reserve {
 
         let mut state = self.state.lock();
         let was_full = state.is_full;
-        let is_full = available < if was_full { self.resume_bytes() } else { self.bytes };
+        let is_full = is_full(available, self.bytes, was_full);
         state.available_bytes = available;
         state.is_full = is_full;
         drop(state);
@@ -290,6 +286,33 @@ impl Reserve {
         }
         self.measure();
     }
+}
+
+/// Chooses the sizes for a disk of `size` bytes, and for checkpoints of at most `checkpoint_bytes`.
+pub(super) fn limits_of(size: u64, checkpoint_bytes: u64) -> DiskLimits {
+    let bytes_max = size / DISK_DIVISOR;
+    DiskLimits {
+        reserve_bytes: checkpoint_bytes.saturating_mul(RESERVED_CHECKPOINTS).max(RESERVE_MIN).min(bytes_max),
+        checkpoint_bytes: checkpoint_bytes.min(bytes_max / RESERVED_CHECKPOINTS),
+    }
+}
+
+pub(super) fn working_bytes_max(reserve_bytes: u64) -> u64 {
+    reserve_bytes / 4 * 3
+}
+
+/// The available space at which writes resume. It exceeds the reserve, so that they do not stop again at once.
+pub(super) fn resume_bytes(reserve_bytes: u64) -> u64 {
+    reserve_bytes + reserve_bytes / 2
+}
+
+pub(super) fn is_full(available_bytes: u64, reserve_bytes: u64, was_full: bool) -> bool {
+    available_bytes < if was_full { resume_bytes(reserve_bytes) } else { reserve_bytes }
+}
+
+/// How much room a full disk has.
+pub(super) fn fullness_within(left_bytes: u64, working_bytes: u64) -> Fullness {
+    if left_bytes < working_bytes / SHARES * EXHAUSTED_SHARES { Fullness::Exhausted } else { Fullness::Full }
 }
 
 /// Returns `None` if the file system does not tell its size.

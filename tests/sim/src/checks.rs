@@ -8,6 +8,7 @@ pub mod history;
 pub mod invariants;
 pub mod recovery;
 
+mod disk_space;
 mod distance;
 mod elections;
 mod expiry;

@@ -4,6 +4,7 @@
 //! [`lasting`] faults, a node [`without_store`], and changes of the mode. Scripts aim [`scripted`] faults at requests.
 
 pub mod lasting;
+pub mod limited_disks;
 pub mod scripted;
 pub mod without_store;
 
@@ -58,6 +59,8 @@ pub enum Fault {
     LostZone,
     /// Messages from one zone to another take up to 2 s longer.
     OneWayDelay,
+    /// Another program takes the free space of a [limited disk](limited_disks).
+    DiskFill,
 }
 
 impl Fault {

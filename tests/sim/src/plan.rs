@@ -19,6 +19,7 @@ use crate::workloads::transactions::plan::TransactionPlan;
 use crate::workloads::{applications, leaderless, splits, transactions};
 use bytes::Bytes;
 use features::{Feature, Features};
+use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_node::state_machine::Limits;
 use fulcrum_node::{NodeSettings, ScrubSettings};
@@ -310,15 +311,35 @@ impl Plan {
             // Jumps become as likely as all other faults together.
             Feature::ClockSteps => self.faults.extend(vec![Fault::WallJump; self.faults.len().max(1)]),
             Feature::History => self.set_history(feature.rng(self.seed).fork().one_of(&[0, 0, 0, 20_000])),
+            Feature::LimitedDisks => self.scale_to_small_disks(),
             _ => {}
         }
     }
 
+    /// Keeps logs and values small beside the reserve, and shortens the run and the retention of outcomes.
+    fn scale_to_small_disks(&mut self) {
+        self.options.append_bytes = self.options.append_bytes.min(2_000);
+        self.options.in_flight_bytes = self.options.in_flight_bytes.min(16_000);
+        self.options.retain_bytes = self.options.retain_bytes.min(4_000);
+        self.load.value_max = self.load.value_max.min(100);
+        self.safety_phase = self.safety_phase.min(3 * SEC + 10 * self.travel());
+
+        let needs_long_retention = self.profile == Profile::BeyondBound || !self.mode.is_ordered();
+        let retention = Duration::from_secs(if needs_long_retention { 60 } else { 3 });
+        self.change_keyspaces(|options| options.idempotency_retention = retention);
+    }
+
     fn set_history(&mut self, bytes: u64) {
+        self.change_keyspaces(|options| {
+            options.history = Duration::from_secs(86_400);
+            options.history_bytes = bytes;
+        });
+    }
+
+    fn change_keyspaces(&mut self, change: impl Fn(&mut KeyspaceOptions)) {
         let map = Arc::make_mut(&mut self.map);
         for mut keyspace in map.keyspaces().clone().into_values().map(Arc::unwrap_or_clone) {
-            keyspace.options.history = Duration::from_secs(86_400);
-            keyspace.options.history_bytes = bytes;
+            change(&mut keyspace.options);
             map.insert_keyspace(keyspace);
         }
     }
@@ -393,6 +414,9 @@ impl Plan {
         }
         if self.has(Feature::LogEviction) {
             settings.log_bytes_max = 0;
+        }
+        if self.has(Feature::LimitedDisks) {
+            settings.watch_log_bytes = 32 * 1024;
         }
         settings
     }

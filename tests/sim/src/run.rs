@@ -87,17 +87,17 @@ fn run_phases(world: &mut World) -> u64 {
         world.check_liveness();
     }
 
-    if world.plan.leaderless.is_some() {
+    let lost = if world.plan.leaderless.is_some() {
         leaderless::checks::finish(world);
-        return 0;
-    }
-    let lost = if world.plan.transactions.is_some() {
+        0
+    } else if world.plan.transactions.is_some() {
         transactions::checks::finish(world);
         0
     } else {
         recovery::finish(world)
     };
     world.check_kept_history();
+    world.check_disk_space();
     lost
 }
 

@@ -26,6 +26,7 @@ use crate::environment::queue::Queue;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, NodeClock, Time, WALL_ORIGIN_MS};
 use crate::faults::lasting::LastingFault;
+use crate::faults::limited_disks::LimitedDisks;
 use crate::faults::scripted::ScriptedFaults;
 use crate::faults::without_store::WithoutStore;
 use crate::plan::Plan;
@@ -93,6 +94,8 @@ pub struct World {
 
     /// Whether clients start new operations.
     pub has_load: bool,
+    /// Whether watches send further polls.
+    pub(crate) has_watches: bool,
     /// The sessions of the clients of single keys.
     pub sessions: Vec<Session>,
     /// The client processes that own the sessions.
@@ -120,6 +123,7 @@ pub struct World {
     /// Faults that a script has scheduled for requests.
     pub scripted_faults: ScriptedFaults,
     pub(crate) without_store: WithoutStore,
+    pub(crate) disks: LimitedDisks,
     /// The nodes outside the core, during the check of liveness.
     pub(crate) lasting_faults: BTreeMap<NodeId, LastingFault>,
     /// When those faults began.
@@ -160,6 +164,7 @@ impl World {
             queue: Queue::default(),
             boots: 0,
             has_load: true,
+            has_watches: true,
             watchers: Watcher::all_of(&plan),
             transactions: Transactions::new(&plan),
             cuts: Cuts::new(&plan),
@@ -171,6 +176,7 @@ impl World {
             injects_faults: true,
             scripted_faults: ScriptedFaults::default(),
             without_store: WithoutStore::default(),
+            disks: LimitedDisks::new(&plan),
             lasting_faults: BTreeMap::new(),
             lasting_faults_since: 0,
             detected_hangs: BTreeMap::new(),
@@ -202,6 +208,7 @@ impl World {
         self.change_modes();
         self.begin_leaderless();
         self.begin_store_loss();
+        self.tend_disks();
         self.begin_random_faults();
     }
 

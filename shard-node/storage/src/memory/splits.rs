@@ -4,6 +4,7 @@
 use super::{Disk, MemoryBackend, MemoryDisk, MemorySnapshot, Undo, UnreadableKey, bounds};
 use crate::backend::BatchId;
 use crate::batch::Batch;
+use crate::changes::group_of;
 use crate::health::Fullness;
 use crate::kept_slots::{KeptSlots, SlotFilters};
 use crate::keys::{GENERATION_END, Generation, StateKind, generation_range, group_range};
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 pub(super) struct MemoryFork {
     /// The child's state, until it is written.
-    records: Batch,
+    records: Vec<(Bytes, Bytes)>,
     /// The child's keys that are unreadable in the parent.
     unreadable: Vec<Bytes>,
     /// The first batch that was submitted after the fork.
@@ -45,7 +46,7 @@ impl Disk {
         let mut forks = std::mem::take(&mut self.forks);
         for fork in forks.values_mut().filter(|fork| fork.batch == Some(batch)) {
             let records = std::mem::take(&mut fork.records);
-            if self.fullness == Fullness::Exhausted {
+            if self.fullness() == Fullness::Exhausted {
                 fork.progress = ForkProgress::Failed;
                 continue;
             }
@@ -54,7 +55,12 @@ impl Disk {
                 let is_found = Arc::default();
                 self.unreadable.push(UnreadableKey { space: Space::State, key, is_found, is_reported: false });
             }
-            self.write(&[Arc::new(records)]);
+            let mut batch = Batch::default();
+            for (key, value) in &records {
+                batch.set(Space::State, key.clone(), Some(value.clone()));
+            }
+            self.write(&[Arc::new(batch)]);
+            self.share_values(records);
             fork.progress = ForkProgress::Durable;
         }
         self.forks = forks;
@@ -65,6 +71,7 @@ impl Disk {
         if self.keeps_foreign_keys {
             return Vec::new();
         }
+        self.pins.note_split(GroupId(group_of(key)));
         let map = Arc::make_mut(&mut self.spaces[Space::State as usize]);
         let foreign = map.extract_if(bounds(&KeyRange::prefix(&key[..GENERATION_END])), |key, _| kept.is_foreign(key));
         foreign.map(|(key, old)| Undo { space: Space::State, key, old: Some(old) }).collect()
@@ -120,10 +127,8 @@ impl Splits for MemoryBackend {
         let intact = MemorySnapshot { spaces: disk.spaces.clone(), unreadable: Vec::new() };
         let state =
             records_through(fork.newer.iter(), &intact, Space::State, &range.start, &range.end, Direction::Forward);
-        let mut records = Batch::default();
-        for record in state.flatten() {
-            records.set(Space::State, child.adopt_key(&record.key), record.value);
-        }
+        let records =
+            state.flatten().filter_map(|record| Some((child.adopt_key(&record.key), record.value?))).collect();
 
         let damaged = disk.unreadable.iter().filter(|found| found.space == Space::State && range.contains(&found.key));
         let unreadable = damaged.map(|found| child.adopt_key(&found.key)).collect();

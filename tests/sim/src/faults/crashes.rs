@@ -166,6 +166,8 @@ impl World {
             self.note_erased_campaigns(node);
         }
 
+        self.limit_disk(node);
+
         let groups = self.groups_on(node).into_iter();
         let reverted: Vec<DataId> = groups.filter_map(|group| self.data_on_disk(group, node)).collect();
         self.host_mut(node).reverted.extend(reverted);

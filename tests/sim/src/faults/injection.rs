@@ -58,6 +58,7 @@ impl World {
             Fault::Drain => self.drain(node, lasts),
             Fault::LostZone => self.lose_zone(node, lasts),
             Fault::OneWayDelay => self.delay_one_way(lasts),
+            Fault::DiskFill => self.fill_disk(node, 0, self.now + lasts),
         }
     }
 
@@ -90,6 +91,7 @@ impl World {
         self.network.heal();
         self.network.zones = self.plan.zones.unwrap_or_default();
         self.metadata.heal();
+        self.free_disks();
         self.record.event(self.now, &[], || "all faults end".into());
 
         let rate_ppm = allowed_rate_ppm(&self.plan.options);

@@ -77,6 +77,8 @@ pub enum Feature {
     Snapshots,
     /// The keyspaces keep a day of history. A quarter of these runs also limit its bytes.
     History,
+    /// The disks are [small](crate::faults::limited_disks), and another program fills and frees them.
+    LimitedDisks,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -94,6 +96,7 @@ const EXCLUSIVE: &[&[Feature]] = {
         &[Relocation, LastingFaults],
         &[Relocation, Zones],
         &[IdleClients, Snapshots],
+        &[LimitedDisks, ModeChanges, ClockSteps, Scrubs],
     ]
 };
 
@@ -132,6 +135,7 @@ impl Feature {
             Self::CommitNotices => 50,
             Self::Snapshots => 20,
             Self::History => 15,
+            Self::LimitedDisks => 8,
         }
     }
 
@@ -141,7 +145,7 @@ impl Feature {
         let is_ordered = options.mode != Some(Mode::Leaderless);
         let has_fixed_groups = matches!(workload, Workload::SingleKeys | Workload::Transactions);
         match self {
-            Self::CoalescedWrites | Self::Drains | Self::StoreLoss | Self::SwapTimeouts => true,
+            Self::CoalescedWrites | Self::Drains | Self::StoreLoss | Self::SwapTimeouts | Self::LimitedDisks => true,
             Self::Raft | Self::Paxos => has_fixed_groups && options.mode.is_none(),
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::TornWrites => !is_ordered,

@@ -109,6 +109,20 @@ pub enum Situation {
     /// All transactions were resolved while a node was faulty.
     ResolvedWithLastingFaults,
 
+    // Limited disks.
+    /// A group accepted writes while another program kept one of its disks full.
+    WritesBesideFullDisk,
+    /// A new or rebuilt replica had no room for its copy.
+    LearnerWithoutRoom,
+    /// A replica returned after the deletion of the data that had filled its disk.
+    ReturnedAfterDeletes,
+    /// All disks of a group became full, and deletes freed them.
+    DisksFilledTogether,
+    /// A snapshot survived although its group should split without room for a second copy.
+    SplitBesideSnapshot,
+    /// A history survived a reader that left its snapshots open.
+    ReaderBesideHistory,
+
     // Single keys and watches.
     /// Several writes reached a node as one request.
     WritesCoalesced,

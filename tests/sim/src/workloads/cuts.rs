@@ -91,7 +91,7 @@ impl Cuts {
         self.routers.iter().all(|router| router.phase.is_none())
     }
 
-    fn new_id(&mut self) -> CutId {
+    pub(crate) fn new_id(&mut self) -> CutId {
         self.last_id += 1;
         CutId(self.last_id)
     }

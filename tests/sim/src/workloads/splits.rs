@@ -68,7 +68,7 @@ pub struct Splits {
     /// All splits of the run, by child.
     planned: BTreeMap<GroupId, PlannedSplit>,
     /// The number of groups that the cluster would have without aborts.
-    wanted_groups: usize,
+    pub(crate) wanted_groups: usize,
     relocations: Relocations,
     batches: Batches,
     watches: Vec<Watch>,

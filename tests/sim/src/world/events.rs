@@ -118,6 +118,8 @@ pub enum SimulationEvent {
     RegainStore,
     /// The processes relay calls to the metadata store and exchange their maps.
     ShareMetadata,
+    /// Other programs fill or free the limited disks.
+    TendDisks,
 
     // Workloads.
     /// An event of transactions.
@@ -187,6 +189,7 @@ impl World {
             E::LoseStore => self.lose_store(),
             E::RegainStore => self.regain_store(),
             E::ShareMetadata => self.share_metadata(),
+            E::TendDisks => self.tend_disks(),
 
             E::Transactions(event) => self.on_transaction_event(event),
             E::Cut(router) => self.wake_cut_router(router),

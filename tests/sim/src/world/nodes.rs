@@ -231,11 +231,15 @@ impl World {
         self.queue.at(host.stalled_until.max(self.now) + duration, SimulationEvent::DiskDone(node, host.boot));
     }
 
-    /// Completes the batch that the disk is writing, unless the disk has stalled.
+    /// Completes the batch that the disk is writing, unless the disk has stalled or has no space.
     pub(super) fn complete_sync(&mut self, node: NodeId, boot: BootId) {
+        let has_space = self.free_bytes(node) > 0;
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running(boot)) else { return };
         if host.stalled_until > self.now {
             return self.queue.at(host.stalled_until, SimulationEvent::DiskDone(node, boot));
+        }
+        if !has_space {
+            return self.queue.at(self.now + 50 * MS, SimulationEvent::DiskDone(node, boot));
         }
 
         host.syncing = None;

@@ -69,7 +69,7 @@ impl World {
         let timeout = self.plan.load.timeout;
         if let Some(index) = self.watcher_of(number) {
             let watcher = &mut self.watchers[index];
-            return Some(watcher.attempt(self.now, timeout, self.plan.map.replicas(watcher.group)));
+            return self.has_watches.then(|| watcher.attempt(self.now, timeout, self.plan.map.replicas(watcher.group)));
         }
 
         let routed = self.route_session(number);

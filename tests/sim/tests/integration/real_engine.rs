@@ -34,7 +34,10 @@ impl Engine for RealEngine {
 
 fn plan(seed: u64, options: PlanOptions) -> Plan {
     // The final checks read the mirrors, so the scrub compares what the engines hold.
-    let mut plan = Plan::of(seed, options.in_profile(Profile::Swarm).with(Feature::Scrubs).without(Feature::Zones));
+    let mut plan = Plan::of(
+        seed,
+        options.in_profile(Profile::Swarm).with(Feature::Scrubs).without(Feature::Zones).without(Feature::LimitedDisks),
+    );
     plan.engine = Some(|seed, content| Ok(Box::new(RealEngine(SimulatedDisk::new(seed, content)?))));
     plan.faults.extend([Fault::Crash, Fault::Crash, Fault::CrashAll]);
     plan

@@ -37,7 +37,9 @@ pub enum SplitObstacle {
 }
 
 impl SplitObstacle {
-    pub(super) fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
+    /// Returns the first obstacle of a group, which `cluster_state` must contain.
+    #[must_use]
+    pub fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
         let group = &cluster_state.groups[&id];
         if cluster_state.keyspaces.get(&group.keyspace).is_some_and(|keyspace| keyspace.is_altering) {
             return Some(Self::Altering);

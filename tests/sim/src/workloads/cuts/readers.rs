@@ -232,7 +232,10 @@ impl World {
         let group = readers.unread[0].group;
         let is_stable = |node: NodeId| self.hosts[&node].off_at.is_none_or(|off| off < readers.seen.invoked);
         let may_lose_pins = self.plan.mode_of(group).may_lose_writes() || !self.former_replicas(group).is_empty();
-        !may_lose_pins && self.original_members(group).any(is_stable)
+        !may_lose_pins
+            && self
+                .original_members(group)
+                .any(|node| is_stable(node) && !self.disks.was_short(node, readers.seen.invoked))
     }
 
     fn end_reading(&mut self, number: usize, readers: Readers) {

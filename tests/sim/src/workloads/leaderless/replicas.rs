@@ -68,7 +68,7 @@ impl World {
     pub(crate) fn describe_leaderless(&self, group: GroupId, node: NodeId) -> Option<String> {
         let status = self.leaderless_status(group, node)?;
         let objects = self.hosts[&node].node.as_ref()?.objects(group);
-        Some(format!("{status:?}\n    {objects:?}"))
+        Some(format!("{status:?}\n    {:.10000}", format!("{objects:?}")))
     }
 
     /// Checks that no replica has stopped and that no scrub has found a difference.

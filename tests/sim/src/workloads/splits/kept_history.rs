@@ -43,6 +43,12 @@ impl World {
         (!history.is_backfilling).then_some(history.kept_after)
     }
 
+    /// Whether neither a limit nor a filling disk can have shortened a history of the group.
+    fn keeps_all_history(&self, group: GroupId) -> bool {
+        let mut nodes = self.plan.map.replicas(group).iter();
+        self.plan.keeps_all_history() && !nodes.any(|node| self.disks.was_short(*node, 0))
+    }
+
     fn are_backfills_done(&self) -> bool {
         // A relocation removes its old replica after the backfill of the new one.
         if !self.splits.relocations.is_idle() {
@@ -50,14 +56,14 @@ impl World {
         }
         self.plan.groups.iter().all(|plan| {
             let kept: Vec<_> = plan.replicas.iter().map(|node| self.kept_after(plan.group, *node)).collect();
-            kept.iter().all(|after| after.is_some() && (*after == kept[0] || !self.plan.keeps_all_history()))
+            kept.iter().all(|after| after.is_some() && (*after == kept[0] || !self.keeps_all_history(plan.group)))
         })
     }
 
     fn check_history_at(&mut self, group: GroupId, node: NodeId, replay: &Replay) -> Result<(), String> {
         let due = self.now + self.plan.recovery_limit;
         let kept_after = self.kept_after(group, node).ok_or("the replica has begun another backfill")?;
-        let must_be_whole = self.plan.keeps_all_history() && self.original_members(group).next().is_some();
+        let must_be_whole = self.keeps_all_history(group) && self.original_members(group).next().is_some();
         if must_be_whole && kept_after > replay.forked_at {
             return Err(format!("the history begins after {kept_after} instead of {}", replay.forked_at));
         }

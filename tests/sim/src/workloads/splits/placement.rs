@@ -48,8 +48,11 @@ impl World {
     }
 
     /// Plans to give a random half of a group's slots to a child.
-    pub(super) fn plan_split(&mut self, parent: GroupId) {
+    pub(crate) fn plan_split(&mut self, parent: GroupId) {
         if self.now < self.metadata.outage_until || self.is_replacing(parent) || self.is_relocating(parent) {
+            return;
+        }
+        if self.split_obstacle(parent).is_some() {
             return;
         }
         let mut map = ClusterMap::clone(&self.plan.map);

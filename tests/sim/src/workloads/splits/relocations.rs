@@ -61,7 +61,7 @@ impl World {
             return;
         }
         for host in self.hosts.values() {
-            if self.splits.relocations.rng.percent(75) {
+            if self.splits.relocations.rng.percent(75) && !self.plan.has(Feature::LimitedDisks) {
                 host.disk.keep_foreign_keys();
             }
         }

@@ -162,7 +162,7 @@ impl World {
             Err(_) => {}
         }
 
-        if !watch.has_ended {
+        if !watch.has_ended && self.has_watches {
             let at = self.now + self.splits.rng.skewed(MS, 50 * MS);
             self.schedule_split_event(self.plan.after_idle_period(at), SplitEvent::Poll(number));
         }
