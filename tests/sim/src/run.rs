@@ -86,6 +86,7 @@ fn run_phases(world: &mut World) -> u64 {
     if world.plan.has(Feature::LastingFaults) {
         world.check_liveness();
     }
+    world.check_split_outage();
 
     let lost = if world.plan.leaderless.is_some() {
         leaderless::checks::finish(world);

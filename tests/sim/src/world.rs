@@ -26,6 +26,7 @@ use crate::environment::queue::Queue;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, NodeClock, Time, WALL_ORIGIN_MS};
 use crate::faults::lasting::LastingFault;
+use crate::faults::lasting::waits::WaitCauses;
 use crate::faults::limited_disks::LimitedDisks;
 use crate::faults::scripted::ScriptedFaults;
 use crate::faults::without_store::WithoutStore;
@@ -43,7 +44,7 @@ use crate::workloads::watches::Watcher;
 use fulcrum_types::{ClientId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 use group_calls::GroupCalls;
 use scripts::ScriptRequests;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Maximum number of scheduled events. The limit ends a run in which the number of messages grows without bound.
 const QUEUED_MAX: usize = 100_000;
@@ -130,14 +131,15 @@ pub struct World {
     pub(crate) lasting_faults_since: Time,
     /// The nodes that have detected their lasting hanging disk, and whether a group depended on them by then.
     pub(crate) detected_hangs: BTreeMap<NodeId, bool>,
+    pub(crate) wait_causes: WaitCauses,
 
     /// The record of the run.
     pub record: RunRecord,
     pub(crate) invariants: InvariantChecker,
     /// When each group last got a new primary.
     pub(crate) took_over: BTreeMap<GroupId, Time>,
-    /// The replicas that have discarded their state, or replaced it by a copy.
-    pub(crate) rebuilt: BTreeSet<(GroupId, NodeId)>,
+    /// When each replica last discarded its state, or replaced it by a copy.
+    pub(crate) rebuilt: BTreeMap<(GroupId, NodeId), Time>,
     /// The first violation.
     pub failure: Option<RunFailure>,
 }
@@ -180,10 +182,11 @@ impl World {
             lasting_faults: BTreeMap::new(),
             lasting_faults_since: 0,
             detected_hangs: BTreeMap::new(),
+            wait_causes: WaitCauses::default(),
             record,
             invariants: InvariantChecker::default(),
             took_over: BTreeMap::new(),
-            rebuilt: BTreeSet::new(),
+            rebuilt: BTreeMap::new(),
             failure: None,
             plan,
         }

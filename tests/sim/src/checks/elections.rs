@@ -77,7 +77,7 @@ impl World {
         };
         let groups = self.plan.groups.iter().filter(is_tested);
         let groups: Vec<GroupId> = groups.map(|plan| plan.group).collect();
-        // Splits and changes of the mode need the metadata store.
+        // Changes of the mode need the metadata store. Splits have their own check, `check_split_outage`.
         if groups.is_empty() || self.plan.splits.is_some() || self.plan.has(Feature::ModeChanges) {
             return;
         }
@@ -127,14 +127,14 @@ impl World {
         })
     }
 
-    fn set_store_unreachable(&mut self, is_unreachable: bool) {
+    pub(crate) fn set_store_unreachable(&mut self, is_unreachable: bool) {
         self.metadata.is_unreachable = is_unreachable;
         let state = if is_unreachable { "unreachable" } else { "reachable again" };
         self.record.event(self.now, &[u64::from(is_unreachable)], || format!("the metadata store is {state}"));
     }
 
     /// Returns whether the group has a primary that can serve reads and writes.
-    fn is_served(&self, group: GroupId) -> bool {
+    pub(crate) fn is_served(&self, group: GroupId) -> bool {
         let primary = self.newest_configuration(group).primary;
         primary.is_some_and(|node| self.has_lease(group, node))
     }

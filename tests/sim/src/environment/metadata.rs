@@ -105,6 +105,12 @@ impl MetadataStore {
         &self.configurations[&group]
     }
 
+    /// Returns whether no process reaches the store.
+    #[must_use]
+    pub fn is_down(&self, now: Time) -> bool {
+        self.is_unreachable || now < self.outage_until
+    }
+
     /// Stores the first configuration of a new group.
     pub fn create(&mut self, group: GroupId, first: GroupConfiguration) {
         self.configurations.insert(group, first);

@@ -107,14 +107,16 @@ impl World {
         }
 
         let may_tear = self.plan.leaderless.is_none() || self.plan.has(Feature::TornWrites);
+        let is_torn = self.injects_faults && may_tear && survivors < unsynced;
         if let Some(engine) = &mut host.engine {
             // The engine decides what survives. A third of its crashes end only the process.
             host.disk = engine.recover(self.injects_faults && self.fault_rng.percent(67))?;
             self.record.count(Situation::EngineRecovered);
-        } else if self.injects_faults && may_tear && survivors < unsynced {
+        } else if is_torn {
             // The first lost batch is a torn write, which the node cannot tell from damage to an acknowledged batch.
             host.disk.note_dropped_tail(self.now);
         }
+        self.note_restart(node, is_torn || self.plan.engine.is_some());
         Ok(())
     }
 

@@ -18,15 +18,16 @@
 //!
 //! A faulty node joins the core in four cases, which the design pages state as limits:
 //!
-//! - A restarted replica [waits](fulcrum_replication::Status::waits_for) for it.
+//! - The injected crashes justify that a restarted replica [waits] for it.
 //! - It has removed the core's members just when it stopped hearing the store, or before it detected its hanging disk.
-//! - It could form a quorum with a removed leaderless replica, and the core cannot tell that they know of the removal.
+//! - It could form a quorum with a leaderless replica that placement has removed, and whose node is faulty too.
 //! - Splits or transactions need it as a primary, and no [relay](relays) connects it with the store or another primary.
 //!
 //! **Source.** TigerBeetle's simulator has such a liveness mode.
 
 pub mod checks;
 pub mod relays;
+pub mod waits;
 
 use crate::environment::network::Endpoint;
 use crate::environment::rng::Rng;
@@ -69,6 +70,7 @@ impl World {
         self.await_splits();
         self.await_groups();
         self.await_transactions(&mut rng);
+        self.await_groups_during_split_outage(&mut rng);
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
             self.record.count(Situation::LiveWithLastingFaults);
         }
@@ -249,29 +251,11 @@ impl World {
         self.detected_hangs.insert(node, is_needed);
     }
 
-    /// Ends the faults of the members for which replicas in the core wait, and of unreachable primaries.
-    fn admit_awaited_nodes(&mut self) {
-        let mut awaited = self.unreachable_primaries();
-        awaited.extend(self.detected_hangs.iter().filter(|(_, is_needed)| **is_needed).map(|(node, _)| *node));
-        for plan in &self.plan.groups {
-            let core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node));
-            awaited.extend(core.filter_map(|node| self.status(plan.group, *node)).flat_map(|status| status.waits_for));
-            if self.is_core_fenced(plan) {
-                awaited.extend(&plan.replicas);
-            }
-        }
-        awaited.into_iter().for_each(|node| self.end_lasting_fault(node));
-    }
-
-    /// Whether all leaderless replicas in the core wait for a removed replica whose node is faulty.
-    fn is_core_fenced(&self, plan: &GroupPlan) -> bool {
-        let is_faulty_outsider =
-            |node: &NodeId| self.lasting_faults.contains_key(node) && !self.metadata.read(plan.group).is_in_sync(*node);
-        let is_fenced = |node: &NodeId| {
-            self.leaderless_status(plan.group, *node)
-                .is_some_and(|found| found.fenced_by.iter().any(is_faulty_outsider))
-        };
-        let mut core = plan.replicas.iter().filter(|node| !self.lasting_faults.contains_key(node)).peekable();
-        core.peek().is_some() && core.all(is_fenced)
+    /// Ends the faults of the nodes that a documented limit makes necessary.
+    fn admit_necessary_nodes(&mut self) {
+        let mut necessary = self.unreachable_primaries();
+        necessary.extend(self.detected_hangs.iter().filter(|(_, is_needed)| **is_needed).map(|(node, _)| *node));
+        necessary.extend(self.plan.groups.iter().flat_map(|plan| self.allowed_waits(plan)));
+        necessary.into_iter().for_each(|node| self.end_lasting_fault(node));
     }
 }

@@ -80,8 +80,7 @@ impl World {
     }
 
     fn has_route_to_store(&self, node: NodeId) -> bool {
-        let is_up = !self.metadata.is_unreachable && self.now >= self.metadata.outage_until;
-        is_up && self.network.connects(Endpoint::Node(node), Endpoint::Metadata)
+        !self.metadata.is_down(self.now) && self.network.connects(Endpoint::Node(node), Endpoint::Metadata)
     }
 
     /// Whether two processes can exchange copies. Only nodes serve the exchange.

@@ -79,6 +79,8 @@ pub enum Feature {
     History,
     /// The disks are [small](crate::faults::limited_disks), and another program fills and frees them.
     LimitedDisks,
+    /// The metadata store stays down from a random stage of a split.
+    SplitOutage,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -96,6 +98,7 @@ const EXCLUSIVE: &[&[Feature]] = {
         &[Relocation, LastingFaults],
         &[Relocation, Zones],
         &[IdleClients, Snapshots],
+        &[SplitOutage, ModeChanges],
         &[LimitedDisks, ModeChanges, ClockSteps, Scrubs],
     ]
 };
@@ -136,6 +139,7 @@ impl Feature {
             Self::Snapshots => 20,
             Self::History => 15,
             Self::LimitedDisks => 8,
+            Self::SplitOutage => 15,
         }
     }
 
@@ -148,6 +152,7 @@ impl Feature {
             Self::CoalescedWrites | Self::Drains | Self::StoreLoss | Self::SwapTimeouts | Self::LimitedDisks => true,
             Self::Raft | Self::Paxos => has_fixed_groups && options.mode.is_none(),
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
+            Self::SplitOutage => workload == Workload::Splits,
             Self::TornWrites => !is_ordered,
             Self::LogEviction | Self::IdleClients | Self::Scrubs | Self::CommitNotices => is_ordered,
             Self::Snapshots | Self::History => is_ordered,

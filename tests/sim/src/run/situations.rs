@@ -252,6 +252,8 @@ pub enum Situation {
     SplitRequestLost,
     /// A request for a decision reached the store after the end of its split.
     DecisionTooLate,
+    /// All groups served while the store stayed down during a split.
+    ServedDuringSplitOutage,
     /// A fault hit a stage of a split.
     FaultAtSplitStage,
     /// A replica of a parent or a child installed a snapshot.

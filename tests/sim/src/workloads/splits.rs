@@ -20,6 +20,7 @@ pub(crate) mod judge;
 mod kept_history;
 pub(crate) mod logs;
 mod maps;
+mod outage;
 mod placement;
 mod relocations;
 mod watches;
@@ -28,6 +29,7 @@ use crate::environment::network::Endpoint;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, Time};
 use crate::plan::Plan;
+use crate::run::situations::Situation;
 use crate::world::{SimulationEvent, World};
 use batches::Batches;
 use fulcrum_cluster::ClusterMap;
@@ -123,6 +125,7 @@ impl World {
             SplitEvent::ContinueRelocations => self.continue_relocations(),
             SplitEvent::Relocate(group) => self.begin_relocation(group),
             SplitEvent::Map(to, map) => self.map_arrives(to, map),
+            SplitEvent::End(..) if self.metadata.is_unreachable => self.record.count(Situation::SplitRequestLost),
             SplitEvent::End(child, Some(configuration)) => self.decide_split(child, configuration),
             SplitEvent::End(child, None) => self.abort_split(child),
             SplitEvent::Fault(fault, child, lasts) => self.hit_split(fault, child, lasts),

@@ -72,6 +72,7 @@ impl World {
         if let Ok(Answered { answer, receipt }) = &result {
             if matches!(answer, Answer::Written(_)) {
                 self.check_acknowledgement(node, receipt);
+                self.wait_causes.note_write(receipt);
             }
             self.check_lease_use(receipt);
         }
@@ -93,7 +94,7 @@ impl World {
             Observation::TookOver { group, epoch, .. } => self.check_old_lease(group, node, epoch),
             Observation::DataDiscarded { group } => self.note_discarded(group, node),
             Observation::SnapshotInstalled { group, .. } | Observation::Rebuilding { group, .. } => {
-                self.rebuilt.insert((group, node));
+                self.rebuilt.insert((group, node), self.now);
             }
             _ => {}
         }

@@ -21,10 +21,14 @@ impl World {
         groups.flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node))).collect()
     }
 
-    /// Returns a key of a group that starts with a prefix which no client uses.
+    /// Returns a key of a group that starts with a prefix which no client uses. No planned split moves it.
     pub(crate) fn unused_key(&self, group: GroupId, prefix: &str) -> Option<Bytes> {
         let keyspace = self.plan.map.keyspace_of(group)?;
-        (0..).map(|number| Bytes::from(format!("{prefix} {number}"))).find(|key| keyspace.group_of(key) == group)
+        let is_moving = |key: &Bytes| {
+            keyspace.scaling.plans.get(&group).is_some_and(|plan| plan.slots.contains(keyspace.slot_of(key)))
+        };
+        let mut keys = (0..).map(|number| Bytes::from(format!("{prefix} {number}")));
+        keys.find(|key| keyspace.group_of(key) == group && !is_moving(key))
     }
 
     /// Returns the unfinished transactions of a running replica, if it has any.
@@ -176,7 +180,7 @@ impl World {
     /// Returns the members that have applied the group's whole log themselves, and have never lost their disks.
     pub(crate) fn original_members(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
         let members = self.metadata.read(group).in_sync.iter().map(|member| member.node);
-        members.filter(move |node| self.hosts[node].wiped_in.is_none() && !self.rebuilt.contains(&(group, *node)))
+        members.filter(move |node| self.hosts[node].wiped_in.is_none() && !self.rebuilt.contains_key(&(group, *node)))
     }
 
     /// Returns whether a group was the parent or the child of a split.

@@ -4,6 +4,7 @@ use super::LastingFault;
 use crate::environment::network::Endpoint;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::workloads::transactions::checks::unfinished_at_primaries;
 use crate::workloads::transactions::workload::CoordinatorRequest;
@@ -50,7 +51,7 @@ impl World {
             last_stall = self.now;
             if self.now > start + self.plan.recovery_limit / 2 {
                 self.has_load = false;
-                self.admit_awaited_nodes();
+                self.admit_necessary_nodes();
             }
             if self.now > start + self.plan.recovery_limit {
                 let faults = format!("faults: {:?}; store down: {}", self.lasting_faults, self.metadata.is_unreachable);
@@ -73,6 +74,14 @@ impl World {
         });
         if self.failure.is_none() && !self.lasting_faults.is_empty() {
             self.record.count(Situation::SplitEndedWithLastingFaults);
+        }
+    }
+
+    /// Keeps the metadata store down during a further split. Voting groups must serve all other slots.
+    pub(super) fn await_groups_during_split_outage(&mut self, rng: &mut Rng) {
+        let are_voting = self.plan.groups.iter().all(|plan| self.plan.mode_of(plan.group).is_voting());
+        if self.plan.has(Feature::SplitOutage) && are_voting && self.begin_split_outage(rng).is_some() {
+            self.await_groups();
         }
     }
 

@@ -227,15 +227,19 @@ impl World {
         self.end_reading(number, *readers);
     }
 
-    /// Whether the router knows a replica that cannot have lost the pin. A disk in memory loses its pins in a restart.
+    /// Whether a replica cannot have lost the pin. It must have stayed in place since the cut, without a rebuild or a
+    /// shortage of space. A disk in memory also loses its pins in a restart.
     fn must_have_pin(&self, readers: &Readers) -> bool {
         let group = readers.unread[0].group;
-        let is_stable = |node: NodeId| self.hosts[&node].off_at.is_none_or(|off| off < readers.seen.invoked);
-        let may_lose_pins = self.plan.mode_of(group).may_lose_writes() || !self.former_replicas(group).is_empty();
-        !may_lose_pins
-            && self
-                .original_members(group)
-                .any(|node| is_stable(node) && !self.disks.was_short(node, readers.seen.invoked))
+        let since = readers.seen.invoked;
+        let keeps_pin = |node: NodeId| {
+            let host = &self.hosts[&node];
+            let losses = [host.off_at, self.rebuilt.get(&(group, node)).copied()];
+            let is_stable = host.wiped_in.is_none() && losses.into_iter().flatten().all(|at| at < since);
+            is_stable && self.metadata.read(group).is_in_sync(node) && !self.disks.was_short(node, since)
+        };
+        let in_place = self.constant_replicas(group, readers.map_version);
+        !self.plan.mode_of(group).may_lose_writes() && in_place.into_iter().any(keeps_pin)
     }
 
     fn end_reading(&mut self, number: usize, readers: Readers) {

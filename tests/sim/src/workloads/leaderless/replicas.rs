@@ -157,6 +157,7 @@ impl World {
     /// Records that a replica is removed.
     pub(super) fn note_removal(&mut self, group: GroupId, node: NodeId) {
         self.note_loss(group, node, false);
+        self.wait_causes.note_removal(group, node);
     }
 
     /// Records the removal of a member that has left by itself, before placement notices it.

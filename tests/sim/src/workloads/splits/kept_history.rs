@@ -88,7 +88,7 @@ impl World {
             }
         }
 
-        if kept_after == replay.forked_at && self.rebuilt.contains(&(group, node)) {
+        if kept_after == replay.forked_at && self.rebuilt.contains_key(&(group, node)) {
             self.record.count(Situation::HistoryBackfilled);
         }
         Ok(())

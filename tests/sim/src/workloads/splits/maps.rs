@@ -62,6 +62,17 @@ impl World {
         enough.cloned().unwrap_or(known)
     }
 
+    /// Returns the nodes on which every map since the version `first` places a group, if it has that group.
+    pub(crate) fn constant_replicas(&self, group: GroupId, first: MapVersion) -> Vec<NodeId> {
+        let mut nodes = self.plan.map.replicas(group).to_vec();
+        for map in
+            self.splits.maps.stored.iter().filter(|map| map.version() >= first && map.keyspace_of(group).is_some())
+        {
+            nodes.retain(|node| map.replicas(group).contains(node));
+        }
+        nodes
+    }
+
     /// Selects the group for the next attempt of a session, and returns the group's replicas.
     pub(crate) fn route_session(&mut self, number: usize) -> Option<Vec<NodeId>> {
         if self.plan.splits.is_none() && self.plan.has(Feature::StoreLoss) {

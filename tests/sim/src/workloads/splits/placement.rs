@@ -49,7 +49,7 @@ impl World {
 
     /// Plans to give a random half of a group's slots to a child.
     pub(crate) fn plan_split(&mut self, parent: GroupId) {
-        if self.now < self.metadata.outage_until || self.is_replacing(parent) || self.is_relocating(parent) {
+        if self.metadata.is_down(self.now) || self.is_replacing(parent) || self.is_relocating(parent) {
             return;
         }
         if self.split_obstacle(parent).is_some() {
@@ -152,7 +152,7 @@ impl World {
     }
 
     /// Returns the children that the map plans on a node.
-    pub(super) fn children_planned_on(&self, node: NodeId) -> Vec<GroupId> {
+    pub(crate) fn children_planned_on(&self, node: NodeId) -> Vec<GroupId> {
         let plans = self.plan.map.split_plans().filter(|(parent, _)| self.plan.map.replicas(*parent).contains(&node));
         plans.map(|(_, plan)| plan.child).collect()
     }

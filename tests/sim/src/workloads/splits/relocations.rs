@@ -89,7 +89,7 @@ impl World {
 
     pub(super) fn continue_relocations(&mut self) {
         self.schedule_relocations();
-        if self.now < self.metadata.outage_until {
+        if self.metadata.is_down(self.now) {
             return;
         }
         for (group, old) in self.splits.relocations.leaving.clone() {
@@ -106,7 +106,7 @@ impl World {
     /// Adds a learner to a group that has begun.
     pub(super) fn begin_relocation(&mut self, group: GroupId) {
         let stored = self.metadata.read(group);
-        let is_possible = self.now >= self.metadata.outage_until && stored.primary.is_some();
+        let is_possible = !self.metadata.is_down(self.now) && stored.primary.is_some();
         if !self.has_load || !is_possible || self.is_relocating(group) {
             return;
         }
