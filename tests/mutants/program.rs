@@ -95,7 +95,7 @@ fn search(bug: &Bug, arguments: &Arguments) -> (Option<SeedReport>, u64) {
         mode: bug.mode.map(|mode| mode.parse().expect("the mode of a bug must exist")),
         with: bug.with.unwrap_or_default().parse().expect("the features of a bug must exist"),
         // Only the bugs that name these features need them, and they make each run longer.
-        without: Features::of(&[Feature::Snapshots, Feature::History]),
+        without: Features::of(&[Feature::Snapshots, Feature::History, Feature::LimitedDisks, Feature::SplitOutage]),
         ..PlanOptions::default()
     };
     let run = |seed: u64| {

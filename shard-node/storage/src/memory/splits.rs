@@ -73,7 +73,12 @@ impl Disk {
         }
         self.pins.note_split(GroupId(group_of(key)));
         let map = Arc::make_mut(&mut self.spaces[Space::State as usize]);
-        let foreign = map.extract_if(bounds(&KeyRange::prefix(&key[..GENERATION_END])), |key, _| kept.is_foreign(key));
+        let state = KeyRange::prefix(&key[..GENERATION_END]);
+        // Each half gets its own copy of the records that belong to no slot.
+        for (_, value) in map.range_mut(bounds(&state)).filter(|(key, _)| StateKind::user_key(key).is_none()) {
+            *value = Bytes::copy_from_slice(value);
+        }
+        let foreign = map.extract_if(bounds(&state), |key, _| kept.is_foreign(key));
         foreign.map(|(key, old)| Undo { space: Space::State, key, old: Some(old) }).collect()
     }
 }

@@ -72,8 +72,12 @@ impl World {
 
     /// Waits until every replica is a member, and has all writes.
     fn await_all_replicas(&mut self, property: &'static str) -> Verdict {
+        self.await_replicas(property, |world| world.is_settled() && world.is_quiet())
+    }
+
+    fn await_replicas(&mut self, property: &'static str, have_caught_up: impl Fn(&World) -> bool) -> Verdict {
         let due = self.now + self.plan.recovery_limit;
-        while !self.is_settled() || !self.is_quiet() {
+        while !have_caught_up(self) {
             ensure(self.now < due, property, || "a replica has not caught up within the time limit".into())?;
             self.pass(100 * MS)?;
         }

@@ -7,7 +7,7 @@ use super::Fault;
 use crate::environment::rng::Rng;
 use crate::environment::time::{MS, SEC, Time};
 use crate::plan::features::Feature;
-use crate::plan::{Plan, Profile};
+use crate::plan::{GroupPlan, Plan, Profile};
 use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::placement::{ClusterState, DiskReport, GroupEntry, NodeEntry, SplitObstacle, StoredReplica};
 use fulcrum_types::{GroupId, NodeId};
@@ -120,24 +120,36 @@ impl World {
 
     /// Asks placement why a group cannot split. Runs without limited disks also plan the splits that it would avoid.
     pub(crate) fn split_obstacle(&self, group: GroupId) -> Option<SplitObstacle> {
-        if !self.plan.has(Feature::LimitedDisks) {
+        if !self.plan.has(Feature::LimitedDisks) || self.plan.groups.iter().all(|plan| plan.group != group) {
             return None;
         }
 
-        let keyspace = self.plan.map.keyspace_of(group)?;
-        let entry = GroupEntry {
-            wanted: keyspace.options.replication_factor as usize,
-            placed: self.plan.map.replicas(group).to_vec(),
-            configuration: self.metadata.read(group).clone(),
-            keyspace: keyspace.id,
-            ..GroupEntry::default()
-        };
-        let mut state = ClusterState { groups: BTreeMap::from([(group, entry)]), ..ClusterState::default() };
+        let mut state = ClusterState::default();
+        for plan in &self.plan.groups {
+            state.groups.insert(plan.group, self.group_entry(plan));
+        }
         for (node, host) in &self.hosts {
             state.nodes.insert(*node, NodeEntry { alive: host.node.is_some(), ..NodeEntry::default() });
             state.measured.disks.extend(self.disk_report(*node).map(|report| (*node, report)));
+            for (id, bytes) in host.node.iter().flat_map(|running| running.bookkeeping_bytes()) {
+                let contents = state.measured.contents.entry(id).or_default();
+                contents.bookkeeping_bytes = contents.bookkeeping_bytes.max(bytes);
+            }
         }
-        SplitObstacle::of(&state, group)
+        SplitObstacle::find(&state, group)
+    }
+
+    fn group_entry(&self, plan: &GroupPlan) -> GroupEntry {
+        let keyspace = &self.plan.map.keyspaces()[&plan.keyspace];
+        GroupEntry {
+            wanted: keyspace.options.replication_factor as usize,
+            placed: plan.replicas.clone(),
+            configuration: self.metadata.read(plan.group).clone(),
+            keyspace: plan.keyspace,
+            parent: keyspace.scaling.parents.get(&plan.group).copied(),
+            planned_child: keyspace.scaling.plans.get(&plan.group).map(|split| split.child),
+            ..GroupEntry::default()
+        }
     }
 
     fn disk_report(&self, node: NodeId) -> Option<DiskReport> {

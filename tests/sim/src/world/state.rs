@@ -116,7 +116,7 @@ impl World {
         self.plan.groups.iter().all(|plan| self.is_group_quiet(plan))
     }
 
-    fn is_group_quiet(&self, plan: &GroupPlan) -> bool {
+    pub(crate) fn is_group_quiet(&self, plan: &GroupPlan) -> bool {
         if !self.plan.mode_of(plan.group).is_ordered() {
             return self.are_replicas_equal(plan.group);
         }

@@ -9,6 +9,7 @@ mod determinism;
 mod distance;
 mod increments;
 mod leaderless;
+mod limited_disks;
 mod liveness;
 mod mode_changes;
 mod program;

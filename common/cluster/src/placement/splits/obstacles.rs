@@ -37,9 +37,13 @@ pub enum SplitObstacle {
 }
 
 impl SplitObstacle {
-    /// Returns the first obstacle of a group, which `cluster_state` must contain.
+    /// Returns the first obstacle of a group, which `cluster_state` must contain. All earlier splits count as recent.
     #[must_use]
-    pub fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
+    pub fn find(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
+        Self::of(cluster_state, id).or_else(|| all_copied_bookkeeping(cluster_state).obstacle(id))
+    }
+
+    pub(super) fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
         let group = &cluster_state.groups[&id];
         if cluster_state.keyspaces.get(&group.keyspace).is_some_and(|keyspace| keyspace.is_altering) {
             return Some(Self::Altering);
@@ -80,11 +84,14 @@ pub struct ScaleStatus {
     pub waiting: Option<SplitObstacle>,
 }
 
-pub(crate) fn running_scales(cluster_state: &ClusterState) -> Vec<ScaleStatus> {
-    // Only the placement leader knows when a group has split. Here, all splits count as recent.
+/// Only the placement leader knows when a group has split. Here, all splits count as recent.
+fn all_copied_bookkeeping(cluster_state: &ClusterState) -> CopiedBookkeeping<'_> {
     let halves = cluster_state.groups.iter().filter_map(|(id, group)| Some([group.parent?, *id]));
-    let copied = CopiedBookkeeping::new(cluster_state, halves.flatten().collect());
+    CopiedBookkeeping::new(cluster_state, halves.flatten().collect())
+}
 
+pub(crate) fn running_scales(cluster_state: &ClusterState) -> Vec<ScaleStatus> {
+    let copied = all_copied_bookkeeping(cluster_state);
     let status = |groups: KeyspaceGroups| {
         let wanted = groups.to_scale();
         let certain = wanted.iter().find_map(|id| SplitObstacle::of(cluster_state, *id));

@@ -18,8 +18,8 @@ const FACTOR: u64 = 2;
 const REPLICA_BYTES: u64 = 6 * 1024;
 /// Each replica may keep a log of this size.
 const LOG_BYTES: u64 = 96 * 1024;
-/// Outcomes stay for two retentions of up to 60 s each. Tombstones, transactions and pins end earlier.
-const RETENTIONS_END_WITHIN: Time = 200 * SEC;
+/// Outcomes stay for two retentions of up to 60 s each, and their sweep can wait 2 minutes. All else ends earlier.
+const RETENTIONS_END_WITHIN: Time = 260 * SEC;
 
 pub(super) fn check(tenant: &mut Tenant) -> Verdict {
     let mut live_bytes = BTreeMap::new();

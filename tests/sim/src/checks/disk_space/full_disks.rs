@@ -174,7 +174,11 @@ pub(super) fn all_fill_together(tenant: &mut Tenant) -> Verdict {
     }
 
     tenant.world.pass(2 * SEC)?;
-    tenant.world.await_all_replicas(PROPERTY)?;
+    let group = tenant.group;
+    tenant.world.await_replicas(PROPERTY, |world| {
+        let mut own = world.plan.groups.iter().filter(|plan| plan.group == group);
+        world.is_group_settled(group) && own.all(|plan| world.is_group_quiet(plan))
+    })?;
     tenant.delete(0..count)?;
     tenant.put(count..count + 1, VALUE_BYTES)?;
     tenant.world.record.count(Situation::DisksFilledTogether);

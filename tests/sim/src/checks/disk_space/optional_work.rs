@@ -58,7 +58,7 @@ fn split(world: &mut World, group: GroupId) -> Verdict {
     world.await_all_replicas(PROPERTY)
 }
 
-/// A group with many outcomes of writes splits twice, and stays idle. Only its footprint shows a fault.
+/// A group with many outcomes of writes should split. Their copies must fill no disk, and must expire in idle groups.
 pub(super) fn splits_copy_records(tenant: &mut Tenant) -> Verdict {
     let issued_at_ms = WALL_ORIGIN_MS + tenant.world.now / MS;
     let write = |number: u64| {
@@ -66,12 +66,24 @@ pub(super) fn splits_copy_records(tenant: &mut Tenant) -> Verdict {
             IdempotencyKey { client: CLIENT, sequence: Sequence(number + 1), issued_at_ms, low_water: Sequence(0) };
         WriteRequest::new(Some(key), vec![WriteOp::new(key_of(number % 20), Mutation::put("value"))])
     };
-    for first in (0..400).step_by(20) {
+    for first in (0..800).step_by(20) {
         let writes = Operation::Write((first..first + 20).map(write).collect());
         tenant.require(tenant.group, &writes, tenant.world.now)?;
     }
 
-    split(tenant.world, tenant.group)?;
+    tenant.world.await_all_replicas("progress (all applied)")?;
+    tenant.world.pass(SEC)?;
+    for node in tenant.replicas() {
+        tenant.world.fill_disk(node, RESERVE + RESERVE / 4, Time::MAX);
+    }
+    for _ in 0..3 {
+        try_to_split(tenant.world, tenant.group, 400 * MS);
+        tenant.world.pass(600 * MS)?;
+        let full = tenant.replicas().into_iter().find(|node| tenant.world.free_bytes(*node) < RESERVE);
+        ensure(full.is_none(), "disk space (splits fill no disk)", || format!("{full:?} is full"))?;
+    }
+
+    tenant.world.free_disks();
     split(tenant.world, tenant.group)
 }
 
