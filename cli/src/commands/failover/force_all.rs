@@ -12,12 +12,17 @@ use fulcrum_types::{GroupId, LogPosition, NodeId};
 use futures::{StreamExt, stream};
 use serde_json::json;
 use std::fmt;
+use std::time::Duration;
 
 /// Number of groups that start at a time.
 const CONCURRENT_STARTS: usize = 16;
+/// Shortest deadline of a start. The router first waits for the silent nodes, and the starts delay each other.
+const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Shows the plan, and runs it if the operator has accepted the loss.
 pub(super) async fn run(context: &Context, accept_loss: bool) -> CommandResult {
+    let mut context = context.clone();
+    context.global.deadline = context.global.deadline.max(DEADLINE);
     let admin = &context.admin().await?;
     let status = admin.status(None).await.or_fail("cannot plan the forced starts")?;
     let starts = plan(&status.groups);
