@@ -133,17 +133,13 @@ impl Maintenance {
             *garbage.entry(merge.file).or_default() += merge.garbage_bytes;
         }
 
-        // Foreign keys are garbage once their group has left the node.
-        let mut unowned = BTreeMap::new();
+        // Foreign keys are garbage once no other group of the node shares their table.
         for tree in self.manifest.trees.values() {
-            let kept_slots = tree.kept.map_or(usize::MAX, |kept| kept.slots.len());
-            for table in tree.tables().filter(|table| self.pinned.is_protected(table.file)) {
-                let bytes = unowned.entry(table.id()).or_insert(table.bytes());
-                *bytes = bytes.saturating_sub(table.bytes() - table.foreign_bytes(kept_slots));
+            let Some(kept) = tree.kept else { continue };
+            let unshared = tree.tables().filter(|table| !self.shared_tables.contains(&table.id()));
+            for table in unshared.filter(|table| self.pinned.is_protected(table.file)) {
+                *garbage.entry(table.file).or_default() += table.foreign_bytes(kept.slots.len());
             }
-        }
-        for (table, bytes) in unowned {
-            *garbage.entry(table.file).or_default() += bytes;
         }
         garbage
     }
