@@ -2,7 +2,7 @@
 //!
 //! Such a process cannot tell a restored store from a current one. It **trusts** its metadata once a majority of the
 //! nodes has vouched for it, or one node that trusts its own. Trust is final, because the process's copy then reveals
-//! every later restore.
+//! every later restore. In both cases, every node that responds must vouch.
 //!
 //! A node **vouches** for a copy that has the node's newest keys. The revision of the copy proves nothing, because that
 //! of a restored store can be higher. The map is among those keys, so a node never counts in a map older than its own.
@@ -75,7 +75,7 @@ impl GuardedMetadata {
 
     /// Asks all nodes once.
     pub(super) async fn has_enough_vouchers(&self, network: &dyn Network) -> bool {
-        let mut nodes = self.describe_nodes(network).await;
+        let nodes = self.describe_nodes(network).await;
         let has_trusted_node = nodes.values().any(|node| node.is_trusted);
         if !has_trusted_node && !self.is_majority(&nodes.keys().copied().collect()) {
             return false;
@@ -88,11 +88,10 @@ impl GuardedMetadata {
         }
 
         let follows_store = !is_offline && self.rollback().is_none();
-        let responses = nodes.len();
-        nodes.retain(|_, node| self.includes_copy_of(node, follows_store));
-        // A trusted node may have been cut off, so it does not overrule a node that knows more.
-        let is_unanimous = nodes.len() == responses;
-        (has_trusted_node && is_unanimous) || self.is_majority(&nodes.into_keys().collect())
+        // Nothing overrules a node that knows more. The others may have been cut off, or have lost their disks.
+        let is_unanimous = nodes.values().all(|node| self.includes_copy_of(node, follows_store));
+        // Count again, because the listing can have changed the map.
+        is_unanimous && (has_trusted_node || self.is_majority(&nodes.into_keys().collect()))
     }
 
     /// Returns the descriptions of the other nodes that respond, and that have a copy of this cluster's metadata.

@@ -89,3 +89,16 @@ async fn one_node_vouches_alone_after_a_majority_has_vouched_for_it() {
     let router = Process::start(&store, None, false).await;
     assert!(router.has_enough_vouchers().await);
 }
+
+#[tokio::test]
+async fn a_majority_does_not_overrule_a_node_that_knows_more() {
+    let ([folder], machines) = (folders(), machines());
+    let (store, _) = restored_store(&folder, &machines, 3).await;
+    std::fs::remove_file(copy_file(&machines[1])).unwrap();
+    let _emptied = Process::start(&store, Some((2, &machines[1])), false).await;
+    let _outdated = Process::start(&store, Some((3, &machines[2])), false).await;
+    let _cut_off = Process::start(&store, Some((1, &machines[0])), true).await;
+
+    let router = Process::start(&store, None, false).await;
+    assert!(!router.has_enough_vouchers().await);
+}
