@@ -148,7 +148,7 @@ impl Splitter {
         let mut proposals = Vec::new();
         for &(reason, parent) in &self.wanted {
             let history = self.histories.entry(parent).or_default();
-            let obstacle = SplitObstacle::of(cluster_state, parent).or_else(|| copied.obstacle(parent));
+            let obstacle = SplitObstacle::of(cluster_state, parent).or_else(|| copied.obstacle(parent, reason));
             if now < history.next_attempt || obstacle.is_some() {
                 continue;
             }

@@ -9,10 +9,12 @@
 //! | on a disk | a quarter of its spare space | every split |
 //! | of a keyspace | 64 MiB, or a quarter of its data | a group that still has inherited records |
 //!
-//! The second limit ends with time, so a busy keyspace can double its groups once in each such period.
+//! The second limit ends with time, so a busy keyspace can double its groups once in each such period. A new
+//! placement leader restarts that period. Splits for size are exempt, because the data bounds their number.
 
 use super::SplitObstacle;
 use crate::placement::cluster_state::{ClusterState, KeyspaceEntry};
+use crate::placement::effect::SplitReason;
 use fulcrum_types::{GroupId, KeyspaceId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
@@ -81,7 +83,7 @@ impl<'a> CopiedBookkeeping<'a> {
     }
 
     /// Returns the limit that a split of the group would exceed.
-    pub(super) fn obstacle(&self, id: GroupId) -> Option<SplitObstacle> {
+    pub(super) fn obstacle(&self, id: GroupId, reason: SplitReason) -> Option<SplitObstacle> {
         let group = &self.cluster_state.groups[&id];
         let bytes = self.bytes_of(id);
         if bytes <= NEGLIGIBLE_BYTES {
@@ -96,6 +98,9 @@ impl<'a> CopiedBookkeeping<'a> {
             }
         }
 
+        if reason == SplitReason::Size {
+            return None;
+        }
         let keyspace = &self.keyspaces[&group.keyspace];
         let is_excessive =
             keyspace.copied.saturating_add(bytes) > KEYSPACE_BYTES_MIN.max(keyspace.data / SHARE_DIVISOR);

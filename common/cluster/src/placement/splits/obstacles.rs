@@ -4,6 +4,7 @@ use super::bookkeeping::CopiedBookkeeping;
 use super::rules::KeyspaceGroups;
 use crate::limits::MAX_CLUSTER_GROUPS;
 use crate::placement::cluster_state::ClusterState;
+use crate::placement::effect::SplitReason;
 use fulcrum_types::{GroupId, NodeId};
 use thiserror::Error;
 
@@ -40,7 +41,7 @@ impl SplitObstacle {
     /// Returns the first obstacle of a group, which `cluster_state` must contain. All earlier splits count as recent.
     #[must_use]
     pub fn find(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
-        Self::of(cluster_state, id).or_else(|| all_copied_bookkeeping(cluster_state).obstacle(id))
+        Self::of(cluster_state, id).or_else(|| all_copied_bookkeeping(cluster_state).obstacle(id, SplitReason::Scale))
     }
 
     pub(super) fn of(cluster_state: &ClusterState, id: GroupId) -> Option<Self> {
@@ -99,7 +100,7 @@ pub(crate) fn running_scales(cluster_state: &ClusterState) -> Vec<ScaleStatus> {
             target_groups: groups.keyspace.target_groups?,
             keyspace: groups.keyspace.name.clone(),
             groups: groups.keyspace.groups,
-            waiting: certain.or_else(|| wanted.iter().find_map(|id| copied.obstacle(*id))),
+            waiting: certain.or_else(|| wanted.iter().find_map(|id| copied.obstacle(*id, SplitReason::Scale))),
         })
     };
     KeyspaceGroups::all(cluster_state).filter_map(status).collect()

@@ -30,16 +30,18 @@ fn a_scale_copies_few_records_and_continues_when_they_have_expired() {
 
 #[test]
 fn a_busy_keyspace_doubles_whenever_its_inherited_records_have_expired() {
-    for is_scale in [true, false] {
-        let mut model = model(GIB);
-        if is_scale {
-            model.keyspace().target_groups = Some(8);
-        } else {
-            model.slot_bytes.fill(MIB);
-        }
-        for groups in [4, 8] {
-            model.run_for(1_200);
-            assert_eq!(model.slot_counts().len(), groups);
-        }
+    let mut model = model(GIB);
+    model.keyspace().target_groups = Some(8);
+    for groups in [4, 8] {
+        model.run_for(1_200);
+        assert_eq!(model.slot_counts().len(), groups);
     }
+}
+
+#[test]
+fn a_split_for_size_does_not_wait_for_inherited_records() {
+    let mut model = model(GIB);
+    model.slot_bytes.fill(MIB);
+    model.run_for(1_200);
+    assert!(model.slot_counts().len() >= 8);
 }
