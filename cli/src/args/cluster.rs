@@ -337,6 +337,9 @@ pub enum FailoverCommand {
         /// Confirm that acknowledged writes may be lost
         #[arg(long)]
         accept_loss: bool,
+        /// With --all, start nothing unless the plan still has this digest
+        #[arg(long, value_name = "DIGEST", conflicts_with_all = ["group", "node"])]
+        plan: Option<String>,
     },
 }
 

@@ -28,7 +28,9 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
         FailoverCommand::Force { group: Some(group), node: Some(node), accept_loss, .. } => {
             force(context, group, node, *accept_loss).await
         }
-        FailoverCommand::Force { accept_loss, .. } => force_all::run(context, *accept_loss).await,
+        FailoverCommand::Force { accept_loss, plan, .. } => {
+            force_all::run(context, *accept_loss, plan.as_deref()).await
+        }
     }
 }
 

@@ -19,8 +19,9 @@ const CONCURRENT_STARTS: usize = 16;
 /// Shortest deadline of a start. The router first waits for the silent nodes, and the starts delay each other.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Shows the plan, and runs it if the operator has accepted the loss.
-pub(super) async fn run(context: &Context, accept_loss: bool) -> CommandResult {
+/// Shows the plan, and runs it if the operator has accepted the loss. `reviewed` is the digest of the plan that the
+/// operator has read.
+pub(super) async fn run(context: &Context, accept_loss: bool, reviewed: Option<&str>) -> CommandResult {
     let mut context = context.clone();
     context.global.deadline = context.global.deadline.max(DEADLINE);
     let admin = &context.admin().await?;
@@ -32,9 +33,14 @@ pub(super) async fn run(context: &Context, accept_loss: bool) -> CommandResult {
 
     starts.iter().for_each(show_plan);
     let groups = number_of(starts.len() as u64, "group");
+    let digest = digest_of(&starts);
+    let confirm = format!("confirm this plan with `fulcrum failover force --all --accept-loss --plan {digest}`");
+    if reviewed.is_some_and(|reviewed| reviewed != digest) {
+        return Err(CliError::usage("no group was started", "the plan has changed").remedy(confirm));
+    }
     if !accept_loss {
         let why = format!("the forced start of {groups} can lose acknowledged writes");
-        return Err(CliError::usage("no group was started", why).remedy("confirm with --accept-loss"));
+        return Err(CliError::usage("no group was started", why).remedy(confirm));
     }
 
     let targets: Vec<_> = starts.iter().map(|start| (GroupId(start.group.id), NodeId(start.source.node))).collect();
@@ -70,6 +76,21 @@ fn plan(groups: &[GroupStatus]) -> Vec<ForcedStart<'_>> {
     starts
 }
 
+/// Identifies a plan by all that decides its loss. The source of a leaderless group decides nothing.
+fn digest_of(starts: &[ForcedStart<'_>]) -> String {
+    let mut hasher = crc32fast::Hasher::new();
+    for start in starts {
+        let ForcedStart { group, source } = start;
+        hasher.update(&group.id.to_le_bytes());
+        if !group.is_leaderless() {
+            for number in [source.node, source.last_epoch, source.last_index, u64::from(start.has_all_writes())] {
+                hasher.update(&number.to_le_bytes());
+            }
+        }
+    }
+    format!("{:08x}", hasher.finalize())
+}
+
 /// One step of the plan.
 struct ForcedStart<'a> {
     group: &'a GroupStatus,
@@ -92,6 +113,12 @@ impl<'a> ForcedStart<'a> {
             Some(_) => Err("it may still elect a primary; repeat the command in 10 s"),
         }
     }
+
+    /// Whether the source has stored every acknowledged write. A replica may not know that it has left the in-sync set.
+    fn has_all_writes(&self) -> bool {
+        let Self { group, source } = self;
+        group.mode() == Mode::Sync && source.role() == Role::Backup && group.in_sync.contains(&source.node)
+    }
 }
 
 impl fmt::Display for ForcedStart<'_> {
@@ -110,8 +137,7 @@ impl fmt::Display for ForcedStart<'_> {
             write!(f, " without {}", names('n', &absent))?;
         }
 
-        // Only in `sync` has every member stored every acknowledged write.
-        if group.mode() == Mode::Sync && source.role() == Role::Backup {
+        if self.has_all_writes() {
             write!(f, "; loses acknowledged writes only if the disk of {node} is an older copy or has lost writes")
         } else {
             f.write_str("; loses all acknowledged writes after that position")
@@ -143,8 +169,8 @@ fn absent_members(group: &GroupStatus) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    /// Plans a group whose nodes have stopped in order, and whose last node has not returned.
-    fn steps(change: fn(&mut GroupStatus)) -> String {
+    /// Returns a group whose nodes have stopped in order, and whose last node has not returned.
+    fn stuck_group(change: fn(&mut GroupStatus)) -> GroupStatus {
         let running = |node, role: Role, last_epoch, last_index| ReplicaStatus {
             node,
             role: role.into(),
@@ -164,13 +190,28 @@ mod tests {
             ..Default::default()
         };
         change(&mut group);
-        plan(&[group]).iter().map(ToString::to_string).collect()
+        group
+    }
+
+    fn steps(change: fn(&mut GroupStatus)) -> String {
+        plan(&[stuck_group(change)]).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn the_digest_changes_with_the_possible_loss() {
+        let digest = |groups: &[GroupStatus]| digest_of(&plan(groups));
+        let reviewed = digest(&[stuck_group(|_| {})]);
+        assert_eq!(reviewed, digest(&[stuck_group(|group| group.replicas[1].keys = 5)]));
+        assert_ne!(reviewed, digest(&[stuck_group(|group| group.replicas[1].reachable = false)]));
+        assert_ne!(reviewed, digest(&[stuck_group(|group| group.replicas[1].last_index = 6)]));
+        assert_ne!(reviewed, digest(&[stuck_group(|_| {}), stuck_group(|group| group.id = 2)]));
     }
 
     #[test]
     fn the_plan_names_the_most_advanced_replica_and_the_possible_loss() {
         let member = steps(|_| {});
         assert!(member.contains("from n2 (0 keys, log ends at 7@e2) without n3; loses acknowledged writes only if"));
+        assert!(steps(|group| group.in_sync = vec![3]).contains("loses all"));
 
         let learner = steps(|group| {
             group.replicas[1] = ReplicaStatus { node: 2, ..Default::default() };
