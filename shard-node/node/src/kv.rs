@@ -53,6 +53,7 @@ mod write_table;
 mod writes;
 
 pub(crate) use apply::{open_empty_machine, open_machine};
+pub(crate) use cuts::is_operator_pin;
 #[cfg(test)]
 pub(crate) use cuts::{BACKUPS_MAX, SNAPSHOT_PINS_MAX};
 pub(crate) use hot_slots::HotSlots;

@@ -251,6 +251,7 @@ impl Maintenance {
     fn delete_obsolete(&mut self) {
         self.obsolete.extend(self.engine.received_files.lock().extract_if(.., |(_, file)| file.is_unused()));
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
+            self.pinned.measure_soon();
             // The space of a pin must be free before its cost disappears, or a history would give way in between.
             if self.pinned.has_cost(number) && !self.engine.reserve.is_ample() {
                 self.engine.files.delete(number);
@@ -340,6 +341,7 @@ impl Maintenance {
     fn publish(&mut self, manifest: Manifest) {
         self.engine.received_files.lock().retain(|(number, _)| !manifest.files.contains_key(number));
         self.update_shared_tables(&manifest.trees);
+        self.pinned.measure_soon();
 
         // Recompute how much of each file the live trees use.
         let now = os().now();

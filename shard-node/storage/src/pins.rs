@@ -12,6 +12,7 @@ use bytes::Bytes;
 use fulcrum_types::{GroupId, Mono};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,6 +81,10 @@ pub(super) struct PinContents {
 }
 
 impl PinContents {
+    pub(super) fn table_count(&self) -> usize {
+        self.trees.values().map(|tree| tree.tables().count()).sum()
+    }
+
     pub(super) fn files(&self) -> BTreeSet<u64> {
         self.trees.values().flat_map(|tree| tree.tables()).map(|table| table.file).collect()
     }
@@ -162,13 +167,15 @@ impl Pins {
         self.by_id.range(PinId { group, label: Bytes::new() }..).take_while(move |(id, _)| id.group == group)
     }
 
-    pub(super) fn contents(&self) -> Vec<PinContents> {
+    /// Returns up to `limit` pins whose ids follow `after`.
+    pub(super) fn contents(&self, after: Option<&PinId>, limit: usize) -> Vec<PinContents> {
         let contents = |(id, pin): (&PinId, &Pin)| PinContents {
             id: id.clone(),
             unwritten_bytes: pin.layers.iter().map(|layer| layer.state_bytes(id.group)).sum(),
             trees: pin.trees.clone(),
         };
-        self.by_id.iter().map(contents).collect()
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.by_id.range::<PinId, _>((start, Bound::Unbounded)).take(limit).map(contents).collect()
     }
 
     /// The pins that the manifest should list.

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-/// Shortest time between two restricted cuts of a router. The groups do not limit their pauses.
+/// Shortest time between two restricted cuts of a router. Each one makes the replicas write their pins.
 const RESTRICTED_CUT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl BackupService {
@@ -71,8 +71,13 @@ impl BackupService {
 
         let cutter = self.cutter();
         let keyspaces = ordered_keyspaces(&before, &wanted);
-        cutter.probe(groups_of(&before, &keyspaces)).await.map_err(failure_to_status)?;
+        let probed_at = Instant::now();
+        let rest = cutter.probe(groups_of(&before, &keyspaces)).await.map_err(failure_to_status)?;
         let pause = CutPause::of_backup(cut_id(&request), CUT_PAUSE_MAX);
+        if pause.id.is_restricted() {
+            // The groups limit this pause, so it must begin together with those of the waiting snapshots.
+            tokio::time::sleep_until(probed_at + rest).await;
+        }
         let (cut, at_cut) = cutter.cut(before.clone(), &keyspaces, pause).await.map_err(failure_to_status)?;
 
         // The groups now have pins, which must be released if the cut is useless.

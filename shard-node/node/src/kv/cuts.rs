@@ -75,8 +75,7 @@ pub(crate) struct PinnedCut {
 impl PinnedCut {
     /// Returns `None` if the label is invalid.
     fn new(id: PinId, state: StoreSnapshot, now: Mono) -> Option<Self> {
-        let (pause, point, generation): (CutPause, _, _) = codec::decode(&id.label).ok()?;
-        let generation = Generation(generation);
+        let (pause, point, generation) = decode_label(&id)?;
         Some(Self {
             token_ids: token_ids(&pause),
             pause,
@@ -105,7 +104,7 @@ impl PinnedCut {
     }
 
     fn is_over(&self, now: Mono) -> bool {
-        now >= self.kept_at + PIN_LEASE || (self.pause.is_limited && now >= self.pinned_at + SNAPSHOT_AGE_MAX)
+        now >= self.kept_at + PIN_LEASE || (!self.serves_operator() && now >= self.pinned_at + SNAPSHOT_AGE_MAX)
     }
 
     fn read(&self, replica: &LocalReplica, read: &CutRead) -> Result<Result<Answer, RequestError>, StorageError> {
@@ -208,13 +207,13 @@ impl Cuts {
         if node.rejects_reader_pins && !serves_operator(pause) {
             return Err(invalid("the disk of its primary is almost full".into()));
         }
+        if !serves_operator(pause) && !self.has_memory_for(pause, node.io.store.pin_room()) {
+            // A retry would keep the other groups paused.
+            return Err(invalid("other snapshots use the memory of its primary".into()));
+        }
         // Backups and snapshots have separate limits, so that neither can prevent the other.
         if !pause.is_limited {
             return self.check_backup_room(replica.id, pause);
-        }
-        if !self.has_memory_for(pause, node.io.store.pin_room()) {
-            // A retry would keep the other groups paused.
-            return Err(invalid("other snapshots use the memory of its primary".into()));
         }
         if self.displaced_by(pause, now).is_some() {
             return Ok(());
@@ -223,8 +222,10 @@ impl Cuts {
     }
 
     /// Scarce memory belongs to the access tokens that use none of it here, so that no token excludes the others.
+    /// All restricted backups have the same token id.
     fn has_memory_for(&self, pause: &CutPause, room: PinRoom) -> bool {
-        let uses_memory = |token_id| self.snapshots().any(|pin| !pin.is_written && pin.token_ids.contains(&token_id));
+        let unwritten = self.pins.iter().filter(|pin| !pin.is_written && !pin.serves_operator());
+        let uses_memory = |token_id: u16| unwritten.clone().any(|pin| pin.token_ids.contains(&token_id));
         room == PinRoom::Ample || (room == PinRoom::Scarce && !token_ids(pause).into_iter().all(uses_memory))
     }
 
@@ -406,6 +407,16 @@ impl Cuts {
 
 fn check_count(group: GroupId, count: usize, most: usize) -> Result<(), RequestError> {
     if count < most { Ok(()) } else { Err(RequestError::TooManySnapshots { group, most: most as u32 }) }
+}
+
+fn decode_label(id: &PinId) -> Option<(CutPause, CutPoint, Generation)> {
+    let (pause, point, generation): (CutPause, CutPoint, _) = codec::decode(&id.label).ok()?;
+    Some((pause, point, Generation(generation)))
+}
+
+/// Whether the label of a pin names an operator's backup.
+pub(crate) fn is_operator_pin(id: &PinId) -> bool {
+    decode_label(id).is_some_and(|(pause, ..)| serves_operator(&pause))
 }
 
 /// Whether a cut is the backup of a client that can read all keyspaces.

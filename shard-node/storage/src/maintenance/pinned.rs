@@ -9,15 +9,22 @@
 use super::Maintenance;
 use super::garbage::is_sparse_on_short_disk;
 use crate::os::os;
-use crate::pins::{HeldSpace, PinCosts};
+use crate::pins::{HeldSpace, PinContents, PinCosts};
 use crate::tables::{Run, TreeId};
 use fulcrum_types::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// After its last pin, a file counts as being freed for at most this many times `idle_after`.
 const FREED_WITHIN_IDLE_PERIODS: u32 = 3;
+/// The event loop shares the lock of the pins, so a measurement copies only this many at a time.
+const PINS_PER_LOCK: usize = 256;
+/// The work of measuring a pin. Each of its tables adds 1.
+const WORK_PER_PIN: usize = 16;
+/// While no file changes, this much work delays the next measurement by 1 ms.
+const WORK_PER_PAUSE_MS: usize = 500;
 
 /// The files that pins hold or have just released, and the merges that wait for them.
 #[derive(Default)]
@@ -25,12 +32,13 @@ pub(super) struct PinnedFiles {
     protected: BTreeSet<u64>,
     costs: BTreeMap<u64, FileCost>,
     postponed: BTreeMap<TreeId, PostponedMerge>,
+    next_measurement: Mono,
 }
 
 struct FileCost {
     bytes: u64,
-    /// When a pin last held the file.
-    pinned_at: Mono,
+    /// When a measurement first found the file without a pin.
+    released_at: Option<Mono>,
 }
 
 struct PostponedMerge {
@@ -40,6 +48,11 @@ struct PostponedMerge {
 }
 
 impl PinnedFiles {
+    /// Makes a measurement due after a change of the files. A history would give way to a cost that is not reported.
+    pub(super) fn measure_soon(&mut self) {
+        self.next_measurement = Mono::default();
+    }
+
     pub(super) fn is_protected(&self, file: u64) -> bool {
         self.protected.contains(&file)
     }
@@ -65,9 +78,16 @@ impl PinnedFiles {
 }
 
 impl Maintenance {
-    /// Decides which files are protected, and reports the costs of the pins.
+    /// Decides which files are protected, and reports the costs of the pins, if a measurement is due.
     pub(super) fn measure_pins(&mut self) {
-        let pins = self.engine.pins.lock().contents();
+        let now = os().now();
+        if now < self.pinned.next_measurement {
+            return;
+        }
+        let pins = self.pin_contents();
+        let work: usize = pins.iter().map(|pin| WORK_PER_PIN + pin.table_count()).sum();
+        self.pinned.next_measurement = now + Duration::from_millis((work / WORK_PER_PAUSE_MS) as u64);
+
         let files_by_pin = Vec::from_iter(pins.iter().map(|pin| pin.files()));
         let pinned: BTreeSet<u64> = files_by_pin.iter().flatten().copied().collect();
         self.protect(&pinned);
@@ -84,6 +104,17 @@ impl Maintenance {
         // The event loop shares the lock, so free the previous report outside it.
         let previous = std::mem::replace(&mut *self.engine.pin_costs.lock(), Arc::new(costs));
         drop(previous);
+    }
+
+    fn pin_contents(&self) -> Vec<PinContents> {
+        let mut pins: Vec<PinContents> = Vec::new();
+        loop {
+            let more = self.engine.pins.lock().contents(pins.last().map(|pin| &pin.id), PINS_PER_LOCK);
+            if more.is_empty() {
+                return pins;
+            }
+            pins.extend(more);
+        }
     }
 
     fn protect(&mut self, pinned: &BTreeSet<u64>) {
@@ -117,12 +148,13 @@ impl Maintenance {
             let used_bytes = self.usage.get(&file).map_or(0, |usage| usage.used_bytes);
             let unused_bytes = if is_sparse_on_short_disk(used_bytes, size) { size - used_bytes } else { 0 };
             let bytes = unused_bytes + garbage.get(&file).copied().unwrap_or(0);
-            self.pinned.costs.insert(file, FileCost { bytes, pinned_at: now });
+            self.pinned.costs.insert(file, FileCost { bytes, released_at: None });
         }
 
         let freed_within = self.engine.idle_after * FREED_WITHIN_IDLE_PERIODS;
         self.pinned.costs.retain(|file, cost| {
-            cost.bytes > 0 && sizes.contains_key(file) && now.since(cost.pinned_at) < freed_within
+            let counts = pinned.contains(file) || now.since(*cost.released_at.get_or_insert(now)) < freed_within;
+            counts && cost.bytes > 0 && sizes.contains_key(file)
         });
     }
 

@@ -6,7 +6,8 @@
 //!
 //! **Limited pauses** take at most a tenth of the time, whatever the routers do. Each millisecond in which the group
 //! has one adds 12 ms to its *debt*, which shrinks as time passes. A probe tells a router when the debt will be low.
-//! All waiting routers thus pause the group at the same time, and that time counts once.
+//! All waiting routers thus pause the group at the same time, and that time counts once. The pauses of snapshots and of
+//! restricted backups are limited.
 //!
 //! A failover can prolong one pause to 2 s, whose debt would stop snapshots for 21 s. The debt therefore has a cap.
 //! A group cannot tell why a pause is long, so the cap holds only while a second, *long-term debt* is low.
@@ -161,7 +162,8 @@ impl Pauses {
 
         let surplus = self.recent.len().saturating_sub(RECORDS_KEPT);
         self.recent.extract_if(.., |pause| !pause.is_active(now)).take(surplus).for_each(drop);
-        if request.is_limited && (self.debt_ms > DEBT_MAX_MS || self.recent.len() >= RECORDS_MAX) {
+        let is_limited = request.is_limited || request.id.is_restricted();
+        if is_limited && (self.debt_ms > DEBT_MAX_MS || self.recent.len() >= RECORDS_MAX) {
             return self.resting(now);
         }
 
@@ -171,7 +173,7 @@ impl Pauses {
             point: group.point,
             until_ms: now.0.saturating_add(millis(request.duration)),
             resumed: false,
-            is_limited: request.is_limited,
+            is_limited,
             prepared,
         });
         CutAnswer::Paused(group)

@@ -37,6 +37,8 @@ pub(super) enum PinOwner {
         keyspace: KeyspaceId,
         token_id: Option<u16>,
     },
+    /// Any reader of a replica that is not running.
+    ReaderOfStoppedReplica,
     Operator,
 }
 
@@ -86,9 +88,9 @@ pub(super) fn decide(disk: &DiskState) -> Decision {
     let readers = PinClass::new(disk, |owner| owner != PinOwner::Operator, &backups.holders);
     let uses = DiskUse {
         surplus_history_bytes: disk.surplus_history_bytes,
-        reader_pin_bytes: readers.bytes(),
+        reader_pin_bytes: readers.written_bytes(),
         history_bytes: disk.history_bytes,
-        backup_pin_bytes: backups.bytes(),
+        backup_pin_bytes: backups.written_bytes(),
     };
     let (released_bytes, unwritten_bytes) = pending_bytes(disk, [&readers, &backups]);
     let mut spare = disk.spare_bytes.saturating_add(disk.deleted_history_bytes + released_bytes);
@@ -102,22 +104,39 @@ pub(super) fn decide(disk: &DiskState) -> Decision {
     let optional_bytes = disk.spare_bytes.saturating_sub(margin(OPTIONAL_RESERVES));
     let missing_bytes = margin(HISTORY_RESERVES).saturating_sub(spare);
     let deleted_surplus_bytes = missing_bytes.min(uses.surplus_history_bytes);
+    // A pin takes its space shortly before it counts as written.
+    let writing_bytes = (readers.bytes() - uses.reader_pin_bytes).min(disk.reserve_bytes);
     // The release of all readers' pins would not save this history, so it counts before any of them is released.
-    let deleted_history_bytes =
-        missing_bytes.saturating_sub(deleted_surplus_bytes + uses.reader_pin_bytes).min(uses.history_bytes);
+    let deleted_history_bytes = missing_bytes
+        .saturating_sub(deleted_surplus_bytes + uses.reader_pin_bytes + writing_bytes)
+        .min(uses.history_bytes);
     spare += deleted_surplus_bytes + deleted_history_bytes;
 
-    let mut released_pins = readers.release_until(&mut spare, margin(1).saturating_add(unwritten_bytes));
-    released_pins.extend(backups.release_until(&mut spare, backup_margin + unwritten_bytes));
+    let pin_margins = [margin(1), backup_margin].map(|bytes| bytes.saturating_add(unwritten_bytes));
     Decision {
         uses,
         pauses_backfills: optional_bytes == 0,
         pinned_copy_bytes: optional_bytes / 2,
         deleted_surplus_bytes,
         deleted_history_bytes,
-        released_pins,
+        released_pins: choose_pins(readers, backups, spare, pin_margins),
         rejects_readers: disk.spare_bytes < backup_margin,
     }
+}
+
+/// Returns the pins that must end. `margins` has the margin of readers, and that of backups.
+fn choose_pins(readers: PinClass, backups: PinClass, mut spare_bytes: u64, margins: [u64; 2]) -> Vec<usize> {
+    let [reader_margin, backup_margin] = margins;
+    let mut reader_goal = reader_margin.min(spare_bytes.saturating_add(readers.excess_bytes()));
+    // The tolerated pins of readers end too, if that saves a backup.
+    if backups.excess_bytes() > 0 && spare_bytes.saturating_add(readers.bytes()) >= backup_margin {
+        reader_goal = reader_goal.max(backup_margin);
+    }
+
+    let mut released = readers.release_until(&mut spare_bytes, reader_goal);
+    let backup_goal = backup_margin.min(spare_bytes.saturating_add(backups.excess_bytes()));
+    released.extend(backups.release_until(&mut spare_bytes, backup_goal));
+    released
 }
 
 /// Returns the space that released pins are about to free, and the space that new pins are about to take.
@@ -158,6 +177,17 @@ impl<'a> PinClass<'a> {
         self.cost_of(self.holders.keys())
     }
 
+    /// The part of the cost that the disk already lacks.
+    fn written_bytes(&self) -> u64 {
+        self.cost_of(self.holders.keys().filter(|space| self.disk.spaces[**space].is_written))
+    }
+
+    /// The part of the cost that is not tolerated.
+    fn excess_bytes(&self) -> u64 {
+        let tolerated_bytes = if self.disk.is_exhausted { 0 } else { self.disk.reserve_bytes / TOLERATED_DIVISOR };
+        self.bytes().saturating_sub(tolerated_bytes)
+    }
+
     fn cost_of<'s>(&self, spaces: impl IntoIterator<Item = &'s usize>) -> u64 {
         let own = spaces.into_iter().filter(|space| self.holders.contains_key(space));
         own.map(|space| self.disk.spaces[*space].bytes).sum()
@@ -178,11 +208,9 @@ impl<'a> PinClass<'a> {
         pins
     }
 
-    /// Returns the pins that must end for `spare_bytes` to reach the margin, and adds their space to it.
-    fn release_until(mut self, spare_bytes: &mut u64, margin_bytes: u64) -> Vec<usize> {
+    /// Returns the pins that must end for `spare_bytes` to reach the goal, and adds their space to it.
+    fn release_until(mut self, spare_bytes: &mut u64, goal_bytes: u64) -> Vec<usize> {
         let disk = self.disk;
-        let tolerated_bytes = if disk.is_exhausted { 0 } else { disk.reserve_bytes / TOLERATED_DIVISOR };
-        let goal_bytes = margin_bytes.min(spare_bytes.saturating_add(self.bytes().saturating_sub(tolerated_bytes)));
         let mut released = Vec::new();
         if *spare_bytes >= goal_bytes {
             return released;
@@ -282,6 +310,23 @@ mod tests {
     fn a_pin_without_room_ends_before_it_is_written() {
         let spaces = [HeldSpace { bytes: 150, is_written: false }];
         assert_eq!(decide(&disk(240, &spaces, vec![reader(1, &[0])])).released_pins, [0]);
+    }
+
+    #[test]
+    fn an_unwritten_pin_is_no_room_for_a_transfer() {
+        let spaces = [HeldSpace { bytes: 150, is_written: false }];
+        let state = disk(400, &spaces, vec![reader(1, &[0])]);
+        let decision = decide(&DiskState { transfer_bytes: 800, history_bytes: 300, ..state });
+        assert_eq!((decision.deleted_history_bytes, decision.uses.reader_pin_bytes), (0, 0));
+    }
+
+    #[test]
+    fn a_cheap_pin_of_a_reader_ends_only_if_that_saves_a_backup() {
+        let spaces = written([12, 300]);
+        for (spare_bytes, released) in [(50, vec![]), (45, vec![0]), (30, vec![1])] {
+            let state = disk(spare_bytes, &spaces, vec![reader(1, &[0]), backup(&[1])]);
+            assert_eq!(decide(&state).released_pins, released);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::priorities::{CostlyPin, DiskState, DiskUse, PinOwner, decide};
 use crate::context::NodeContext;
 use crate::event::Observation;
+use crate::kv::is_operator_pin;
 use crate::node::replicas::Replicas;
 use fulcrum_storage::{Fullness, GroupStore, PinCosts, PinId, Store};
 use fulcrum_types::{GroupId, Mono};
@@ -10,6 +11,12 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 const DECIDE_EVERY: Duration = Duration::from_millis(200);
+/// A decision visits every pin, so the pause after it is at least this long for each.
+const PAUSE_PER_PIN: Duration = Duration::from_micros(10);
+/// The same above [`AMPLE_RESERVES`].
+const AMPLE_PAUSE_PER_PIN: Duration = Duration::from_micros(200);
+/// Spare space of this many reserves is far above all margins.
+const AMPLE_RESERVES: u64 = 6;
 /// The next decision is due at once when the spare space has fallen by the reserve divided by this number.
 const SUDDEN_FALL_DIVISOR: u64 = 8;
 /// The store frees the space of deleted entries within about this time.
@@ -57,6 +64,9 @@ impl Reclaimer {
 
     /// Makes histories and the pins of readers give way to a snapshot or a copy of this size.
     pub(super) fn make_room(&mut self, now: Mono, bytes: u64) {
+        if self.waiting_transfer.is_none() {
+            self.next_decision = self.next_decision.min(now + DECIDE_EVERY);
+        }
         self.waiting_transfer = Some((bytes, now + FREED_WITHIN));
     }
 
@@ -64,11 +74,19 @@ impl Reclaimer {
         let store = &node.io.store;
         let fall_bytes = self.spare_bytes.saturating_sub(store.spare_bytes());
         if now >= self.next_decision || fall_bytes > store.reserve_bytes() / SUDDEN_FALL_DIVISOR {
-            self.next_decision = now + DECIDE_EVERY;
+            self.next_decision = now + self.pause(store, replicas);
             self.waiting_transfer.take_if(|(_, until)| now >= *until);
             self.deletions.take_if(|deletions| now >= deletions.until);
             self.reclaim(node, replicas, now);
         }
+    }
+
+    /// Returns the time until the next regular decision.
+    fn pause(&self, store: &Store, replicas: &Replicas) -> Duration {
+        let is_ample = self.waiting_transfer.is_none() && store.spare_bytes() / AMPLE_RESERVES >= store.reserve_bytes();
+        let per_pin = if is_ample { AMPLE_PAUSE_PER_PIN } else { PAUSE_PER_PIN };
+        let pins: usize = replicas.services().map(|service| service.pinned_cuts().len()).sum();
+        DECIDE_EVERY.max(per_pin * pins as u32)
     }
 
     fn reclaim(&mut self, node: &mut NodeContext, replicas: &mut Replicas, now: Mono) {
@@ -124,10 +142,11 @@ fn costly_pins<'a>(store: &Store, replicas: &Replicas, costs: &'a PinCosts) -> V
         }
     }
 
-    // Only a running replica knows the owner of a pin.
+    // The pins of a replica that is not running do not expire, so they must give way too.
     for (id, spaces) in &costs.by_pin {
         if replicas.get(id.group).is_none() && store.written_pin(id).is_some() {
-            pins.push((id, CostlyPin { owner: PinOwner::Operator, spaces }));
+            let owner = if is_operator_pin(id) { PinOwner::Operator } else { PinOwner::ReaderOfStoppedReplica };
+            pins.push((id, CostlyPin { owner, spaces }));
         }
     }
     pins

@@ -90,6 +90,17 @@ fn the_pause_of_a_backup_adds_no_debt() {
 }
 
 #[test]
+fn the_pause_of_a_restricted_backup_is_limited() {
+    let mut bench = bench();
+    bench.pause(T, CUT.restricted());
+    bench.resume(T + 10, CUT.restricted());
+    assert_eq!(bench.probe(T + 10), 110);
+
+    let outcome = after_limited_pause(300).pause(T + 300, CUT.restricted());
+    assert!(matches!(outcome, ApplyOutcome::Cut(CutAnswer::Resting(_))));
+}
+
+#[test]
 fn a_debt_above_3_s_rejects_only_limited_pauses() {
     let mut bench = after_limited_pause(300);
     assert_eq!(bench.pause(T + 300, CutId(1)), paused(3, T + 300));
