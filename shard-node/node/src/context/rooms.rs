@@ -50,6 +50,11 @@ impl RoomReports {
     pub(crate) fn has_just_filled(&self, node: NodeId) -> bool {
         self.times.get(&node).is_none_or(|times| times.newest.since(times.full_since) < LEAVE_BEHIND_WITHIN)
     }
+
+    /// Whether a group that changed at this time may not have reacted yet to the full disk of `node`.
+    pub(crate) fn is_recent(&self, node: NodeId, changed_at: Mono) -> bool {
+        self.times.get(&node).is_none_or(|times| times.newest.since(changed_at) < LEAVE_BEHIND_WITHIN)
+    }
 }
 
 impl NodeContext {

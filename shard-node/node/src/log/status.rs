@@ -15,6 +15,8 @@ pub(crate) struct CoreStatus {
     pub(crate) role: Role,
     pub(crate) epoch: Epoch,
     pub(crate) version: ConfigVersion,
+    /// When this replica learned of that version.
+    pub(crate) reconfigured_at: Mono,
     pub(crate) mode: Mode,
     /// Number of the last mode change that this replica knows, or 0.
     pub(crate) mode_change: u64,
@@ -43,6 +45,7 @@ impl CoreStatus {
             role: status.role,
             epoch: status.epoch,
             version: status.version,
+            reconfigured_at: Mono::default(),
             mode: status.configuration.mode(mode),
             mode_change: ModeChange::number_of(status.configuration.mode_change),
             primary: status.primary,
@@ -133,7 +136,9 @@ impl ReplicatedLog {
     /// [`ReplicatedLog::report_progress`] needs.
     pub(crate) fn refresh(&mut self, io: &mut NodeIo, now: Now) -> CoreStatus {
         let status = self.core.status(now);
+        let is_reconfigured = status.version != self.last_status.version;
         let new = CoreStatus {
+            reconfigured_at: if is_reconfigured { now.mono } else { self.last_status.reconfigured_at },
             missing_voters: self.missing_voters(io.node, &status, now.mono),
             awaited_members: self.awaited_members(io.node, &status, now.mono),
             ..CoreStatus::of(&status, self.last_status.mode)

@@ -119,7 +119,10 @@ impl LocalReplica {
         let needed =
             if self.mode().is_voting() { members.len() / 2 + 1 } else { self.keyspace.options.min_in_sync as usize };
         let ample = members.iter().filter(|member| node.room_of(**member) == Room::Ample).count();
-        ample >= needed && node.room_reports.has_just_filled(full)
+
+        // A new group or a new primary can begin with a member that has been full for long.
+        let is_new = node.room_reports.is_recent(full, self.log.last_status().reconfigured_at);
+        ample >= needed && (is_new || node.room_reports.has_just_filled(full))
     }
 
     /// Rejects a write if its session has seen a log position that this replica's history lacks (rule
