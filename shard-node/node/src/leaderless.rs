@@ -26,7 +26,7 @@ use admission::{LargeRequests, PendingRequest};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_cluster::keyspace::Keyspace;
-use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
+use fulcrum_replication::leaderless::{self, ClearedState, Core, Counts, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
 use fulcrum_storage::{BatchId, Durability, GroupStore, OpenedGroup};
@@ -92,6 +92,7 @@ impl LeaderlessService {
         opened: OpenedGroup,
         keyspace: Arc<Keyspace>,
         start: Start,
+        cleared: Option<ClearedState>,
         is_disk_unchecked: bool,
     ) -> Result<Self, ReplicaFault> {
         // The core reads its clock from the records. The hard state holds the last known configuration.
@@ -102,8 +103,12 @@ impl LeaderlessService {
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
         let ownership = Ownership::open(&node.io.store, &storage, &keyspace)?;
         let mut records = Records::new(id, storage.generation(), node.cache_share);
-        let mut core =
-            records.with(&mut node.io.store, &keyspace, |store| Core::open(options.clone(), start, now, store))?;
+        let mut core = records.with(&mut node.io.store, &keyspace, |store| {
+            if let Some(cleared) = cleared {
+                cleared.stage(store);
+            }
+            Core::open(options.clone(), start, now, store)
+        })?;
         if is_late_fork {
             core.forget_membership(now.mono);
         }
@@ -353,6 +358,16 @@ impl LeaderlessService {
         }
         let share = self.core.obsolete_bytes() as f64 / self.core.totals().bytes.max(1) as f64;
         (share * node.io.store.state_bytes(self.id) as f64) as u64
+    }
+
+    /// See [`Core::cleared_state`].
+    pub(crate) fn cleared_state(&self) -> ClearedState {
+        self.core.cleared_state()
+    }
+
+    /// See [`Core::has_lost_cleared_writes`].
+    pub(crate) fn has_lost_cleared_writes(&self) -> bool {
+        self.core.has_lost_cleared_writes()
     }
 
     /// Changes how many bytes of hot objects the replica may cache.

@@ -74,3 +74,4 @@ pub use contract::*;
 pub use memory::MemoryStore;
 pub use object::{Object, VisibleValue};
 pub use outline::{Outline, Purpose};
+pub use state::ClearedState;

@@ -20,7 +20,7 @@ use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog, StateHealth};
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::HardState;
-use fulcrum_replication::leaderless::Start;
+use fulcrum_replication::leaderless::{ClearedState, Start};
 use fulcrum_storage::{GroupStore, OpenedGroup, StorageError};
 use fulcrum_types::{DataId, Fsync, GroupConfiguration, GroupId, Now};
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl Opener {
     }
 
     /// Deletes the state of a leaderless replica whose writes a quorum of its peers has, and opens it empty. It keeps
-    /// its data id, because W members with new ids would stop the group.
+    /// its data id, because W members with new ids would stop the group. One batch has the removal and the new states.
     pub(super) fn clear_leaderless(
         &mut self,
         node: &mut NodeContext,
@@ -95,11 +95,25 @@ impl Opener {
         group: GroupId,
         keyspace: Arc<Keyspace>,
         hard_state: HardState,
+        cleared: ClearedState,
     ) -> Result<HostedReplica, ReplicaFault> {
         let data = hard_state.data;
         let mut opened = GroupStore::reset(&mut node.io.store, group)?;
         opened.hard_state = Some(hard_state);
-        self.assemble_leaderless(node, now, opened, keyspace, data)
+        self.assemble_leaderless(node, now, opened, keyspace, data, Some(cleared))
+    }
+
+    /// Opens a leaderless replica with its objects and a new data id.
+    pub(super) fn open_with_new_data_id(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        group: GroupId,
+        keyspace: Arc<Keyspace>,
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let opened = GroupStore::open(&node.io.store, group)?;
+        let data = self.new_data_id();
+        self.assemble_leaderless(node, now, opened, keyspace, data, None)
     }
 
     fn assemble_leaderless(
@@ -109,9 +123,10 @@ impl Opener {
         opened: OpenedGroup,
         keyspace: Arc<Keyspace>,
         data: DataId,
+        cleared: Option<ClearedState>,
     ) -> Result<HostedReplica, ReplicaFault> {
         let start = Start { data, entropy: self.random(), dropped_tail: self.disk.dropped_tail_id };
-        let service = LeaderlessService::open(node, now, opened, keyspace, start, self.disk.is_unchecked)?;
+        let service = LeaderlessService::open(node, now, opened, keyspace, start, cleared, self.disk.is_unchecked)?;
         Ok(HostedReplica::Leaderless(Box::new(service)))
     }
 
@@ -172,7 +187,7 @@ impl Opener {
             None => self.choose_data_id(node, group, &opened, &keyspace),
         };
         if keyspace.is_leaderless() {
-            return self.assemble_leaderless(node, now, opened, keyspace, data);
+            return self.assemble_leaderless(node, now, opened, keyspace, data, None);
         }
 
         let (machine, damage) = match open_machine(node, group, opened.storage.generation(), &keyspace) {

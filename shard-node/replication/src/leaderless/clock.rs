@@ -99,6 +99,16 @@ impl Clock {
         self.actors = self.actors.split_off(&self.forgotten);
     }
 
+    /// Adds all writes of `other`.
+    pub(super) fn merge(&mut self, other: &Self) {
+        for (actor, ranges) in &other.actors {
+            ranges.iter().for_each(|range| self.insert(*actor, *range));
+        }
+        self.retired = self.retired.max(other.retired);
+        self.forgotten = self.forgotten.max(other.forgotten);
+        self.actors = self.actors.split_off(&self.forgotten);
+    }
+
     /// The listed writes that `other` does not list, of the actors from `first_actor` on.
     pub(super) fn without<'a>(
         &'a self,

@@ -61,6 +61,8 @@ pub struct Core {
     scrubber: Scrubber,
     collector: Collector,
     started: Mono,
+    /// Whether this incarnation was ready before a waiver. Its wait after the restart has then ended.
+    was_ready_before_waiver: bool,
     /// When the replica last probed all peers.
     last_probe_round: Option<Mono>,
     /// This replica's share of [`RECORDS_PER_THREAD`].
@@ -85,6 +87,7 @@ impl Core {
             scrubber: Scrubber::default(),
             collector: Collector::new(now.mono, &replica.state),
             started: now.mono,
+            was_ready_before_waiver: false,
             last_probe_round: None,
             records_per_tick: RECORDS_PER_TICK,
             replica,

@@ -6,6 +6,9 @@
 //! The *floor* is the set of writes that every replica is known to have. It would stop at such a replica, and the peers
 //! would keep all index entries and tombstones. A replica that is far behind therefore *waives* the writes that it
 //! lacks: it stops being ready, and the floor rises without it. It returns by a full copy.
+//!
+//! A replica *clears* its store if the group has deleted the data that fills the disk. It *owes* the waived and cleared
+//! writes, and is ready again once any peer has supplied them. If no member can, a cleared replica takes a new data id.
 
 use super::dot_index::BYTES_PER_DOT;
 use super::message::Report;
@@ -16,6 +19,8 @@ use fulcrum_types::{Dot, Member, Mono, NodeId, VersionVector};
 
 /// The peers keep the missed writes of a replica up to its number of keys divided by this number.
 const BACKLOG_DIVISOR: u64 = 8;
+/// They keep so many times more if the read quorum needs the replica, because its waiver stops those reads.
+const BACKLOG_FACTOR_FOR_READS: u64 = 4;
 
 impl Replica {
     fn room_of(&self, node: NodeId) -> Room {
@@ -80,13 +85,14 @@ pub(super) fn writes_to_waive(replica: &Replica, now: Mono) -> Option<VersionVec
 
     let reports = reports_with_room(replica);
     let quorums = replica.quorums();
-    let is_needed_for_reads = replica.state.ready && reports.len() < quorums.read();
-    if reports.len() < quorums.write() || is_needed_for_reads {
+    if reports.len() < quorums.write() {
         return None;
     }
 
+    let is_needed_for_reads = replica.state.ready && reports.len() < quorums.read();
+    let factor = if is_needed_for_reads { BACKLOG_FACTOR_FOR_READS } else { 1 };
     let writes_per_page = replica.options.page_bytes.div_ceil(BYTES_PER_DOT) as u64;
-    let limit = writes_per_page.max(replica.state.totals.keys / BACKLOG_DIVISOR);
+    let limit = factor * writes_per_page.max(replica.state.totals.keys / BACKLOG_DIVISOR);
     let Report { clock, floor, .. } = reports.first()?;
     if clock.count_ahead_of(&replica.state.clock).min(clock.count_above(floor)) <= limit {
         return None;
@@ -99,14 +105,40 @@ pub(super) fn writes_to_waive(replica: &Replica, now: Mono) -> Option<VersionVec
     Some(bases.first()?.actors().map(lowest).collect())
 }
 
+/// What the replica owes during a copy from `source`. `None` if the full disk does not explain that peer's floor.
+pub(super) fn owed_during_copy(replica: &Replica, source: NodeId) -> Option<VersionVector> {
+    let mut owed = replica.state.owed.clone()?;
+    owed.merge(&replica.state.clock.base());
+    owed.covers_all(&replica.peers.latest_report(source)?.floor).then_some(owed)
+}
+
+/// Whether a member that was ready has regained all writes that it has waived or cleared.
+pub(super) fn has_owed_writes(replica: &Replica) -> bool {
+    let state = &replica.state;
+    let Some(owed) = &state.owed else { return false };
+    let is_copying = state.has_partial_copy() || replica.transfers.copy_position().is_some();
+    replica.is_member() && !is_copying && !state.lacks_cleared_writes() && state.clock.base().covers_all(owed)
+}
+
+/// See [`super::Core::has_lost_cleared_writes`].
+pub(super) fn has_lost_cleared_writes(replica: &Replica) -> bool {
+    let lacks_them = |member: Member| {
+        replica.peers.latest_report(member.node).is_some_and(|report| !report.clock.includes(&replica.state.cleared))
+    };
+    replica.state.lacks_cleared_writes() && replica.membership().members_except(replica.options.node).all(lacks_them)
+}
+
 /// See [`super::Core::obsolete_bytes`].
 pub(super) fn obsolete_bytes(replica: &Replica) -> u64 {
     let mut holders = reports_with_room(replica);
-    holders.retain(|report| report.clock.includes(&replica.state.clock));
+    holders
+        .retain(|report| report.clock.includes(&replica.state.clock) && report.clock.includes(&replica.state.cleared));
 
-    // With W = 1, a single remaining copy suffices only if the group can have no more.
+    // With W = 1, a single remaining copy suffices only if no other member has room for a second one.
     let quorums = replica.quorums();
-    let is_dispensable = holders.len() >= quorums.write().max(quorums.takeover().min(2));
+    let others = replica.membership().members_except(replica.options.node);
+    let possible_holders = others.filter(|member| replica.room_of(member.node) == Room::Ample).count();
+    let is_dispensable = holders.len() >= quorums.write().max(possible_holders.min(2));
     if !is_dispensable || !replica.is_suspended() || replica.slots.is_splitting {
         return 0;
     }

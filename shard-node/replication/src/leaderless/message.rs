@@ -145,6 +145,8 @@ pub(super) struct Report {
     pub has_ample_room: bool,
     /// The floor need not wait for these writes. The replica is not ready until it has them.
     pub waived: VersionVector,
+    /// The replica may have acknowledged these writes, and has removed them from its full disk.
+    pub cleared: Clock,
 }
 
 impl Report {

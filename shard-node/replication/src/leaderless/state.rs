@@ -75,6 +75,21 @@ pub(super) struct State {
     pub removals: Removals,
     pub scrubbed_at_ms: u64,
     pub totals: Totals,
+    /// Set if only a full disk has ended the replica's readiness. The floors of its peers can cover these writes.
+    pub owed: Option<VersionVector>,
+    /// The writes that the replica has removed from a full disk since it was last ready.
+    pub cleared: Clock,
+}
+
+/// What a replica keeps when it removes its data from a full disk.
+#[derive(Debug)]
+pub struct ClearedState(State);
+
+impl ClearedState {
+    /// Stages the state in the emptied store. It must reach the disk in one batch with the removal of the data.
+    pub fn stage(&self, store: &mut dyn Store) {
+        store.set(Table::Clock, STATE_KEY, Some(codec::encode(&self.0)));
+    }
 }
 
 impl State {
@@ -91,6 +106,39 @@ impl State {
     /// Whether the store can hold a part of a full copy. The clock does not list those writes.
     pub fn has_partial_copy(&self) -> bool {
         !self.copying.is_empty() && !self.clock.base().covers_all(&self.copying)
+    }
+
+    /// The value of `owed` once the replica also lacks `writes`.
+    pub fn owed_with(&self, writes: &VersionVector) -> Option<VersionVector> {
+        let mut owed = if self.is_ready_or_resuming() { VersionVector::new() } else { self.owed.clone()? };
+        owed.merge(writes);
+        Some(owed)
+    }
+
+    pub fn lacks_cleared_writes(&self) -> bool {
+        !self.clock.includes(&self.cleared)
+    }
+
+    /// The state with which the replica continues on an empty store.
+    pub fn to_cleared(&self) -> ClearedState {
+        let owed = self.owed_with(&self.clock.base());
+        let mut state = Self { ready: false, is_resuming: false, owed, ..self.clone() };
+        state.cleared.merge(&self.clock);
+        state.forget_writes(self.clean_below());
+        ClearedState(state)
+    }
+
+    /// Forgets all writes. The group has retired the actors below `era`.
+    fn forget_writes(&mut self, era: DataId) {
+        self.discarded = era;
+        self.sealed = era;
+
+        self.clock = Clock::default();
+        self.floor = VersionVector::new();
+        self.swept = VersionVector::new();
+        self.copying = VersionVector::new();
+        self.totals = Totals::default();
+        self.has_unlisted = false;
     }
 
     /// The seal that a report may state. A report must list all writes of the actors that it calls sealed.
@@ -158,7 +206,7 @@ impl Deref for DurableState {
 impl DurableState {
     /// Reads the state of the previous incarnation, if the store has one.
     pub fn open(options: &Options, start: &Start, wall_ms: u64, store: &mut dyn Store) -> Result<Self, Fault> {
-        let stored: State = match store.get(Table::Clock, STATE_KEY)? {
+        let mut stored: State = match store.get(Table::Clock, STATE_KEY)? {
             Some(record) => codec::decode(&record).map_err(|_| Fault::Damaged(Table::Clock))?,
             None => State { scrubbed_at_ms: wall_ms, ..State::default() },
         };
@@ -166,6 +214,12 @@ impl DurableState {
         // With W = 1, no peer needs to have the writes of a dropped tail.
         let lacks_tail = stored.dropped_tail != start.dropped_tail && options.write_quorum > 1;
         let is_resuming = stored.is_ready_or_resuming() && stored.data == start.data && !lacks_tail;
+        if stored.data != start.data || lacks_tail {
+            stored.owed = None;
+        }
+        if stored.data != start.data {
+            stored.cleared = Clock::default();
+        }
 
         Ok(Self {
             state: State { data: start.data, dropped_tail: start.dropped_tail, ready: false, is_resuming, ..stored },
@@ -289,7 +343,12 @@ impl DurableState {
         let state = self.modify();
         state.ready = false;
         state.is_resuming = false;
+        state.owed = None;
         self.membership_write = self.barrier();
+    }
+
+    pub fn set_owed(&mut self, owed: Option<VersionVector>) {
+        self.modify().owed = owed;
     }
 
     /// Ends the takeover. A ready member makes its timeline active.
@@ -299,6 +358,8 @@ impl DurableState {
         state.ready = true;
         state.is_resuming = false;
         state.timelines.active = state.timelines.admitted;
+        state.owed = None;
+        state.cleared = Clock::default();
     }
 
     /// Ends the wait for peers after a restart. This needs no disk write, because [`Self::open`] treats a ready replica
@@ -410,15 +471,7 @@ impl DurableState {
         self.slot_totals.retain(&SlotSet::default());
         let state = self.modify();
         state.discarding = true;
-        state.discarded = era;
-        state.sealed = era;
-
-        state.clock = Clock::default();
-        state.floor = VersionVector::new();
-        state.swept = VersionVector::new();
-        state.copying = VersionVector::new();
-        state.totals = Totals::default();
-        state.has_unlisted = false;
+        state.forget_writes(era);
 
         // The clock has shrunk, so the bases of earlier writes claim too much.
         self.pending_bases.clear();

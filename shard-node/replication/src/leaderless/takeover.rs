@@ -72,7 +72,7 @@ impl Takeover {
         let awaits_admissions = version > ConfigVersion::ZERO && !replica.state.timelines.is_active();
 
         // Count the members whose writes this replica has. A report must be recent, and must know of the admission.
-        let mut covers_all = true;
+        let mut covers_all = !replica.state.lacks_cleared_writes();
         let mut ready_members = 0;
         for member in membership.members_except(replica.options.node) {
             match replica.peers.covered_report(member.node) {
@@ -80,6 +80,7 @@ impl Takeover {
                     if awaits_admissions && !membership.is_member(member.node, report.responder.data) {
                         covers_all = false;
                     }
+                    covers_all &= replica.state.clock.includes(&report.cleared);
                     if membership.counts_for_reads(member.node, report.responder) {
                         ready_members += 1;
                     }

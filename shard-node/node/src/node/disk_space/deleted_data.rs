@@ -56,6 +56,7 @@ impl DeletedData {
             return;
         }
         self.next_round = now + REPORT_SIZE_EVERY;
+        replicas.give_up_cleared_writes(node, time);
         self.reports.retain(|_, report| now.since(report.received) < REPORT_LIFETIME);
         if node.room_reports.rooms().has_full_disk() {
             report_sizes(node, replicas);

@@ -99,11 +99,26 @@ impl Replicas {
             return;
         }
         let Some(hard_state) = service.storage.last_hard_state().cloned() else { return };
+        let cleared = service.cleared_state();
         let Some(keyspace) = self.stop(node, id, reason) else { return };
 
         node.observe(Observation::DataDiscarded { group: id });
-        let opened = self.opener.clear_leaderless(node, now, id, keyspace, hard_state);
+        let opened = self.opener.clear_leaderless(node, now, id, keyspace, hard_state, cleared);
         self.run(node, now, id, opened);
+    }
+
+    /// Gives a new data id to each cleared replica whose writes its peers have lost. It then counts as a lost member.
+    pub(in crate::node) fn give_up_cleared_writes(&mut self, node: &mut NodeContext, now: Now) {
+        let reason = "the replica removed its data from a full disk, and the other members have lost their copies";
+        for group in self.running_groups() {
+            if self.leaderless(group).is_some_and(|service| service.has_lost_cleared_writes())
+                && let Some(keyspace) = self.stop(node, group, reason)
+            {
+                node.observe(Observation::NewData { group, reason });
+                let opened = self.opener.open_with_new_data_id(node, now, group, keyspace);
+                self.run(node, now, group, opened);
+            }
+        }
     }
 
     /// Replaces a damaged replica by an empty one.

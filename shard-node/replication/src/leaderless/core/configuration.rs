@@ -108,6 +108,7 @@ impl Core {
             if replica.state.is_ready_or_resuming() || begins_timeline {
                 self.start_takeover(now);
             }
+            self.replica.state.set_owed(None);
         }
 
         self.start_probe_round(now);
@@ -143,6 +144,7 @@ impl Core {
     /// Takes the next step towards being ready, if one is possible.
     pub(super) fn advance_takeover(&mut self, step: &mut Step<'_>) {
         let now = step.now.mono;
+        self.return_from_full_disk(now);
         let replica = &mut self.replica;
         // A restarted member waits only briefly for its peers, and then serves with the data that it has.
         if !replica.options.wait_after_restart && now.since(self.started) >= replica.options.silent_after {

@@ -11,6 +11,7 @@
 
 use super::{Core, retirement};
 use crate::leaderless::contract::Fault;
+use crate::leaderless::full_disk;
 use crate::leaderless::marks;
 use crate::leaderless::message::{Header, Page};
 use crate::leaderless::pages::with_absent_keys;
@@ -22,8 +23,10 @@ use fulcrum_types::{Direction, KeyRange, Mono, NodeId, VersionVector};
 impl Core {
     /// Begins a full copy from `source`, with its marks.
     pub(super) fn start_copy(&mut self, now: Mono, source: NodeId) {
+        let owed = full_disk::owed_during_copy(&self.replica, source);
         // The peer's floor proves that this replica has lost writes, or that the group has continued without it.
         self.start_takeover(now);
+        self.replica.state.set_owed(owed);
         transfer::fetch(&mut self.replica, now, source, CopyPosition::Marks(Bytes::new()), None);
     }
 

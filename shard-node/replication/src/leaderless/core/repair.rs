@@ -221,6 +221,7 @@ pub(super) fn answer_probe(replica: &mut Replica, step: &Step<'_>, from: NodeId,
         awaits_recipient: replica.state.removals.awaits(from),
         has_ample_room: replica.room == Room::Ample,
         waived: if replica.state.ready { VersionVector::new() } else { replica.transfers.waived() },
+        cleared: replica.state.cleared.clone(),
     };
     replica.counts.repair_bytes += replica.post_when_durable(from, &Body::Report(report));
 }

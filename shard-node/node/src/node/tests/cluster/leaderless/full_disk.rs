@@ -8,8 +8,17 @@ const FULL: NodeId = NodeId(3);
 
 /// Starts a group whose deletes need no contexts.
 fn without_siblings() -> World {
+    with_quorums(2, 2)
+}
+
+fn with_quorums(write_quorum: u32, read_quorum: u32) -> World {
     let conflicts = Conflicts::LastWriterWins;
-    let mut world = World::new(KeyspaceOptions { conflicts, ..options(Mode::Leaderless, Fsync::Always) });
+    let mut world = World::new(KeyspaceOptions {
+        conflicts,
+        write_quorum,
+        read_quorum,
+        ..options(Mode::Leaderless, Fsync::Always)
+    });
     world.until_ready();
     world
 }
@@ -150,4 +159,87 @@ fn a_full_member_keeps_its_data_while_a_peer_is_down() {
     world.kill(NodeId(2));
     world.pass(30_000);
     assert!(!world.has_rebuilt());
+}
+
+#[test]
+fn a_member_that_has_waived_writes_returns_while_a_peer_is_down() {
+    let mut world = without_siblings();
+    world.fill_disk(FULL, Fullness::Full);
+    (0..90).for_each(|_| world.change_keys(0..100, &Mutation::put("1")));
+    world.until(|world| world.core_status(WRITER).indexed == 0);
+    world.kill(NodeId(2));
+    world.crash(FULL);
+    world.start(FULL);
+
+    world.fill_disk(FULL, Fullness::Normal);
+    world.until(|world| world.core_status(FULL).ready);
+    assert_eq!(world.core_status(FULL).totals.keys, 100);
+    world.store(WRITER, put("a", "1"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_index_stays_bounded_if_reads_need_the_full_member() {
+    let mut world = with_quorums(1, 3);
+    world.fill_disk(FULL, Fullness::Full);
+    (0..90).for_each(|_| world.change_keys(0..100, &Mutation::put("1")));
+    world.pass(10_000);
+    assert!(world.core_status(FULL).ready);
+    (0..240).for_each(|_| world.change_keys(0..100, &Mutation::put("1")));
+    world.until(|world| world.core_status(WRITER).indexed == 0);
+}
+
+/// Starts a group in which one member has cleared its store, and has crashed before it could copy.
+fn with_cleared_member(quorum: u32) -> World {
+    let mut world = with_quorums(quorum, quorum);
+    shrink_beside_full_member(&mut world);
+    world.until(World::has_rebuilt);
+    assert_eq!(world.core_status(FULL).totals.keys, 0);
+    world.crash(FULL);
+    world
+}
+
+#[test]
+fn a_cleared_member_returns_while_a_peer_is_down() {
+    let mut world = with_cleared_member(2);
+    world.kill(NodeId(2));
+    world.start(FULL);
+    world.until(|world| world.core_status(FULL).totals.keys == 5 && world.core_status(FULL).ready);
+    world.store(FULL, put("a", "1"));
+}
+
+#[test]
+fn a_cleared_member_does_not_hide_the_loss_of_all_other_disks() {
+    for quorum in [1, 2] {
+        let mut world = with_cleared_member(quorum);
+        let epoch = world.configuration.epoch;
+        for node in [WRITER, NodeId(2)] {
+            world.crash(node);
+            world.disks.insert(node, MemoryDisk::new());
+        }
+        NODES.into_iter().for_each(|node| world.start(node));
+        world.pass(10_000);
+        for node in NODES {
+            assert_eq!(world.ask(node, get("key39", Level::Eventual)), Err(RequestError::NoDataLeft));
+        }
+
+        world.iterate(WRITER, Event::ForcePromotion { group: GROUP, checked: world.configuration.version });
+        world.until_ready();
+        assert!(world.configuration.epoch > epoch);
+    }
+}
+
+#[test]
+fn two_full_members_return_after_deletes_at_the_only_member_with_room() {
+    let mut world = with_quorums(1, 1);
+    world.change_keys(0..20, &Mutation::put(vec![1; 10_000]));
+    world.pass(5_000);
+    for node in [NodeId(2), FULL] {
+        world.disks[&node].set_capacity(190_000);
+    }
+    world.pass(200);
+    world.change_keys(0..19, &Mutation::Delete);
+    for node in NODES {
+        world.until(|world| world.core_status(node).totals.keys == 1 && world.core_status(node).ready);
+    }
 }
