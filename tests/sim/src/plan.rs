@@ -292,6 +292,7 @@ impl Plan {
             Feature::ClockSteps => self.profile == Profile::Swarm,
             Feature::Backups | Feature::ReadLocks | Feature::LimitedLocks => self.transactions.is_some(),
             Feature::CompetingCuts => self.has(Feature::Backups) && !self.has_only_distance(),
+            Feature::Footprint => self.has(Feature::LimitedDisks),
             Feature::PartialCuts => self.has(Feature::Backups),
             _ => true,
         }
@@ -322,6 +323,8 @@ impl Plan {
         self.options.in_flight_bytes = self.options.in_flight_bytes.min(16_000);
         self.options.retain_bytes = self.options.retain_bytes.min(4_000);
         self.load.value_max = self.load.value_max.min(100);
+        // Quiescent groups make the wait for the retentions cheap.
+        self.options.silent_after = self.options.silent_after.max(self.options.lease);
         self.safety_phase = self.safety_phase.min(3 * SEC + 10 * self.travel());
 
         let needs_long_retention = self.profile == Profile::BeyondBound || !self.mode.is_ordered();
@@ -417,6 +420,7 @@ impl Plan {
         }
         if self.has(Feature::LimitedDisks) {
             settings.watch_log_bytes = 32 * 1024;
+            settings.quiesce_after = settings.quiesce_after.min(self.options.lease);
         }
         settings
     }

@@ -1,8 +1,8 @@
 //! The end of a run with [limited disks](crate::faults::limited_disks), after all other checks.
 //!
 //! A `tenant` with large values creates a keyspace, and plays one scenario of `full_disks` or `optional_work`. No other
-//! fault occurs meanwhile, so the scenario knows which groups must accept writes. Finally all retentions pass, and
-//! each node's `footprint` must match its live data.
+//! fault occurs meanwhile, so the scenario knows which groups must accept writes. With [`Feature::Footprint`], all
+//! retentions then pass, and each node's `footprint` must match its live data.
 
 mod footprint;
 mod full_disks;
@@ -61,7 +61,7 @@ impl World {
         tenant.world.free_disks();
         tenant.world.await_all_replicas("disk space (a replica with room returns)")?;
         tenant.check_acknowledged_writes()?;
-        footprint::check(&mut tenant)
+        if tenant.world.plan.has(Feature::Footprint) { footprint::check(&mut tenant) } else { Ok(()) }
     }
 
     /// Runs for this time. Returns a violation of any other check.

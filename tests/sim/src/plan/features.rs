@@ -81,6 +81,8 @@ pub enum Feature {
     LimitedDisks,
     /// The metadata store stays down from a random stage of a split.
     SplitOutage,
+    /// A run with limited disks waits for the end of all retentions, and checks the bytes of each node.
+    Footprint,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -140,6 +142,7 @@ impl Feature {
             Self::History => 15,
             Self::LimitedDisks => 8,
             Self::SplitOutage => 15,
+            Self::Footprint => 25,
         }
     }
 
@@ -149,7 +152,8 @@ impl Feature {
         let is_ordered = options.mode != Some(Mode::Leaderless);
         let has_fixed_groups = matches!(workload, Workload::SingleKeys | Workload::Transactions);
         match self {
-            Self::CoalescedWrites | Self::Drains | Self::StoreLoss | Self::SwapTimeouts | Self::LimitedDisks => true,
+            Self::CoalescedWrites | Self::Drains | Self::StoreLoss | Self::SwapTimeouts => true,
+            Self::LimitedDisks | Self::Footprint => true,
             Self::Raft | Self::Paxos => has_fixed_groups && options.mode.is_none(),
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::SplitOutage => workload == Workload::Splits,

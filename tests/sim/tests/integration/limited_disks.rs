@@ -7,6 +7,6 @@ use fulcrum_sim::plan::features::Feature;
 #[ignore = "long search"]
 fn long_search_groups_accept_writes_and_free_their_space_on_limited_disks() {
     for mode in MODES {
-        search(seeds("DISK_SEEDS", 0..20), in_mode(mode).with(Feature::LimitedDisks));
+        search(seeds("DISK_SEEDS", 0..20), in_mode(mode).with(Feature::LimitedDisks).with(Feature::Footprint));
     }
 }

@@ -30,6 +30,7 @@ pub(super) fn check(tenant: &mut Tenant) -> Verdict {
 
     let world = &mut *tenant.world;
     end_histories(world);
+    // With even fewer ticks, the short leases of primaries would expire between them.
     world.plan.tick = world.plan.tick.max(world.plan.options.heartbeat.as_nanos() as Time);
     let due = world.now + RETENTIONS_END_WITHIN;
     loop {
