@@ -1216,9 +1216,12 @@ type Traffic struct {
 	RequestsPerSecond uint64                 `protobuf:"varint,1,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
 	BytesPerSecond    uint64                 `protobuf:"varint,2,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// The 8 slots with the most requests and the 8 slots with the most bytes, in descending order of requests.
-	HotSlots      []*Traffic_Slot `protobuf:"bytes,3,rep,name=hot_slots,json=hotSlots,proto3" json:"hot_slots,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HotSlots []*Traffic_Slot `protobuf:"bytes,3,rep,name=hot_slots,json=hotSlots,proto3" json:"hot_slots,omitempty"`
+	// The parts of both rates from scans that visit every group. They count for no slot, and cause no split.
+	WideScanRowsPerSecond  uint64 `protobuf:"varint,4,opt,name=wide_scan_rows_per_second,json=wideScanRowsPerSecond,proto3" json:"wide_scan_rows_per_second,omitempty"`
+	WideScanBytesPerSecond uint64 `protobuf:"varint,5,opt,name=wide_scan_bytes_per_second,json=wideScanBytesPerSecond,proto3" json:"wide_scan_bytes_per_second,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Traffic) Reset() {
@@ -1270,6 +1273,20 @@ func (x *Traffic) GetHotSlots() []*Traffic_Slot {
 		return x.HotSlots
 	}
 	return nil
+}
+
+func (x *Traffic) GetWideScanRowsPerSecond() uint64 {
+	if x != nil {
+		return x.WideScanRowsPerSecond
+	}
+	return 0
+}
+
+func (x *Traffic) GetWideScanBytesPerSecond() uint64 {
+	if x != nil {
+		return x.WideScanBytesPerSecond
+	}
+	return 0
 }
 
 type DrainNodeRequest struct {
@@ -5029,11 +5046,13 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x0eis_backfilling\x18\x04 \x01(\bR\risBackfilling\x12\x1f\n" +
 	"\vlacks_space\x18\x05 \x01(\bR\n" +
 	"lacksSpaceB\x14\n" +
-	"\x12_metadata_rollback\"\x90\x02\n" +
+	"\x12_metadata_rollback\"\x86\x03\n" +
 	"\aTraffic\x12.\n" +
 	"\x13requests_per_second\x18\x01 \x01(\x04R\x11requestsPerSecond\x12(\n" +
 	"\x10bytes_per_second\x18\x02 \x01(\x04R\x0ebytesPerSecond\x125\n" +
-	"\thot_slots\x18\x03 \x03(\v2\x18.fulcrum.v1.Traffic.SlotR\bhotSlots\x1at\n" +
+	"\thot_slots\x18\x03 \x03(\v2\x18.fulcrum.v1.Traffic.SlotR\bhotSlots\x128\n" +
+	"\x19wide_scan_rows_per_second\x18\x04 \x01(\x04R\x15wideScanRowsPerSecond\x12:\n" +
+	"\x1awide_scan_bytes_per_second\x18\x05 \x01(\x04R\x16wideScanBytesPerSecond\x1at\n" +
 	"\x04Slot\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12.\n" +
 	"\x13requests_per_second\x18\x02 \x01(\x04R\x11requestsPerSecond\x12(\n" +

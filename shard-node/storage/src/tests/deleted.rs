@@ -79,7 +79,7 @@ fn steps_count_the_large_values_that_deletes_hide() {
         // A part also ends at a block that is not in memory.
         walk(&store.snapshot_of(GROUP), 0);
         let mut snapshot = SnapshotSource::new(store, GROUP, Generation(0));
-        let parts = std::iter::from_fn(|| snapshot.next_part().unwrap()).count();
+        let parts = std::iter::from_fn(|| snapshot.next_part().unwrap()).filter(|part| part.offer.is_none()).count();
         assert_eq!(parts, 3, "a part reads about 8 MiB");
         assert_eq!([(); 2].map(|()| walk(store, 0).1), [LARGE as usize, 1]);
     };

@@ -159,6 +159,8 @@ fn a_filling_disk_releases_the_costly_pins_of_readers_and_then_those_of_backups(
     for id in [1, CutId(2).restricted().0] {
         cuts.push((id, world.pause(id)));
         world.resume(id);
+        // Pins of the same value would share their cost.
+        store_value(&mut world, reserve_bytes / 4);
     }
     cuts.push((30, world.share(3, &[30])));
     store_value(&mut world, 1);
