@@ -14,7 +14,7 @@ use crate::plan::features::Feature;
 use crate::world::{RunFailure, World};
 use tenant::Tenant;
 
-type Verdict = Result<(), RunFailure>;
+type Verdict<T = ()> = Result<T, RunFailure>;
 type Scenario = fn(&mut Tenant) -> Verdict;
 
 /// The scenarios of all modes. Most variants belong to the first one.

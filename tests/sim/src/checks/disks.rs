@@ -6,7 +6,8 @@ use fulcrum_checker::convergence::ReplicaState;
 use fulcrum_node::state_machine::{Limits, StateMachine};
 use fulcrum_replication::HardState;
 use fulcrum_storage::{
-    Applied, Generation, GroupStore, LogBase, MemoryDisk, Reader, Space, Store, certificates, disk_version, group_range,
+    Applied, Generation, GroupStore, LogBase, MemoryDisk, Reader, Space, StateKind, Store, certificates, disk_version,
+    group_range, state_key,
 };
 use fulcrum_types::{Entry, Epoch, GroupId, Index, LogPosition, NodeId, Payload};
 use std::collections::BTreeMap;
@@ -128,6 +129,14 @@ pub fn holds(disk: &MemoryDisk, group: GroupId, at: LogPosition) -> Result<bool,
     let opened = GroupStore::open(&open(disk), group)?;
     let compacted = opened.base.position.index >= at.index;
     Ok(compacted || opened.log.iter().any(|entry| entry.position == at))
+}
+
+/// Counts the clients for which the replicas on a disk keep a low-water mark.
+pub(crate) fn count_clients(disk: &MemoryDisk) -> u64 {
+    let kind_offset = state_key(GroupId::ZERO, Generation(0), StateKind::ClientDue, &[]).len() - 1;
+    let store = open(disk);
+    let records = store.range(Space::State, &[], &[]).flatten();
+    records.filter(|(key, _)| key.get(kind_offset) == Some(&(StateKind::ClientDue as u8))).count() as u64
 }
 
 fn open(disk: &MemoryDisk) -> Store {

@@ -4,6 +4,7 @@
 
 use super::tenant::Tenant;
 use super::{Verdict, ensure};
+use crate::checks::disks::count_clients;
 use crate::environment::time::{SEC, Time};
 use crate::world::World;
 use fulcrum_cluster::ClusterMap;
@@ -14,12 +15,15 @@ use std::time::Duration;
 
 /// The states and the pins of a node may take this many times its live keys and values.
 const FACTOR: u64 = 2;
-/// Each replica may add this much for its metadata, and for the marks of its clients, which last an hour.
+/// Each replica may add this much for its metadata, and for the marks of a few clients.
 const REPLICA_BYTES: u64 = 6 * 1024;
 /// Each replica may keep a log of this size.
 const LOG_BYTES: u64 = 96 * 1024;
-/// Outcomes stay for two retentions of up to 60 s each, and their sweep can wait 2 minutes. All else ends earlier.
+/// Outcomes stay for two retentions of up to 60 s each, and their sweep can wait 2 minutes.
 const RETENTIONS_END_WITHIN: Time = 260 * SEC;
+/// Only the low-water marks of clients stay longer: for an hour, and until the next sweep.
+const MARKS_END_WITHIN: Time = 3_720 * SEC;
+const MARK_BYTES: u64 = 72;
 
 pub(super) fn check(tenant: &mut Tenant) -> Verdict {
     let mut live_bytes = BTreeMap::new();
@@ -32,12 +36,26 @@ pub(super) fn check(tenant: &mut Tenant) -> Verdict {
     end_histories(world);
     // With even fewer ticks, the short leases of primaries would expire between them.
     world.plan.tick = world.plan.tick.max(world.plan.options.heartbeat.as_nanos() as Time);
-    let due = world.now + RETENTIONS_END_WITHIN;
+    let verdict = await_footprint(world, RETENTIONS_END_WITHIN, &live_bytes)?;
+    if verdict.is_ok() {
+        return verdict;
+    }
+
+    // The hour takes long to simulate, so it passes only if the marks can explain the excess.
+    for &node in &world.plan.nodes {
+        check_node(world, node, &live_bytes, MARK_BYTES * count_clients(&world.hosts[&node].disk))?;
+    }
+    await_footprint(world, MARKS_END_WITHIN, &live_bytes)?
+}
+
+/// Waits until all nodes pass, and returns the last verdict. Fails if another check does meanwhile.
+fn await_footprint(world: &mut World, within: Time, live_bytes: &BTreeMap<GroupId, u64>) -> Verdict<Verdict> {
+    let due = world.now + within;
     loop {
         world.pass(SEC)?;
-        let verdict = world.plan.nodes.iter().try_for_each(|node| check_node(world, *node, &live_bytes));
+        let verdict = world.plan.nodes.iter().try_for_each(|node| check_node(world, *node, live_bytes, 0));
         if verdict.is_ok() || world.now >= due {
-            return verdict;
+            return Ok(verdict);
         }
     }
 }
@@ -52,13 +70,14 @@ fn end_histories(world: &mut World) {
     world.store_map(map, || "an operator shortens the histories".into());
 }
 
-fn check_node(world: &World, node: NodeId, live_bytes: &BTreeMap<GroupId, u64>) -> Verdict {
+fn check_node(world: &World, node: NodeId, live_bytes: &BTreeMap<GroupId, u64>, mark_bytes: u64) -> Verdict {
     let groups = world.groups_on(node);
     let replicas = groups.len().max(1) as u64;
     let live_bytes: u64 = groups.iter().filter_map(|group| live_bytes.get(group)).sum();
     let usage = world.hosts[&node].disk.usage();
 
-    let has_small_state = usage.state_bytes + usage.pinned_bytes <= FACTOR * live_bytes + replicas * REPLICA_BYTES;
+    let has_small_state =
+        usage.state_bytes + usage.pinned_bytes <= FACTOR * live_bytes + replicas * REPLICA_BYTES + mark_bytes;
     let reason = || format!("{node} has {live_bytes} live bytes in {replicas} replicas, but {usage:?}");
     ensure(has_small_state && usage.log_bytes <= replicas * LOG_BYTES, "disk space (footprint)", reason)
 }
