@@ -90,6 +90,10 @@ impl World {
         self.wait("progress without the metadata store (voters)", due, are_settled);
         // A replica that has restarted after a torn write votes only once its primary has confirmed its log.
         let heartbeat = self.plan.options.heartbeat.as_nanos() as Time;
+        // A message that a fault has delayed also holds back the later ones on its link.
+        if self.network.last_arrival() > self.now + heartbeat + self.plan.travel() {
+            self.run_until(self.network.last_arrival());
+        }
         self.run_until(self.now + 4 * heartbeat + 2 * self.plan.travel());
 
         let group = self.fault_rng.one_of(&groups);

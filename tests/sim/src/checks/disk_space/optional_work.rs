@@ -66,7 +66,7 @@ pub(super) fn splits_copy_records(tenant: &mut Tenant) -> Verdict {
             IdempotencyKey { client: CLIENT, sequence: Sequence(number + 1), issued_at_ms, low_water: Sequence(0) };
         WriteRequest::new(Some(key), vec![WriteOp::new(key_of(number % 20), Mutation::put("value"))])
     };
-    for first in (0..800).step_by(20) {
+    for first in (0..1_600).step_by(20) {
         let writes = Operation::Write((first..first + 20).map(write).collect());
         tenant.require(tenant.group, &writes, tenant.world.now)?;
     }
