@@ -19,7 +19,7 @@ export type Level = 'linearizable' | 'session' | 'eventual' | { boundedMs: numbe
 const MODES = ['unspecified', 'sync', 'async', 'raft', 'paxos', 'leaderless'] as const;
 const ROLES = ['unspecified', 'primary', 'backup', 'learner', 'peer'] as const;
 const LOWERED_BY = [undefined, 'distance', 'lag', 'silence'] as const;
-const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair'] as const;
+const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair', 'read_lease'] as const;
 
 /** Replication mode of a keyspace. */
 export type Mode = (typeof MODES)[number];

@@ -66,6 +66,7 @@ impl ReadConsistency {
             slots: None,
             quorum: self.quorum,
             seen_clock: self.seen_clock(group),
+            is_local: false,
             query,
         }
     }

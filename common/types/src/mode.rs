@@ -85,7 +85,8 @@ pub enum Fsync {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Level {
-    /// Sees every write that was acknowledged before the read began. Only the primary serves it.
+    /// Sees every write that was acknowledged before the read began. The primary serves it,
+    /// or a `sync` backup with a read lease.
     Linearizable,
     /// Returns data that is at most this stale. Any replica that can prove the staleness bound may serve the read.
     Bounded(#[serde(serialize_with = "millis::serialize", deserialize_with = "millis::positive")] Duration),

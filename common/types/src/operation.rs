@@ -51,6 +51,10 @@ pub struct ReadRequest {
     pub quorum: u32,
     /// In `leaderless`: the writes of this group that the client has seen. It takes the place of `seen`.
     pub seen_clock: VersionVector,
+    /// Whether this is a local read: the sender has chosen a backup because it is much nearer than the primary. Only a
+    /// linearizable [`Query::Get`] with this flag is served under a read lease, or makes a backup request one. A
+    /// primary ignores the flag.
+    pub is_local: bool,
     /// What to read.
     pub query: Query,
 }
@@ -59,7 +63,7 @@ impl ReadRequest {
     /// Creates a read at `level` with no session position (`seen`).
     #[must_use]
     pub fn new(level: Level, query: Query) -> Self {
-        Self { level, seen: None, slots: None, quorum: 0, seen_clock: VersionVector::new(), query }
+        Self { level, seen: None, slots: None, quorum: 0, seen_clock: VersionVector::new(), is_local: false, query }
     }
 }
 

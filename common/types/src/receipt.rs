@@ -51,6 +51,9 @@ pub enum StalenessBasis {
     /// In `leaderless`: repair has given this replica everything that so many replicas had, that at least one of them
     /// had each acknowledged write. The staleness bound counts from the start of the oldest of these repairs.
     Repair,
+    /// In `sync`: the backup's read lease was still valid after the get was evaluated, and none of its keys was dirty.
+    /// The proof covers only these keys. The receipt's position can precede acknowledged writes of other keys.
+    ReadLease,
     /// No proof. The staleness is unknown.
     None,
 }

@@ -189,6 +189,7 @@ fn basis_to_wire(basis: StalenessBasis) -> v1::StalenessBasis {
         StalenessBasis::HeartbeatAck => v1::StalenessBasis::HeartbeatAck,
         StalenessBasis::Quorum => v1::StalenessBasis::Quorum,
         StalenessBasis::Repair => v1::StalenessBasis::Repair,
+        StalenessBasis::ReadLease => v1::StalenessBasis::ReadLease,
         StalenessBasis::None => v1::StalenessBasis::Unspecified,
     }
 }
@@ -201,6 +202,7 @@ pub(super) fn basis_from_wire(wire: i32) -> StalenessBasis {
         Ok(v1::StalenessBasis::HeartbeatAck) => StalenessBasis::HeartbeatAck,
         Ok(v1::StalenessBasis::Quorum) => StalenessBasis::Quorum,
         Ok(v1::StalenessBasis::Repair) => StalenessBasis::Repair,
+        Ok(v1::StalenessBasis::ReadLease) => StalenessBasis::ReadLease,
         _ => StalenessBasis::None,
     }
 }

@@ -98,6 +98,7 @@ fn read(level: Level, seen: Option<LogPosition>) -> Operation {
         query: Query::get(vec!["k".into()]),
         quorum: 0,
         seen_clock: Default::default(),
+        is_local: false,
     })
 }
 

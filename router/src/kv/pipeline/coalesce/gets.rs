@@ -36,7 +36,8 @@ impl GetBuffer {
     fn into_request(self, options: GetOptions) -> CoalescedRequest {
         let GetOptions { group, level, fallback, seen, seen_clock, quorum, until } = options;
         let query = Query::Get { coalesced: self.keys.len() > 1, keys: self.keys };
-        let operation = Operation::Read(ReadRequest { level, seen, seen_clock, quorum, slots: None, query });
+        let operation =
+            Operation::Read(ReadRequest { level, seen, seen_clock, quorum, slots: None, is_local: false, query });
 
         let kind = RequestKind::of_read(level, seen);
         let request =

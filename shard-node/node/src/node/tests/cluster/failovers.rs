@@ -25,6 +25,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
             query,
             quorum: 0,
             seen_clock: Default::default(),
+            is_local: false,
         };
         let answered = world.ask(node, Operation::Read(session)).unwrap();
         assert!(answered.receipt.index >= seen.index);

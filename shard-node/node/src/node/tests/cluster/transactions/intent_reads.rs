@@ -157,6 +157,7 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
             query: Query::Get { keys: keys.map(Bytes::from).to_vec(), coalesced: true },
             quorum: 0,
             seen_clock: Default::default(),
+            is_local: false,
         })
     };
     let with_intent = world.ask(primary, coalesced(["b", "a"], Level::Linearizable));
@@ -182,6 +183,7 @@ fn only_levels_that_require_the_latest_value_look_up_intents() {
             query,
             quorum: 0,
             seen_clock: Default::default(),
+            is_local: false,
         })
     };
     let epoch = world.configuration.epoch;

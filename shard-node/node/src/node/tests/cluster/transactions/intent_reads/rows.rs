@@ -21,6 +21,7 @@ fn scans_return_committed_intents_in_their_range() {
             query: Query::Scan(query),
             quorum: 0,
             seen_clock: Default::default(),
+            is_local: false,
         })
     };
     let mut look = |query| {
@@ -56,6 +57,7 @@ fn current() -> Operation {
         query: Query::Current(ScanQuery::new(KeyRange::default(), 0, 0)),
         quorum: 0,
         seen_clock: Default::default(),
+        is_local: false,
     })
 }
 
