@@ -7,6 +7,7 @@
 
 use crate::history::{Call, Facts, History, Operation};
 use crate::violation::Violation;
+use bytes::Bytes;
 use fulcrum_types::{Fsync, GroupId, Index, Level, Mode, Role, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +42,9 @@ pub fn check(history: &History, promise: &Promise) -> Report {
             continue;
         };
         report.receipts += 1;
-        let broken = if operation.is_written() {
+        let broken = if receipt.basis == StalenessBasis::ReadLease {
+            false_local_claims(operation, receipt, promise)
+        } else if operation.is_written() {
             false_write_claims(receipt, promise)
         } else {
             false_read_claims(operation, receipt, promise)
@@ -87,6 +90,22 @@ fn false_write_claims(receipt: &Facts, promise: &Promise) -> Vec<String> {
     broken
 }
 
+/// Returns a message for each way in which the receipt of a local read is false. A read lease proves only a
+/// linearizable get at a `sync` backup.
+fn false_local_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
+    let mut broken = Vec::new();
+    if operation.call != Call::Get(Level::Linearizable) || receipt.achieved != Level::Linearizable {
+        broken.push("a read lease as the basis of anything but a linearizable get".to_owned());
+    }
+    if promise.mode != Mode::Sync {
+        broken.push(format!("a read lease in the mode {}", promise.mode));
+    }
+    if receipt.role != Role::Backup {
+        broken.push(format!("a {} used a read lease", receipt.role));
+    }
+    broken
+}
+
 /// Returns a message for each way in which the receipt of a read or of a failed condition is false.
 fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec<String> {
     let mut broken = Vec::new();
@@ -101,7 +120,7 @@ fn false_read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) 
         broken.push("a staleness bound without a basis".to_owned());
     }
 
-    // A linearizable read needs a strict mode, the primary, and a proof that it is still the primary.
+    // Without a read lease, a linearizable read needs a strict mode, the primary, and a proof that it still leads.
     if receipt.achieved != Level::Linearizable || !matches!(operation.call, Call::Get(_)) {
         return broken;
     }
@@ -128,6 +147,7 @@ struct Ack {
 }
 
 /// Checks that each linearizable read reflects all entries of its group that were acknowledged before the read started.
+/// A local read must reflect only those that wrote its key.
 fn check_freshness(history: &History) -> Vec<Violation> {
     let operations = history.operations();
     let mut acks: Vec<Ack> = Vec::new();
@@ -143,12 +163,19 @@ fn check_freshness(history: &History) -> Vec<Violation> {
     // The history is sorted by the start of its operations, so one pass merges it with the acknowledgements.
     let mut ended = acks.into_iter().peekable();
     let mut newest: BTreeMap<GroupId, (Index, usize)> = BTreeMap::new();
+    let mut newest_of_key: BTreeMap<(GroupId, &Bytes), (Index, usize)> = BTreeMap::new();
     let mut violations = Vec::new();
     for (place, operation) in operations.iter().enumerate() {
         // Find the newest entry of each group that was acknowledged before this operation began.
         while let Some(Ack { group, index, place: ack, .. }) = ended.next_if(|ack| ack.end < operation.invoked) {
             let known = newest.entry(group).or_insert((index, ack));
             *known = (*known).max((index, ack));
+
+            // An outcome lookup can name a later entry, which wrote another key.
+            if operations[ack].receipt.is_some() {
+                let known = newest_of_key.entry((group, &operations[ack].key)).or_insert((index, ack));
+                *known = (*known).max((index, ack));
+            }
         }
 
         // A linearizable read must have reached that entry.
@@ -158,7 +185,9 @@ fn check_freshness(history: &History) -> Vec<Violation> {
         let Some((group, position)) = operation.position() else {
             continue;
         };
-        let Some((index, ack)) = newest.get(&group).filter(|(index, _)| *index > position.index) else {
+        let is_local = operation.receipt.as_ref().is_some_and(|receipt| receipt.basis == StalenessBasis::ReadLease);
+        let required = if is_local { newest_of_key.get(&(group, &operation.key)) } else { newest.get(&group) };
+        let Some((index, ack)) = required.filter(|(index, _)| *index > position.index) else {
             continue;
         };
 
@@ -253,6 +282,32 @@ mod tests {
             r.basis = StalenessBasis::None;
         });
         assert_eq!(broken(no_basis, PROMISE), 1);
+    }
+
+    fn local(operation: Operation) -> Operation {
+        operation.with(|r| r.role = Role::Backup).with(|r| r.basis = StalenessBasis::ReadLease)
+    }
+
+    #[test]
+    fn a_read_lease_proves_only_a_linearizable_get_at_a_sync_backup() {
+        let legal = || local(read(Level::Linearizable));
+        assert_eq!(broken(legal(), PROMISE), 0);
+        for mode in [Mode::Async, Mode::Raft, Mode::Paxos, Mode::Leaderless] {
+            assert_eq!(broken(legal(), Promise { mode, ..PROMISE }), 1, "{mode}");
+        }
+        for role in [Role::Primary, Role::Learner, Role::Peer] {
+            assert_eq!(broken(legal().with(|r| r.role = role), PROMISE), 1, "{role}");
+        }
+        assert_eq!(broken(legal().with(|r| r.achieved = Level::Session), PROMISE), 1);
+        assert_eq!(broken(local(read(Level::Eventual)), PROMISE), 1);
+        assert_eq!(broken(local(write()), PROMISE), 1);
+    }
+
+    #[test]
+    fn a_local_read_may_precede_only_the_writes_of_other_keys() {
+        let behind = || local(get((20, 30), ObservedValue::Absent).receipt(1, 4));
+        assert_eq!(check(&history([write(), behind().on("other")]), &PROMISE).violations, []);
+        assert_eq!(check(&history([write(), behind()]), &PROMISE).violations[0].operations, [1, 0]);
     }
 
     #[test]
