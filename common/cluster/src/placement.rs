@@ -38,6 +38,7 @@
 //! 6. *Keep the primary zone.* Rebuilds and relocations give a group a replica in its keyspace's `primary_zone`. The
 //!    primary moves there when that replica has been in sync, and the group without a failover, for
 //!    `failover_cooldown`. Up to 8 such transfers run at a time. Balancing moves neither out of the zone.
+//!    Keyspaces without a primary zone keep their share of that zone.
 //! 7. *Split.* Placement plans splits of healthy groups, for a scale, for size and for load. The nodes carry them out.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two

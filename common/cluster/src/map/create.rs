@@ -172,8 +172,9 @@ impl ClusterMap {
         }
         Disks::reported(&unsuitable.measured).describe(&mut loads);
 
-        for group in self.groups.values() {
-            count_replicas(&mut loads, &group.replicas);
+        for (id, group) in &self.groups {
+            let primary_zone = self.keyspace_of(*id).and_then(|keyspace| keyspace.options.primary_zone.as_deref());
+            count_replicas(&mut loads, &group.replicas, primary_zone);
         }
         loads
     }

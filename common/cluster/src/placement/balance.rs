@@ -5,6 +5,10 @@
 //!
 //! Only **suitable** nodes take part: those that are alive and not draining. `search` finds the best relocation.
 //! Among equally useful changes, the lowest group id wins, which is the purpose of `Reverse` in the rankings.
+//!
+//! A group without a primary zone is **unconstrained**. Its primary is balanced only against other such primaries.
+//! Otherwise one keyspace's primary zone would drive all other primaries out of that zone, and away from their clients.
+//! Transfers still end: the unconstrained primaries settle by themselves, and the others settle around them.
 
 mod search;
 
@@ -13,8 +17,8 @@ use crate::placement::cluster_state::{ClusterState, GroupEntry};
 use crate::placement::disks::Disks;
 use crate::placement::effect::{Effect, Reason};
 use crate::placement::turn::Turn;
-use crate::placement::weights::{Totals, Weights};
-use fulcrum_types::{GroupId, Mono, NodeId};
+use crate::placement::weights::{Totals, Weight, Weights};
+use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};
 use search::Search;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +33,31 @@ pub(crate) struct Shift {
     pub(crate) group: GroupId,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
+}
+
+/// The weights of the primaries on each node.
+#[derive(Default)]
+struct PrimaryTotals {
+    all: Totals,
+    unconstrained: Totals,
+    by_keyspace: BTreeMap<KeyspaceId, Totals>,
+}
+
+impl PrimaryTotals {
+    /// Returns the totals in which the group's primary counts.
+    fn containing(&mut self, group: &GroupEntry) -> impl Iterator<Item = &mut Totals> {
+        let unconstrained = group.primary_zone.is_none().then_some(&mut self.unconstrained);
+        [&mut self.all, self.by_keyspace.entry(group.keyspace).or_default()].into_iter().chain(unconstrained)
+    }
+
+    /// Ranks a transfer, if it is useful. One that also evens out its own keyspace comes first, so that the keyspace
+    /// which crowds a node gives way.
+    fn rank(&self, group: &GroupEntry, shift: Shift, weight: Weight) -> Option<(bool, i64)> {
+        let competing = if group.primary_zone.is_some() { &self.all } else { &self.unconstrained };
+        let gain = competing.gain(shift.from, shift.to, weight)?;
+        let evens_keyspace = self.by_keyspace[&group.keyspace].gain(shift.from, shift.to, weight).is_some();
+        Some((evens_keyspace, gain))
+    }
 }
 
 /// The part of placement that evens out the nodes. It keeps its measurements and relocations between steps.
@@ -141,11 +170,16 @@ impl Balancer {
         }
 
         let mut totals = self.weights.totals_by_capacity(cluster_state, &self.suitable_nodes);
+        let mut unconstrained = totals.clone();
         for (id, group) in &cluster_state.groups {
+            let weight = self.weights.of_replica(*id);
             let shift = self.relocations.get(id);
             let stays = |node: &&NodeId| shift.is_none_or(|shift| ![shift.from, shift.to].contains(node));
             for node in group.configuration.replicas.iter().filter(stays).chain(shift.map(|shift| &shift.to)) {
-                totals.add(*node, self.weights.of_replica(*id));
+                totals.add(*node, weight);
+                if group.primary_zone.is_none() {
+                    unconstrained.add(*node, weight);
+                }
             }
         }
 
@@ -155,7 +189,7 @@ impl Balancer {
             self.suitable_nodes.iter().copied().filter(|node| !turn.receiving.contains(node) || is_relocating(node));
         let targets = targets.filter(|node| !self.last_overfull.contains_key(node));
 
-        let mut search = Search::new(turn, &totals, targets);
+        let mut search = Search::new(turn, &totals, &unconstrained, targets);
         for (id, group) in &cluster_state.groups {
             if self.may_rebalance(*id, turn) && self.is_healthy(cluster_state, group) {
                 search.consider(*id, group, self.weights.of_replica(*id));
@@ -189,13 +223,13 @@ impl Balancer {
         let cluster_state = turn.cluster_state;
 
         // Sum the weights of the primaries on each node, and list the possible transfers.
-        let mut totals = Totals::default();
+        let mut totals = PrimaryTotals::default();
         let mut shifts = Vec::new();
         for (id, group) in &cluster_state.groups {
             let Some(from) = group.configuration.primary else {
                 continue;
             };
-            totals.add(from, self.weights.of_primary(*id));
+            totals.containing(group).for_each(|totals| totals.add(from, self.weights.of_primary(*id)));
             let required_members = group.wanted.min(group.configuration.replicas.len());
             let is_complete = living_members(cluster_state, group).count() >= required_members;
             if is_complete && self.may_rebalance(*id, turn) && cluster_state.is_alive(from) {
@@ -208,11 +242,14 @@ impl Balancer {
         let mut chosen = Vec::new();
         while chosen.len() < count {
             let ranked = shifts.iter().filter_map(|shift| {
-                let gain = self.weights.of_primary(shift.group).gain(&totals.of(shift.from), &totals.of(shift.to))?;
-                Some((gain, Reverse(shift.group), *shift))
+                let group = &cluster_state.groups[&shift.group];
+                let rank = totals.rank(group, *shift, self.weights.of_primary(shift.group))?;
+                Some((rank, Reverse(shift.group), *shift))
             });
             let Some((_, _, best)) = ranked.max() else { break };
-            totals.shift(best.from, best.to, self.weights.of_primary(best.group));
+            for totals in totals.containing(&cluster_state.groups[&best.group]) {
+                totals.shift(best.from, best.to, self.weights.of_primary(best.group));
+            }
             shifts.retain(|shift| shift.group != best.group);
             chosen.push(best);
         }

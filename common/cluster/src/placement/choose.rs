@@ -28,6 +28,8 @@ pub struct Load {
     /// Number of groups whose primary is on this node. Includes new groups that list this node first, because the first
     /// replica becomes the primary.
     pub primaries: usize,
+    /// How many of these primaries belong to keyspaces without a primary zone.
+    pub unconstrained_primaries: usize,
     /// Nodes get replicas in proportion to this size.
     pub capacity_bytes: u64,
     /// Whether replicas take more than 80 % of the capacity of the node's disk.
@@ -35,6 +37,17 @@ pub struct Load {
 }
 
 impl Load {
+    /// Counts the primary of a group with this primary zone.
+    pub(crate) fn add_primary(&mut self, primary_zone: Option<&str>) {
+        self.primaries += 1;
+        self.unconstrained_primaries += usize::from(primary_zone.is_none());
+    }
+
+    /// Number of primaries that count against another one with this primary zone.
+    pub(crate) fn competing_primaries(&self, primary_zone: Option<&str>) -> usize {
+        if primary_zone.is_some() { self.primaries } else { self.unconstrained_primaries }
+    }
+
     /// Orders nodes by their replicas per capacity. The next replica counts half, as in Sainte-Laguë's method, which
     /// favours neither large nor small disks.
     fn density(&self) -> u128 {
@@ -75,21 +88,21 @@ pub fn place(
     let first = (0..count).min_by_key(|position| {
         let load = &loads[&chosen[*position]];
         let is_outside_zone = primary_zone.is_some() && load.zone.as_deref() != primary_zone;
-        (load.unsuitable, is_outside_zone, load.primaries, *position)
+        (load.unsuitable, is_outside_zone, load.competing_primaries(primary_zone), *position)
     })?;
     chosen.swap(0, first);
 
-    count_replicas(loads, &chosen);
+    count_replicas(loads, &chosen, primary_zone);
     Some(chosen)
 }
 
 /// Adds the replicas of one group to the loads of their nodes. The first replica counts as the primary.
-pub(crate) fn count_replicas(loads: &mut BTreeMap<NodeId, Load>, replicas: &[NodeId]) {
+pub(crate) fn count_replicas(loads: &mut BTreeMap<NodeId, Load>, replicas: &[NodeId], primary_zone: Option<&str>) {
     for (position, node) in replicas.iter().enumerate() {
         let Some(load) = loads.get_mut(node) else { continue };
         load.replicas += 1;
         if position == 0 {
-            load.primaries += 1;
+            load.add_primary(primary_zone);
         }
     }
 }
@@ -107,7 +120,8 @@ pub(crate) fn best_node(
     let best = candidates.min_by_key(|(node, load)| {
         // The tuple lists the preferences in their order. For each of them, lower is better.
         let crowding = neighbours.crowding(load);
-        (load.unsuitable, crowding, load.is_overfull, load.density(), load.primaries, rendezvous_hash(group, **node))
+        let primaries = load.competing_primaries(primary_zone);
+        (load.unsuitable, crowding, load.is_overfull, load.density(), primaries, rendezvous_hash(group, **node))
     });
     best.map(|(node, _)| *node)
 }
@@ -217,6 +231,15 @@ mod tests {
             let chosen = place(GroupId(group), 4, None, &mut loads).unwrap();
             assert_eq!(chosen.iter().filter(|n| n.0 % 2 == 0).count(), 2, "{chosen:?}");
         }
+    }
+
+    #[test]
+    fn a_new_keyspace_gets_primaries_in_the_primary_zone_of_another() {
+        let mut loads = nodes(3, 3);
+        for group in 1..=18 {
+            place(GroupId(group), 3, (group <= 9).then_some("z1"), &mut loads).unwrap();
+        }
+        assert_eq!(Vec::from_iter(loads.values().map(|load| load.primaries)), [12, 3, 3]);
     }
 
     #[test]

@@ -412,7 +412,7 @@ impl ClusterState {
                 if let Some(load) = loads.get_mut(node) {
                     load.replicas += 1;
                     if group.configuration.primary == Some(*node) {
-                        load.primaries += 1;
+                        load.add_primary(group.primary_zone.as_deref());
                     }
                 }
             }

@@ -321,8 +321,8 @@ impl<'a> Turn<'a> {
         self.changed_groups.is_empty() && !self.loads.iter().any(|(node, load)| load.replicas > 0 && is_awaited(node))
     }
 
-    fn primaries_on(&self, node: NodeId) -> usize {
-        self.loads.get(&node).map_or(0, |load| load.primaries)
+    fn competing_primaries(&self, group: &GroupEntry, node: NodeId) -> usize {
+        self.loads.get(&node).map_or(0, |load| load.competing_primaries(group.primary_zone.as_deref()))
     }
 
     /// The live in-sync members that stay, except `from`. They can take over its work.
@@ -346,7 +346,8 @@ impl<'a> Turn<'a> {
 
             // Prefer a successor in the primary zone, and then the node with the fewest primaries.
             let is_outside = |node: NodeId| !self.cluster_state.is_in_primary_zone(group, node);
-            let primaries = |node| self.primaries_on(node) + successors.iter().filter(|to| **to == node).count();
+            let primaries =
+                |node| self.competing_primaries(group, node) + successors.iter().filter(|to| **to == node).count();
             let to = self
                 .other_staying_members(group, from)
                 .filter(|node| !self.cluster_state.measured.is_full(*node))
@@ -361,6 +362,6 @@ impl<'a> Turn<'a> {
         let replaced = self.relocations.get(&id).map(|shift| shift.from);
         let members = electable_members(self.cluster_state, group).filter(|node| Some(*node) != replaced);
         let stays = |node: &NodeId| !self.leaving.contains(node) && self.cluster_state.is_in_primary_zone(group, *node);
-        members.filter(stays).min_by_key(|node| (self.primaries_on(*node), *node))
+        members.filter(stays).min_by_key(|node| (self.competing_primaries(group, *node), *node))
     }
 }

@@ -297,7 +297,7 @@ impl Default for Total {
 }
 
 /// The total of each node. By default, all nodes count as equal.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Totals(BTreeMap<NodeId, Total>);
 
 impl Totals {
@@ -312,6 +312,11 @@ impl Totals {
         let negated = |part: Part| Part { value: -part.value, noise: -part.noise };
         self.add(from, Weight { space: negated(weight.space), load: negated(weight.load) });
         self.add(to, weight);
+    }
+
+    /// The [gain](Weight::gain) of moving a weight between two nodes.
+    pub(crate) fn gain(&self, from: NodeId, to: NodeId, weight: Weight) -> Option<i64> {
+        weight.gain(&self.of(from), &self.of(to))
     }
 
     pub(crate) fn of(&self, node: NodeId) -> Total {

@@ -57,6 +57,8 @@ impl<'a> Candidate<'a> {
 pub(super) struct Search<'a> {
     turn: &'a Turn<'a>,
     totals: &'a Totals,
+    /// The totals of the groups without a primary zone.
+    unconstrained: &'a Totals,
     targets: Vec<Candidate<'a>>,
     /// No target offers a higher gain than this one would.
     ideal_target: Total,
@@ -64,10 +66,15 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(turn: &'a Turn<'a>, totals: &'a Totals, targets: impl Iterator<Item = NodeId>) -> Self {
+    pub(super) fn new(
+        turn: &'a Turn<'a>,
+        totals: &'a Totals,
+        unconstrained: &'a Totals,
+        targets: impl Iterator<Item = NodeId>,
+    ) -> Self {
         let targets = Vec::from_iter(targets.map(|node| Candidate::new(turn, totals, node)));
         let ideal_target = Total::lower_bound(targets.iter().map(|target| target.total));
-        Self { turn, totals, targets, ideal_target, best: None }
+        Self { turn, totals, unconstrained, targets, ideal_target, best: None }
     }
 
     pub(super) fn best(&self) -> Option<Shift> {
@@ -119,12 +126,21 @@ impl<'a> Search<'a> {
 
             let is_lasting = to.disk.stays_below_limit(bytes);
             let relief = to.disk.relieves(&from.disk, bytes).then_some(Relief { is_lasting, bytes });
-            let is_useful = zone_gain > 0 || relief.is_some() || (balance_gain.is_some() && is_lasting);
+            let evens_out = balance_gain.is_some() && is_lasting && !self.is_displacement(group, weight, from, to);
+            let is_useful = zone_gain > 0 || relief.is_some() || evens_out;
             let rank = Rank { zone_gain, relief, balance_gain, moves_backup };
             let found = Some((rank, shift));
             if is_useful && found > self.best && !group.involves(to.node) && !neighbours.share_machine_with(to.load) {
                 self.best = found;
             }
         }
+    }
+
+    /// Whether a replica would leave its zone only for keyspaces with a primary zone, although its disk has room.
+    fn is_displacement(&self, group: &GroupEntry, weight: Weight, from: &Candidate, to: &Candidate) -> bool {
+        group.primary_zone.is_none()
+            && from.load.zone != to.load.zone
+            && !from.disk.is_over_half_full()
+            && self.unconstrained.gain(from.node, to.node, weight).is_none()
     }
 }

@@ -2,8 +2,8 @@
 
 use super::KINDS;
 use super::world::World;
-use crate::placement::{DiskReport, Effect, assess};
-use fulcrum_types::NodeId;
+use crate::placement::{DiskReport, Effect, Usage, assess};
+use fulcrum_types::{GroupId, KeyspaceId, NodeId, Rate};
 
 fn set_primary_zone(world: &mut World, zone: &str) {
     world.cluster_state.groups.values_mut().for_each(|group| group.primary_zone = Some(zone.to_owned()));
@@ -96,4 +96,62 @@ fn neither_balancing_nor_a_zone_nor_a_drain_moves_a_primary_to_a_full_disk() {
         world.run_for(100);
         assert_eq!(world.led_by(1), 8);
     }
+}
+
+/// The groups up to this one form a keyspace without a primary zone.
+const LAST_NEIGHBOUR: GroupId = GroupId(15);
+
+fn set_primary_zone_beside_neighbour(world: &mut World, zone: Option<&str>) {
+    for (_, group) in world.cluster_state.groups.iter_mut().filter(|(id, _)| **id > LAST_NEIGHBOUR) {
+        group.keyspace = KeyspaceId(7);
+        group.primary_zone = zone.map(str::to_owned);
+    }
+}
+
+/// Counts the neighbour's primaries and replicas on n1.
+fn neighbours_on_first_node(world: &World) -> (usize, usize) {
+    let groups = || world.cluster_state.groups.range(..=LAST_NEIGHBOUR).map(|(_, group)| &group.configuration);
+    let primaries = groups().filter(|group| group.primary == Some(NodeId(1))).count();
+    (primaries, groups().filter(|group| group.replicas.contains(&NodeId(1))).count())
+}
+
+#[test]
+fn a_primary_zone_displaces_neither_primaries_nor_replicas_of_another_keyspace() {
+    for (zones, wanted, requests) in [(3, 3, 0), (3, 3, 500), (3, 1, 0), (5, 3, 0)] {
+        let mut world = World::new(zones, zones, 30, wanted);
+        let usage = Usage { bytes: 0, rate: Rate { requests, bytes: 0 } };
+        world.cluster_state.measured.groups.extend((1..=30).map(|group| (GroupId(group), usage)));
+        let before = neighbours_on_first_node(&world);
+
+        set_primary_zone_beside_neighbour(&mut world, Some("z1"));
+        world.run_for(150);
+        assert_eq!(
+            (outside(&world), neighbours_on_first_node(&world)),
+            (0, before),
+            "{zones} zones, {wanted} replicas"
+        );
+        assert_eq!(world.run_for(25), []);
+    }
+}
+
+#[test]
+fn a_neighbour_regains_its_share_of_a_primary_zone_after_a_restart() {
+    let mut world = World::new(3, 3, 30, 3);
+    set_primary_zone_beside_neighbour(&mut world, Some("z1"));
+    world.set_alive(1, false);
+    world.run_for(5);
+    world.set_alive(1, true);
+    world.run_for(100);
+    assert_eq!((outside(&world), neighbours_on_first_node(&world)), (0, (5, 15)));
+}
+
+#[test]
+fn the_end_of_a_primary_zone_moves_only_the_primaries_of_its_keyspace() {
+    let mut world = World::new(3, 3, 30, 3);
+    set_primary_zone_beside_neighbour(&mut world, Some("z1"));
+    world.run_for(20);
+    assert_eq!(world.led_by(1), 20);
+    set_primary_zone_beside_neighbour(&mut world, None);
+    world.run_for(100);
+    assert_eq!((world.led_by(1), neighbours_on_first_node(&world)), (10, (5, 15)));
 }
