@@ -68,6 +68,28 @@ jobs:
           path: target/chaos/kind
           retention-days: 14
 
+  chaos-local-reads:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: "**/go.sum"
+      - run: cargo xtask chaos --release --zones --mode sync --scenario kill-primary,kill-catching-up,pause-long,blackhole,partition-peers,partition-some,one-way,random,split,alter --run-time 60s --runs 5 --shared-machine
+      - if: ${{ !cancelled() }}
+        run: cat target/chaos/zones/sync/report.md >>"$GITHUB_STEP_SUMMARY"
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v5
+        with:
+          name: chaos-local-reads
+          path: target/chaos/zones
+          retention-days: 14
+
   kind:
     runs-on: ubuntu-24.04
     timeout-minutes: 60

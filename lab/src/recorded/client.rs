@@ -110,14 +110,15 @@ impl RecordingClient {
     /// Creates a client with a new session.
     #[must_use]
     pub fn new(context: Arc<LoadContext>, keyspace: Keyspace) -> Self {
+        Self::for_one_request(context, keyspace.in_session(&Session::new()))
+    }
+
+    /// Creates a client that adds no session to `keyspace`. It may send only one request without a session, because the
+    /// checkers expect the guarantees of a session from every client.
+    #[must_use]
+    pub fn for_one_request(context: Arc<LoadContext>, keyspace: Keyspace) -> Self {
         let log = ClientLog::new(context.next_session_id());
-        Self {
-            context,
-            keyspace: keyspace.in_session(&Session::new()),
-            log,
-            records: ClientRecords::default(),
-            versions: BTreeMap::new(),
-        }
+        Self { context, keyspace, log, records: ClientRecords::default(), versions: BTreeMap::new() }
     }
 
     /// Returns the records of all sessions of this client.

@@ -19,6 +19,7 @@ Examples:
   cargo xtask chaos --scenario random --runs 50              random faults
   cargo xtask chaos --mode raft --scenario all               with raft keyspaces only
   cargo xtask chaos --mode leaderless --scenario split       splits during random faults, also without a leader
+  cargo xtask chaos --zones --scenario random                local reads during random faults
   cargo xtask chaos --release --scenario all --runs 20       with an optimised build
   cargo xtask chaos --backend kubernetes --scenario machine-pause  in pods, on a new Kubernetes cluster
 
@@ -73,6 +74,9 @@ pub struct Options {
     /// keyspace beside two `sync` ones. `leaderless` adds three keyspaces to these [default: async]
     #[arg(long, value_name = "MODE")]
     pub mode: Option<Mode>,
+    /// Spread the processes over three zones, 30 to 80 ms apart. A run with `sync` keyspaces must then have local reads
+    #[arg(long)]
+    pub zones: bool,
     /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `split` and `alter`
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub run_time: Option<Duration>,
@@ -158,13 +162,13 @@ impl Options {
         }
     }
 
-    /// Directory for the reports. Each replication mode has its own directory.
+    /// Directory for the reports. Each replication mode has its own directory, and so have the runs with zones.
     #[must_use]
     pub fn reports(&self) -> PathBuf {
-        match self.mode {
-            Some(mode) => self.folder().join(mode.name()),
-            None => self.folder(),
-        }
+        let mut folder = self.folder();
+        folder.extend(self.zones.then_some("zones"));
+        folder.extend(self.mode.map(Mode::name));
+        folder
     }
 
     /// Returns the selected scenarios.

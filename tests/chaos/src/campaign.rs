@@ -144,7 +144,12 @@ async fn one(
     let paint = Paint::for_stdout();
     println!("{}  {}", paint.bold(scenario.name), scenario.about);
     let setup = site.setup(options, scenario)?;
-    let parameters = PlanParameters { nodes: options.nodes, run_time: options.run_time, mode: options.mode };
+    let parameters = PlanParameters {
+        nodes: options.nodes,
+        run_time: options.run_time,
+        mode: options.mode,
+        has_zones: options.zones,
+    };
     let mut series =
         Series { scenario: scenario.name.to_owned(), backend: site.name(), nodes: options.nodes, runs: Vec::new() };
     let mut cluster: Option<Cluster> = None;

@@ -1,5 +1,5 @@
-//! The checks that only chaos runs need: loss certificates, lists, leaderless keys and Porcupine. The others are in
-//! [`fulcrum_lab::recorded::judge`].
+//! The checks that only chaos runs need: loss certificates, lists, leaderless keys, local reads and Porcupine. The
+//! others are in [`fulcrum_lab::recorded::judge`].
 
 mod certificates;
 pub mod siblings;
@@ -11,6 +11,7 @@ pub use certificates::certified;
 use anyhow::{Context, Result, bail};
 use fulcrum_checker::{History, TransactionHistory, serializability};
 use fulcrum_lab::recorded::judge::Check;
+use fulcrum_types::StalenessBasis;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
@@ -31,6 +32,20 @@ pub fn lists(history: &TransactionHistory) -> Check {
         .with_undecided(report.undecided);
     check.violations = check.violations.max(report.counts.values().sum());
     check
+}
+
+/// Counts the local reads that were sent at or after the time `since`.
+#[must_use]
+pub fn count_local_reads(history: &History, since: u64) -> usize {
+    let receipts = history.operations().iter().filter(|one| one.invoked >= since).flat_map(|one| &one.receipt);
+    receipts.filter(|receipt| receipt.basis == StalenessBasis::ReadLease).count()
+}
+
+/// A run without local reads proves nothing about them.
+#[must_use]
+pub fn has_local_reads(count: usize) -> Check {
+    let check = Check::new("backups serve local reads after the first fault", count, "reads");
+    Check { undecided: usize::from(count == 0), ..check }
 }
 
 /// Formats a history with one operation per line. `tests/chaos/porcupine` parses this text.

@@ -42,6 +42,8 @@ pub struct Summary {
     pub invalid: usize,
     /// Number of operations in all runs.
     pub operations: u64,
+    /// Number of local reads in all runs, from the first fault of each.
+    pub local_reads: usize,
     /// Number of failovers in all runs.
     pub failovers: u64,
     /// Median time from a fault to the first acknowledged write, for the groups whose primary had the fault.
@@ -88,6 +90,7 @@ impl Series {
             passed: self.runs.iter().filter(|run| run.holds()).count(),
             invalid: self.runs.iter().filter(|run| run.invalid.is_some()).count(),
             operations: valid().map(|run| run.measured.operations).sum(),
+            local_reads: valid().map(|run| run.local_reads).sum(),
             failovers: valid().map(|run| run.failovers).sum(),
             failover_p50_ms: acks.get(acks.len().saturating_sub(1) / 2).copied(),
             failover_worst_ms: acks.last().copied(),
@@ -114,7 +117,8 @@ impl ReportDirectory {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let mode = options.mode.map(|mode| format!(" --mode {mode}"));
-        Self { folder: options.reports(), flags: options.backend.flag().to_owned() + &mode.unwrap_or_default() }
+        let zones = if options.zones { " --zones" } else { "" };
+        Self { folder: options.reports(), flags: options.backend.flag().to_owned() + zones + &mode.unwrap_or_default() }
     }
 
     /// Returns the command that repeats a run.
@@ -195,6 +199,7 @@ fn cells(summary: &Summary) -> Vec<String> {
         summary.scenario.clone(),
         format!("{}/{}", summary.passed, summary.runs),
         summary.operations.to_string(),
+        summary.local_reads.to_string(),
         summary.failovers.to_string(),
         of(summary.failover_p50_ms),
         of(summary.failover_worst_ms),
@@ -210,10 +215,11 @@ fn cells(summary: &Summary) -> Vec<String> {
     ]
 }
 
-const COLUMNS: [&str; 15] = [
+const COLUMNS: [&str; 16] = [
     "scenario",
     "passed",
     "operations",
+    "local reads",
     "failovers",
     "failover p50",
     "worst",
@@ -288,9 +294,10 @@ pub fn line(number: u64, runs: u64, outcome: &RunResult, paint: Paint) -> String
     };
     let measured = &outcome.measured;
     format!(
-        "  {number}/{runs}  seed {}  {} operations, {} transfers, availability {}, failovers {}, slowest failover {}, longest pause {}, lost writes: {} sync, {} async, {} in certificates  {verdict}",
+        "  {number}/{runs}  seed {}  {} operations, {} local reads, {} transfers, availability {}, failovers {}, slowest failover {}, longest pause {}, lost writes: {} sync, {} async, {} in certificates  {verdict}",
         outcome.seed,
         measured.operations,
+        outcome.local_reads,
         outcome.transfers,
         share(measured.availability.all()),
         outcome.failovers,
@@ -342,6 +349,14 @@ mod tests {
         assert!(series(vec![invalid]).fails(true));
         assert!(series(vec![late.clone(), stalled]).fails(true));
         assert!(series(vec![late, violated]).fails(true));
+    }
+
+    #[test]
+    fn a_run_with_zones_fails_without_local_reads_even_on_a_shared_machine() {
+        let with =
+            |count| series(vec![RunResult { checks: vec![crate::judge::has_local_reads(count)], ..run(1, &[]) }]);
+        assert!(with(0).fails(true));
+        assert!(!with(1).fails(true));
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use crate::cluster::Cluster;
 use crate::faults::{Fault, FaultInjector, InjectedFault, heal};
 use crate::judge;
+use crate::load::changes::{self, Change};
 use crate::load::leaderless::{self, LeaderlessClient};
 use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
-use crate::load::{LoadKeyspace, changes, client, probe};
+use crate::load::{client, probe, read};
 use crate::measure::{Measurements, measure};
 use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
@@ -31,8 +32,10 @@ const STATEMENTS: u64 = 3;
 const SNAPSHOT_EVERY: Duration = Duration::from_millis(500);
 const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const APPENDERS: u64 = 3;
-/// Clients that connect only to the first router are numbered from this value up. All other clients have lower numbers.
+/// Clients that connect only to the first router are numbered from this value up. Regular clients have lower numbers.
 const FIRST_ROUTER_CLIENTS: u64 = 100;
+/// The number of the first reader.
+const FIRST_READER: u64 = 200;
 /// Minimum number of operations per run. The load continues until it reaches this number, because a short history
 /// proves little.
 pub const OPERATIONS: u64 = 5_000;
@@ -69,6 +72,9 @@ pub struct RunResult {
     pub certified: u64,
     /// Number of epoch changes in all groups.
     pub failovers: u64,
+    /// Number of gets that backups have served under a read lease, from the first fault on.
+    #[serde(default)]
+    pub local_reads: usize,
     /// Number of committed transfers.
     pub transfers: u64,
     /// The first error message of each error code.
@@ -135,11 +141,16 @@ pub async fn run(
     let epochs_before = epochs(cluster, &grounds.names).await?;
     let plan = scenario.plan(seed, parameters);
 
-    let mut load = LoadClients::start(cluster, &context, &grounds).await?;
+    let mut load = LoadClients::start(cluster, &context, &grounds, parameters.has_zones).await?;
     if scenario.bars.error.is_some() {
         load.add_clients_of_first_router(cluster, &context, &grounds).await?;
     }
-    let repeat = |change| changes::repeat(context.clone(), cluster.client.admin(), grounds.names.clone(), change);
+    if parameters.has_zones {
+        load.add_readers(cluster, &context, &grounds).await?;
+    }
+    let repeat = |change| {
+        changes::repeat(context.clone(), cluster.client.admin(), grounds.names.clone(), change, parameters.has_zones)
+    };
     let changing: JoinSet<Vec<Check>> = scenario.change.map(repeat).into_iter().collect();
     let began = now();
     let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
@@ -197,13 +208,21 @@ pub async fn run(
         outcome.failovers = changes.sum();
         for ground in &grounds.all {
             let history = records.take_history(&ground.name);
-            let (judged, history) = judge_keyspace(cluster, ground, history, &injected, health, porcupine).await?;
+            outcome.local_reads += judge::count_local_reads(&history, injected.first().map_or(began, |fault| fault.at));
+            // An altered keyspace passes through `sync`, the only mode in which the checkers accept local reads.
+            let passes_sync = parameters.has_zones && scenario.change == Some(Change::Alter) && ground.mode.is_strict();
+            let mode = if passes_sync { Mode::Sync } else { ground.mode };
+            let (judged, history) =
+                judge_keyspace(cluster, &ground.name, mode, history, &injected, health, porcupine).await?;
             if !judged.checks.iter().all(Check::holds) {
                 evidence.histories.insert(ground.name.clone(), judge::text_of(&history));
             }
             let lost = if ground.mode.may_lose_writes() { &mut outcome.lost_async } else { &mut outcome.lost_sync };
             *lost += judged.lost.len();
             outcome.checks.extend(judged.checks.into_iter().map(|check| prefixed(ground.mode.name(), check)));
+        }
+        if parameters.has_zones && grounds.all.iter().any(|ground| ground.mode == Mode::Sync) {
+            outcome.checks.push(judge::has_local_reads(outcome.local_reads));
         }
     }
     let history = lists.history();
@@ -243,7 +262,17 @@ struct LoadClients {
 }
 
 impl LoadClients {
-    async fn start(cluster: &Cluster, context: &Arc<LoadContext>, grounds: &LoadSetup) -> Result<Self> {
+    async fn start(
+        cluster: &Cluster,
+        context: &Arc<LoadContext>,
+        grounds: &LoadSetup,
+        has_zones: bool,
+    ) -> Result<Self> {
+        // Across zones, a snapshot beside the load can time out, so the one that must succeed comes first.
+        if has_zones {
+            grounds.bank.statement(&cluster.client, 0, Statement::AtCut).await?;
+        }
+
         let mut load = LoadClients::default();
         // Use two connections. Each prefers a different router.
         let connections = [cluster.connect(1, DEADLINE).await?, cluster.connect(0, DEADLINE).await?];
@@ -271,7 +300,9 @@ impl LoadClients {
                 load.tellers.spawn(bank.transfers(client, number + teller, TRANSFER_EVERY));
             } else if teller == TRANSFERS {
                 // Only later snapshots can meet a fault, so this one must succeed.
-                bank.statement(&client, number + teller, Statement::AtCut).await?;
+                if !has_zones {
+                    bank.statement(&client, number + teller, Statement::AtCut).await?;
+                }
                 load.tellers.spawn(bank.statements(client, number + teller, SNAPSHOT_EVERY, Statement::AtCut));
             } else {
                 load.tellers.spawn(bank.statements(client, number + teller, STATEMENT_EVERY, Statement::Snapshot));
@@ -300,6 +331,23 @@ impl LoadClients {
         for (number, ground) in numbered.take(16) {
             let keyspace = connection.keyspace(&ground.name);
             self.clients.spawn(client(ground, number).run(context.clone(), keyspace, number));
+        }
+        Ok(())
+    }
+
+    /// Adds a reader for each router and group, so that a group without a primary does not delay the other reads.
+    async fn add_readers(&mut self, cluster: &Cluster, context: &Arc<LoadContext>, grounds: &LoadSetup) -> Result<()> {
+        let mut number = FIRST_READER;
+        for router in 0..cluster.backend.routers().len() {
+            let connection = cluster.connect(router, DEADLINE).await?;
+            for ground in grounds.all.iter().filter(|ground| ground.mode.is_strict()) {
+                for probe in &ground.probes {
+                    let keys = ground.keys.iter().filter(|key| key.group == probe.group).chain([probe]);
+                    let keyspace = connection.keyspace(&ground.name);
+                    self.clients.spawn(read(context.clone(), keyspace, keys.cloned().collect(), number));
+                    number += 1;
+                }
+            }
         }
         Ok(())
     }
@@ -382,13 +430,15 @@ async fn conduct(
 /// Reads the final values of a keyspace and checks its history. Also returns that history.
 async fn judge_keyspace(
     cluster: &Cluster,
-    ground: &LoadKeyspace,
+    name: &str,
+    mode: Mode,
     history: History,
     injected: &[InjectedFault],
     health: &ClusterHealth,
     porcupine: Option<&Path>,
 ) -> Result<(KeyspaceChecks, History)> {
-    let (name, mode, health) = (ground.name.clone(), ground.mode, health.clone());
+    let name = name.to_owned();
+    let health = health.clone();
     let finals = final_reads(&cluster.client, &name, mode).await.context(Stall)?;
     let gone = gone(injected, &health, &name);
     let judging = tokio::task::spawn_blocking(move || {

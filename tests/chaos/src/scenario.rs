@@ -89,6 +89,8 @@ pub struct PlanParameters {
     pub run_time: Option<Duration>,
     /// Mode of all keyspaces, if it was given on the command line.
     pub mode: Option<Mode>,
+    /// Whether the cluster has distant zones, so that `sync` backups serve local reads.
+    pub has_zones: bool,
 }
 
 const fn ms(time: u64) -> Duration {
@@ -315,7 +317,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const SHAPE: PlanParameters = PlanParameters { nodes: 5, run_time: None, mode: None };
+    const SHAPE: PlanParameters = PlanParameters { nodes: 5, run_time: None, mode: None, has_zones: false };
 
     #[test]
     fn a_plan_depends_only_on_its_seed() {

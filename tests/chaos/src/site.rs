@@ -5,6 +5,7 @@ use crate::backend::process::{self, Links};
 use crate::backend::{Ability, Setup, kubernetes};
 use crate::scenario::Scenario;
 use anyhow::{Context, Result};
+use fulcrum_lab::Zone;
 use std::path::PathBuf;
 
 const ROUTERS: u64 = 2;
@@ -31,6 +32,9 @@ impl Site {
     /// Returns why a scenario cannot run on this backend. Returns `None` if it can.
     #[must_use]
     pub fn refuses(&self, options: &Options, scenario: &Scenario) -> Option<String> {
+        if options.zones && (matches!(self, Site::Kubernetes) || options.links == LinksChoice::Namespaces) {
+            return Some("--zones needs --backend process, and --links proxies or auto".to_owned());
+        }
         let offer = match self {
             Site::Process(links) => process::offer(links_for(*links, options, scenario)),
             Site::Kubernetes => kubernetes::offer(options.backend == BackendKind::Kind),
@@ -50,7 +54,8 @@ impl Site {
             Site::Process(links) => Setup::Process(process::Setup {
                 links: links_for(*links, options, scenario),
                 nodes: options.nodes,
-                routers: ROUTERS,
+                routers: if options.zones { Zone::ALL.len() as u64 } else { ROUTERS },
+                has_zones: options.zones,
                 programs: path(&options.programs, "--programs")?,
                 etcd: path(&options.etcd, "--etcd")?,
                 small_disks,
@@ -70,10 +75,9 @@ impl Site {
 }
 
 fn links_for(links: Links, options: &Options, scenario: &Scenario) -> Links {
+    let has_delays = options.zones || scenario.needs.contains(&Ability::Delay);
     match links {
-        Links::Namespaces if scenario.needs.contains(&Ability::Delay) && options.links == LinksChoice::Auto => {
-            Links::Proxies
-        }
+        Links::Namespaces if has_delays && options.links == LinksChoice::Auto => Links::Proxies,
         other => other,
     }
 }
@@ -102,6 +106,7 @@ mod tests {
         let and_machines = |skipped: &[&'static str]| [skipped, &machines].concat();
         assert_eq!(skipped(&namespaces, &[]), machines);
         assert_eq!(skipped(&namespaces, &["--links", "namespaces"]), and_machines(&["slow-links"]));
+        assert_eq!(skipped(&namespaces, &["--zones"]), and_machines(&["disk-full"]));
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
         assert_eq!(skipped(&Site::Kubernetes, &["--backend", "kubernetes"]), ["disk-full"]);
         assert!(skipped(&Site::Kubernetes, &["--backend", "kind"]).is_empty());

@@ -116,6 +116,7 @@ async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
         links: Links::Proxies,
         nodes: 3,
         routers: 2,
+        has_zones: false,
         programs: built_programs(),
         etcd,
         small_disks: false,

@@ -43,6 +43,8 @@ struct LinkState {
 /// The fault state and counters of a link, shared by its connections.
 struct LinkControl {
     state: watch::Sender<LinkState>,
+    /// The delay that the link has without a fault.
+    distance: Mutex<Duration>,
     /// Number of forwarded bytes.
     passed: AtomicU64,
     /// How long the proxy held the most recent chunk of data before forwarding it, in microseconds.
@@ -85,6 +87,11 @@ impl<M: Copy + Ord + Send + 'static> Proxies<M> {
     /// Registers a new process of a member. The connections of other processes are never blocked or delayed.
     pub fn set_process(&self, member: M, pid: u32) {
         locked(&self.shared.members).insert(pid, member);
+    }
+
+    /// Gives a link a permanent delay, which is no fault. [`Self::delay`] adds to it, and [`Self::mend`] keeps it.
+    pub fn set_distance(&self, link: (M, M), one_way: Duration) {
+        *locked(&self.shared.link(link).distance) = one_way;
     }
 
     /// Blocks a link.
@@ -130,7 +137,12 @@ impl<M: Copy + Ord> Shared<M> {
     fn link(&self, link: (M, M)) -> Arc<LinkControl> {
         let made = || {
             let state = watch::Sender::new(LinkState::OPEN);
-            Arc::new(LinkControl { state, passed: AtomicU64::new(0), transit: AtomicU64::new(0) })
+            Arc::new(LinkControl {
+                state,
+                distance: Mutex::default(),
+                passed: AtomicU64::new(0),
+                transit: AtomicU64::new(0),
+            })
         };
         locked(&self.links).entry(link).or_insert_with(made).clone()
     }
@@ -212,6 +224,7 @@ impl LinkControl {
     /// Waits until the link is not blocked and its delay has passed. The delay counts from `came`, when the data
     /// arrived at the proxy.
     async fn pass(&self, came: Instant, bytes: usize) {
+        let distance = *locked(&self.distance);
         let mut state = self.state.subscribe();
         loop {
             // `self` owns the sender of the watch channel, so `state.changed()` below cannot fail.
@@ -220,9 +233,11 @@ impl LinkControl {
                 let _ = state.changed().await;
                 continue;
             }
+            // A partition also holds the data whose delay has just ended.
             tokio::select! {
-                () = sleep_until(came + delay) => break,
+                biased;
                 _ = state.changed() => {}
+                () = sleep_until(came + distance + delay) => break,
             }
         }
         let took = u64::try_from(came.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -307,6 +322,20 @@ mod tests {
         assert_eq!(proxies.transit(THERE).await, None);
         proxies.mend(THERE);
         assert!(hears(&mut called, b"two").await, "blocked data arrives after the link is restored");
+    }
+
+    #[tokio::test]
+    async fn a_distance_is_no_fault_and_outlasts_one() {
+        let (proxies, mut caller, mut called) = connected().await;
+        let distance = Duration::from_millis(80);
+        proxies.set_distance(THERE, distance);
+        assert!(proxies.impaired().is_empty());
+        proxies.mend(THERE);
+
+        let sent = Instant::now();
+        caller.write_u8(1).await.unwrap();
+        called.read_u8().await.unwrap();
+        assert!(sent.elapsed() >= distance);
     }
 
     #[tokio::test]

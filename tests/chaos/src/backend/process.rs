@@ -19,6 +19,7 @@ use super::{Ability, Backend, Condition, Link, Member, ObservedLink, Signal, Sup
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use folder::Folder;
+use fulcrum_lab::{Topology, Zone};
 use fulcrum_test_support::cluster::{self, Cluster};
 use fulcrum_test_support::process;
 use fulcrum_test_support::proxies::Proxies;
@@ -46,6 +47,8 @@ pub struct Setup {
     pub nodes: u64,
     /// Number of routers.
     pub routers: u64,
+    /// Whether the nodes and routers are in the lab's three regions. This needs [`Links::Proxies`].
+    pub has_zones: bool,
     /// Directory with the programs of the services.
     pub programs: PathBuf,
     /// Path of the etcd program.
@@ -86,6 +89,7 @@ impl Processes {
         let all: Vec<Member> = all(&setup);
         let network = match setup.links {
             Links::Namespaces => Network::Namespaces(Namespaces::make(&all).await?),
+            Links::Proxies if setup.has_zones => Network::Proxies(proxies_between_zones(&all)),
             Links::Proxies => Network::Proxies(Proxies::default()),
         };
         let cluster = Cluster::new("chaos", setup.programs.clone(), folder.path())?;
@@ -117,6 +121,9 @@ impl Processes {
         let config = self.cluster.config_mut(member.into());
         // Ctrl-C must reach only the chaos tool, which then stops the members itself.
         config.has_own_group = true;
+        if self.setup.has_zones {
+            config.zone = Some(zone_of(member) as u64 + 1);
+        }
         if member == Member::Etcd {
             config.program.clone_from(&self.setup.etcd);
         } else {
@@ -149,6 +156,25 @@ impl Processes {
 
 fn all(setup: &Setup) -> Vec<Member> {
     super::all(setup.nodes, setup.routers)
+}
+
+/// The nodes are in the three zones in turn, and so are the routers.
+fn zone_of(member: Member) -> Zone {
+    match member {
+        Member::Etcd => Zone::B,
+        Member::Node(node) => Zone::of(node),
+        Member::Router(number) => Zone::of(NodeId(number)),
+    }
+}
+
+fn proxies_between_zones(members: &[Member]) -> Proxies<Member> {
+    let proxies = Proxies::default();
+    for &from in members {
+        for &to in members {
+            proxies.set_distance((from, to), Topology::ThreeRegions.round_trip(zone_of(from), zone_of(to)) / 2);
+        }
+    }
+    proxies
 }
 
 /// Which faults this backend can inject, depending on how members are connected.
@@ -270,8 +296,10 @@ impl Backend for Processes {
         match &mut self.network {
             Network::Namespaces(network) => network.passage(link).await,
             Network::Proxies(network) => {
-                let transit = network.transit((link.from, link.to)).await;
-                Ok(transit.map_or(ObservedLink::Closed, |_| ObservedLink::Open))
+                // A proxy sees only the members' own traffic. An open link can be silent, such as one from etcd.
+                let link = (link.from, link.to);
+                let is_closed = network.transit(link).await.is_none() && network.impaired().contains(&link);
+                Ok(if is_closed { ObservedLink::Closed } else { ObservedLink::Open })
             }
         }
     }

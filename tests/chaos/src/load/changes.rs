@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Backups get this time to request read leases, so that the next change meets them.
+const READ_LEASES_WITHIN: Duration = Duration::from_secs(2);
 /// Time limit for the last changes, after the load.
 const END_WITHIN: Duration = Duration::from_secs(60);
 /// The splits that each keyspace needs in a run. The first one can end before the first fault.
@@ -25,10 +27,19 @@ pub enum Change {
 
 /// Repeats the change until the load ends, and then waits for the last one. Every change must end, and at least one
 /// must have begun.
-pub async fn repeat(context: Arc<LoadContext>, admin: Admin, names: Vec<String>, change: Change) -> Vec<Check> {
+pub async fn repeat(
+    context: Arc<LoadContext>,
+    admin: Admin,
+    names: Vec<String>,
+    change: Change,
+    has_zones: bool,
+) -> Vec<Check> {
     let mut check = Check::new("every split and alter ends", 0, "changes");
     let mut counts = GroupCounts::default();
     while !context.is_over() {
+        if has_zones {
+            tokio::time::sleep(READ_LEASES_WITHIN).await;
+        }
         for keyspace in ours(&admin, &names).await.iter().flatten() {
             if context.is_over() {
                 break;

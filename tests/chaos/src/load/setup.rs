@@ -65,14 +65,16 @@ pub async fn prepare(
     }
     let ids = create_keyspaces(client, &specs).await?;
     let names: Vec<String> = specs.into_iter().map(|(name, _)| name).collect();
+    let plant_in = |place: usize, each| {
+        let (_, mode, groups) = keyspaces[place];
+        plant(context, client.keyspace(&names[place]).within(WITHIN), mode, groups, each)
+    };
+    let (first, second, (bank, _)) = tokio::try_join!(plant_in(0, HOT), plant_in(1, HOT), plant_in(2, ACCOUNTS))?;
     let (mut all, mut records) = (Vec::new(), ClientRecords::default());
-    for (name, (_, mode, groups)) in names.iter().zip(&keyspaces[..2]) {
-        let (ground, planted) = plant(context, client.keyspace(name).within(WITHIN), *mode, *groups, HOT).await?;
+    for (ground, planted) in [first, second] {
         records.join(planted);
         all.push(Arc::new(ground));
     }
-    let (_, mode, groups) = keyspaces[2];
-    let (bank, _) = plant(context, client.keyspace(&names[2]).within(WITHIN), mode, groups, ACCOUNTS).await?;
     let account = |place: PlacedKey| Account { keyspace: names[2].clone(), id: ids[2], key: place.key };
     let bank = Bank::open(client, context.clone(), bank.keys.into_iter().map(account).collect()).await?;
     let shelves = Arc::new([0, 2].map(|place| ListKeyspace { keyspace: names[place].clone(), id: ids[place] }).into());
