@@ -188,6 +188,7 @@ impl KeyValueService {
         self.end_overdue_polls(node, now)?;
         self.cuts.tick(&mut node.io.store, now.mono);
         self.write_path().queue_after_pause(now.mono);
+        self.replica.release_dirty_keys();
         self.replica.log.clear_leftovers(&mut node.io);
         Ok(())
     }

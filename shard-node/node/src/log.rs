@@ -351,6 +351,11 @@ impl ReplicatedLog {
         self.unapplied.push_front(entry);
     }
 
+    /// The entries that the service has not applied yet, committed or not, in order.
+    pub(crate) fn unapplied(&self) -> &VecDeque<Entry> {
+        &self.unapplied
+    }
+
     /// Size of the entries that the service has not applied yet, committed or not.
     pub(crate) fn unapplied_bytes(&self) -> usize {
         self.unapplied_bytes

@@ -6,7 +6,7 @@
 //!
 //! # Guarantees
 //! - `sync`: an acknowledged write is durable on every member of the in-sync set. It survives as long as one of them
-//!   does. Reads at the primary are linearizable.
+//!   does. Reads at the primary are linearizable. A backup with a read lease holds every committed entry.
 //! - `async`: an acknowledged write is durable on the primary. A failover can lose writes that no other member has
 //!   received. A loss certificate lists them (see `backup::certificate`).
 //! - Both: each epoch has one primary, and two primaries never serve or acknowledge at once. This requires that clock
@@ -47,7 +47,7 @@
 //! - A change to `sync` returns the elections to the metadata store (`primary::to_sync`).
 //!
 //! # Rules
-//! `docs/design/replication.md` and `mode-changes.md` state the rules that comments cite by name.
+//! `docs/design/replication.md`, `local-reads.md` and `mode-changes.md` state the rules that comments cite by name.
 //!
 //! # Messages
 //! | message | from, to | content |

@@ -109,6 +109,7 @@ impl KeyValueService {
         }
 
         let mut read = arrival.read(request.level, ReadKind::Query(request.query));
+        read.is_local = request.is_local && matches!(read.kind, ReadKind::Query(Query::Get { .. }));
         read.seen = request.seen;
         read.slots = request.slots;
 

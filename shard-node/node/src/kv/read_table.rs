@@ -60,6 +60,8 @@ pub(crate) struct Read {
     pub(super) deadline: Mono,
     /// The level that the client asked for.
     pub(super) level: Level,
+    /// Whether a backup may serve this get under a read lease.
+    pub(super) is_local: bool,
     /// The newest position that the client's session has seen.
     pub(super) seen: Option<LogPosition>,
     /// The slots that the sender expects the group to serve.
@@ -84,6 +86,7 @@ impl Read {
             arrived,
             deadline,
             level,
+            is_local: false,
             seen: None,
             slots: None,
             kind,
@@ -202,6 +205,7 @@ impl Reads {
             // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
             // valid lease may do that, even in `async`.
             _ if matches!(read.kind, ReadKind::Outcome(..)) => ReadWanted::Linearizable,
+            Level::Linearizable if read.is_local => ReadWanted::Local,
             Level::Linearizable => ReadWanted::Linearizable,
             Level::Bounded(bound) => ReadWanted::Bounded(bound),
             Level::Session => ReadWanted::Session(read.seen),

@@ -19,7 +19,7 @@ use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use fulcrum_replication::{ReadAnswer, ReadError, ReadPermit};
 use fulcrum_storage::BYTES_PER_WORK;
-use fulcrum_types::{Answer, Answered, Level, Mono, Now, Query, RequestError};
+use fulcrum_types::{Answer, Answered, Level, LogPosition, Mono, Now, Query, RequestError, StalenessBasis};
 use std::time::Duration;
 
 /// Evaluates the permitted reads of a replica, and answers them.
@@ -96,9 +96,9 @@ impl<'a> ReadPath<'a> {
         Ok(())
     }
 
-    /// Evaluates a read, and keeps its answer until the lease has been checked again.
+    /// Evaluates a read, or queues it again if it needs the disk or more work.
     fn evaluate(&mut self, node: &mut NodeContext, permitted: PermittedRead) -> Result<(), ReplicaFault> {
-        let PermittedRead { id, mut read, mut permit } = permitted;
+        let PermittedRead { id, mut read, permit } = permitted;
 
         // Reset the store's counter, so that only the work of this read counts. The attempt returns `None` instead of
         // waiting for the disk.
@@ -108,7 +108,7 @@ impl<'a> ReadPath<'a> {
         read.fetch = fetch;
         let store_work = node.io.store.take_work();
 
-        let ReadResult { answer, intents } = match attempt {
+        let result = match attempt {
             Some(Ok(Evaluation::Finished(result))) => result,
             // An unreadable table fails only the reads that need it.
             Some(Err(ReplicaFault::Unreadable(reason))) => ReadResult::rejected(RequestError::Stopped { reason }),
@@ -120,17 +120,39 @@ impl<'a> ReadPath<'a> {
                 return Ok(());
             }
         };
-        self.reads.add_work(node, store_work.max(least_work(&answer)));
+        self.reads.add_work(node, store_work.max(least_work(&result.answer)));
+
+        // The unapplied entries must be checked in the same step as the state.
+        let position = if permit.basis == StalenessBasis::ReadLease {
+            self.reads.add_work(node, self.replica.mark_dirty_keys());
+            self.replica.position_of_local_read(&read, &result)
+        } else {
+            Some(self.replica.position_of(&result.answer))
+        };
+        match position {
+            Some(position) => self.await_release(node, PermittedRead { id, read, permit }, result, position),
+            None => self.reject_read(node, id, &read, &ReadError::Behind),
+        }
+        Ok(())
+    }
+
+    /// Keeps the result of a read until the lease has been checked again.
+    fn await_release(
+        &mut self,
+        node: &mut NodeContext,
+        permitted: PermittedRead,
+        result: ReadResult,
+        position: LogPosition,
+    ) {
+        let PermittedRead { id, read, mut permit } = permitted;
+        let ReadResult { answer, intents } = result;
 
         // A large answer needs a share of the node's memory.
         let mut share = None;
         if let Ok(answer) = &answer {
             match node.hold_result(answer) {
                 Ok(granted) => share = granted,
-                Err(throttled) => {
-                    node.reply(id, Err(throttled));
-                    return Ok(());
-                }
+                Err(throttled) => return node.reply(id, Err(throttled)),
             }
         }
 
@@ -140,12 +162,10 @@ impl<'a> ReadPath<'a> {
         }
 
         // `release_reads` checks the lease again and sends the answer.
-        let position = self.replica.position_of(&answer);
         let role = self.replica.log.last_status().role;
         let evaluated =
             EvaluatedRead { id, read, permit, answer, position, role, intents, is_lease_checked: false, _share: share };
         self.reads.push_evaluated(evaluated);
-        Ok(())
     }
 
     /// Answers one evaluated read, unless its lease has expired or it must wait for the decisions of intents.

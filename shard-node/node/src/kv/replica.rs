@@ -3,8 +3,10 @@
 //! [`LocalReplica`] holds no requests. It checks and evaluates them for the other parts of the service, which borrow
 //! it.
 
+mod dirty_keys;
 mod evaluation;
 mod intents;
+mod local_reads;
 mod readiness;
 mod receipts;
 mod request_checks;
@@ -19,6 +21,7 @@ pub(crate) use request_checks::scan_bounds;
 use super::state_machine::{StateMachine, Transactions};
 use crate::context::NodeContext;
 use crate::log::ReplicatedLog;
+use dirty_keys::DirtyKeys;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_replication::Input;
 use fulcrum_types::{GroupId, LogPosition, Mode, ModeChange, Participant, RequestError, SlotSet};
@@ -34,6 +37,8 @@ pub(crate) struct LocalReplica {
     mapped_slots: SlotSet,
     /// Whether `keyspace` lists this group as a parent or a child.
     has_split: bool,
+    /// Exists only while local reads meet unapplied entries.
+    dirty_keys: Option<Box<DirtyKeys>>,
 }
 
 impl LocalReplica {
@@ -45,6 +50,7 @@ impl LocalReplica {
             machine,
             mapped_slots: keyspace.slots.set_of(id),
             has_split: keyspace.scaling.has_split(id),
+            dirty_keys: None,
             keyspace,
         }
     }

@@ -123,11 +123,11 @@ impl Quiescence {
     /// Whether `message` is a late acknowledgement that tells a quiescent primary nothing new. If it resumed the
     /// primary, the primary would send another heartbeat, whose acknowledgement would be late again.
     pub(super) fn is_redundant(&self, group: GroupId, message: &Message) -> bool {
-        let Body::Acknowledge { persisted, leaving, .. } = message.body else {
+        let Body::Acknowledge { persisted, leaving, wants_read_lease, .. } = message.body else {
             return false;
         };
         let state = IdleState { epoch: message.header.epoch, version: message.header.version, index: persisted };
-        !leaving && self.quiescent.get(&group).is_some_and(|replica| replica.idle.state == state)
+        !leaving && !wants_read_lease && self.quiescent.get(&group).is_some_and(|replica| replica.idle.state == state)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -91,6 +91,9 @@ pub struct RestoredState {
 pub enum ReadWanted {
     /// The read sees every write that was acknowledged before it.
     Linearizable,
+    /// Like [`ReadWanted::Linearizable`], but a backup may answer under a read lease. Such a permit proves only that
+    /// the log holds every committed entry. The runner must reject the read if an unapplied entry can change its result.
+    Local,
     /// The read is at most this stale.
     Bounded(Duration),
     /// The read must see at least this log position, on a replica whose history contains the position. `None` makes the

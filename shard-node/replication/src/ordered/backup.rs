@@ -6,7 +6,7 @@
 //! | task | submodules |
 //! | --- | --- |
 //! | follow the primary's log | `append`, `snapshots` |
-//! | support the primary's lease, and serve reads | `promises`, `staleness` |
+//! | support the primary's lease, and serve reads | `promises`, `staleness`, `read_lease` |
 //! | elect a new primary | `campaign`, `reports`; `in_sync` and `founding` by compare-and-swap; `votes` and `fetch` by votes |
 //! | detect and record lost entries | `reverted`, `divergence`, `certificate` |
 
@@ -18,6 +18,7 @@ mod fetch;
 mod founding;
 mod in_sync;
 mod promises;
+mod read_lease;
 mod reports;
 mod reverted;
 mod snapshots;
@@ -37,6 +38,7 @@ use crate::ordered::timers::RENEWAL_HEARTBEATS;
 use campaign::Campaign;
 use fulcrum_types::{Epoch, GroupConfiguration, Index, Mono, NodeId};
 use promises::Promises;
+use read_lease::ReadLease;
 use staleness::Staleness;
 
 /// State as a backup or learner. Most of it is valid only in the current epoch.
@@ -61,6 +63,7 @@ pub(crate) struct Backup {
 
     pub(super) promises: Promises,
     pub(super) staleness: Staleness,
+    read_lease: ReadLease,
     /// How fast this replica's disk is.
     pace: Pace,
     /// The last snapshot that this replica has begun to receive.
@@ -92,6 +95,7 @@ impl Backup {
 
         self.promises.forget_primary(now + local.options().grace);
         self.staleness = Staleness::default();
+        self.read_lease.end();
         self.pace.cancel_sample();
         self.incoming = self.incoming.take().and_then(Incoming::into_next_epoch);
         self.campaign.reset();
@@ -123,9 +127,10 @@ impl Backup {
         }
     }
 
-    /// Discards the staleness proofs and the incoming snapshot, because the replica leads or has deleted its data.
+    /// Discards the proofs for reads and the incoming snapshot, because the replica leads or has deleted its data.
     pub(super) fn stop_following(&mut self) {
         self.staleness = Staleness::default();
+        self.read_lease.end();
         self.incoming = None;
     }
 

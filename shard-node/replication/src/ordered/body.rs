@@ -22,6 +22,9 @@ pub struct HeartbeatClocks {
     /// The recipient's incarnation that sent `returned_backup_clock`. The reading proves nothing to another incarnation
     /// (rule "stale acknowledgements").
     pub returned_boot: BootId,
+    /// The recipient has a read lease for this long after `returned_backup_clock`. Zero: no lease.
+    #[serde(with = "fulcrum_types::codec::millis")]
+    pub read_lease: Duration,
     /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
     /// replicated time to this value (rule "replicated time").
     pub time: Option<ReplicatedTime>,
@@ -136,6 +139,8 @@ pub enum Body {
         round: u64,
         /// The backup's own clock when it sent the message.
         own_clock: Mono,
+        /// Whether the backup requests a read lease.
+        wants_read_lease: bool,
         /// The backup's node is about to stop. The primary should remove the backup from the in-sync set, so that
         /// commits do not wait for a stopped node.
         leaving: bool,

@@ -56,6 +56,8 @@ pub(crate) struct LocalState {
     claims: EpochClaims,
     metadata: MetadataView,
     restart: Restart,
+    /// See [`LocalState::earlier_grants_end`].
+    granted_until: Mono,
 
     pub(super) rooms: Rooms,
     pub(super) wall_clocks: WallClocks,
@@ -99,6 +101,7 @@ impl LocalState {
     /// Restores the state from what the runner has found on disk.
     pub(super) fn restore(options: Options, mut restored: RestoredState, now: Now) -> Self {
         let restart = Restart::new(&restored, now.mono);
+        let may_have_granted = restored.hard_state.is_some() && !restored.is_new_fork;
         let hard = restart::take_hard_state(&options, &mut restored);
 
         // The log consists of the entries in memory, and of older ones that only the disk keeps for lagging peers.
@@ -127,6 +130,7 @@ impl LocalState {
             claims: EpochClaims::default(),
             metadata: MetadataView::default(),
             restart,
+            granted_until: if may_have_granted { now.mono + options.lease } else { Mono::default() },
             rooms: Rooms::default(),
             wall_clocks: WallClocks::new(now, &options),
             time,
@@ -199,6 +203,18 @@ impl LocalState {
     /// Returns the group's current replicated time, which the primary sends in heartbeats.
     pub(super) fn current_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.time.at(now).map(|time| time.max(self.log.last_time()))
+    }
+
+    // ---- read leases ----
+
+    /// The end of the read leases that this replica may have granted in an earlier epoch or incarnation (rule
+    /// "own grants"). A group leaves `sync` only after all of them have expired.
+    pub(super) fn earlier_grants_end(&self) -> Mono {
+        if self.mode() == Mode::Sync { self.granted_until } else { Mono::default() }
+    }
+
+    pub(super) fn remember_grants(&mut self, until: Mono) {
+        self.granted_until = self.granted_until.max(until);
     }
 
     // ---- health ----

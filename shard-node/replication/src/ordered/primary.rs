@@ -17,6 +17,7 @@ mod membership;
 mod progress;
 mod proposals;
 mod quorum;
+mod read_leases;
 mod reads;
 mod replicate;
 mod responses;
@@ -37,6 +38,7 @@ use hand_over::HandOver;
 use lease::LeaseState;
 use progress::{Flow, PeerProgress};
 use proposals::PendingProposals;
+use read_leases::ReadLeases;
 use reads::PendingReads;
 use slow_disks::OwnDisk;
 use std::collections::BTreeMap;
@@ -70,6 +72,7 @@ pub(crate) struct Primary {
     proposals: PendingProposals,
     reads: PendingReads,
     lease: LeaseState,
+    read_leases: ReadLeases,
     own_disk: OwnDisk,
     hand_over: Option<HandOver>,
     to_sync: ChangeToSync,
@@ -104,6 +107,7 @@ impl Primary {
             proposals: PendingProposals::new(noop),
             reads: PendingReads::default(),
             lease: LeaseState::new(now.mono, local.options()),
+            read_leases: ReadLeases::new(local),
             own_disk: OwnDisk::default(),
             hand_over: None,
             to_sync: ChangeToSync::default(),
@@ -128,6 +132,7 @@ impl Primary {
 
     /// Stops leading. Answers UNKNOWN to all proposals that were not acknowledged, and rejects the waiting reads.
     pub(super) fn resign(self, local: &mut LocalState, reason: &'static str, effects: &mut Vec<Effect>) {
+        local.remember_grants(self.read_leases.granted_until());
         self.proposals.abandon_all(local, reason, effects);
         self.reads.reject_all(effects);
         for peer in self.peers.into_values() {
@@ -167,7 +172,7 @@ impl Primary {
 
         self.tend_full_peers(local, now.mono, effects);
         if now.mono >= self.next_heartbeat {
-            self.next_heartbeat = now.mono + local.options().heartbeat;
+            self.next_heartbeat = now.mono + self.read_leases.heartbeat_interval(now.mono, local.options());
             self.send_heartbeats(local, now, effects);
             self.check_if_deposed(local, now, effects);
         }

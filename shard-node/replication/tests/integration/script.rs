@@ -11,7 +11,7 @@
 //! | `propose NODE TEXT...`, `send NODE TEXT...` | client writes; `send` does not wait for disks and network |
 //! | `resolve NODE TEXT...` | like `propose`, for commands that resolve in-doubt transactions |
 //! | `expire NODE MS` | something expires at replicated time MS |
-//! | `read NODE LEVEL` | a client read: `linearizable`, `eventual`, `session [7@e2]` or `bounded MS` |
+//! | `read NODE LEVEL` | a client read: `linearizable`, `local`, `eventual`, `session [7@e2]` or `bounded MS` |
 //! | `handover NODE [NODE]`, `force NODE`, `leave NODE` | planned hand-over, forced start, node about to stop |
 //! | `partition A B`, `isolate A` | messages from A to B are lost; all messages from and to A are lost |
 //! | `hold A B`, `release A B` | messages from A to B wait; they are delivered |
@@ -62,6 +62,7 @@ fn number<T: std::str::FromStr>(word: Option<&&str>) -> Result<T, String> {
 fn level(words: &[&str]) -> Result<ReadWanted, String> {
     Ok(match words {
         ["linearizable"] => ReadWanted::Linearizable,
+        ["local"] => ReadWanted::Local,
         ["eventual"] => ReadWanted::Eventual,
         ["session"] => ReadWanted::Session(None),
         ["session", position] => {

@@ -151,7 +151,8 @@ impl Simulation {
         let id = if self.rng.chance(50) { self.node() } else { id };
         let acknowledged = &self.world.checks.acknowledged;
         let wanted = match self.rng.below(6) {
-            0..=2 => ReadWanted::Linearizable,
+            0 => ReadWanted::Linearizable,
+            1 | 2 => ReadWanted::Local,
             3 => ReadWanted::Bounded(Duration::from_millis(50 + self.rng.below(3000))),
             4 => ReadWanted::Eventual,
             _ => {

@@ -94,6 +94,7 @@ fn acknowledge(persisted: u64) -> Message {
         disk_time: std::time::Duration::ZERO,
         round: 0,
         own_clock: Mono(0),
+        wants_read_lease: false,
         leaving: false,
         is_log_confirmed: true,
     };

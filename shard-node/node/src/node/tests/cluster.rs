@@ -8,6 +8,7 @@ mod failovers;
 mod full_disks;
 mod history;
 mod leaderless;
+mod local_reads;
 mod memory;
 mod quiescence;
 mod readiness;

@@ -78,6 +78,7 @@ impl Backup {
 
         if proves_log_complete(local, through, commit, heartbeat) {
             local.confirm_log(effects);
+            self.read_lease.accept(local, now.mono, heartbeat);
         }
         self.close_certificate(local, effects);
 
@@ -226,6 +227,7 @@ impl Backup {
             disk_time: self.pace.last_average(),
             round: self.promises.round(),
             own_clock: now.mono,
+            wants_read_lease: self.read_lease.is_wanted(local, now.mono),
             leaving: local.is_leaving(),
             is_log_confirmed: local.is_log_confirmed(),
             awaited_snapshot: self.await_former_snapshot(local, now.mono),

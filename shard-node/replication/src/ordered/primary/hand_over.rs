@@ -1,7 +1,7 @@
 //! Planned hand-over: the primary transfers its role to a member of the in-sync set (rule "hand-over").
 //!
-//! 1. The primary rejects new proposals. It waits until the successor has the whole log on disk and all proposals are
-//!    answered.
+//! 1. Once all read leases have expired, the primary rejects new proposals. It waits until the successor has the whole
+//!    log on disk and all proposals are answered.
 //! 2. The primary gives up its lease and asks for no more promises. It sends [`Body::TakeOver`], which releases the
 //!    successor's promises for heartbeats up to that moment.
 //! 3. The successor becomes primary by compare-and-swap. The old primary stays in the in-sync set.
@@ -31,6 +31,8 @@ pub(super) struct HandOver {
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
+    /// The primary still accepts proposals, but grants no read leases (rule "expire first").
+    AwaitingReadLeases,
     /// The primary waits until the successor has the whole log.
     Draining { since: Mono },
     /// The primary has given up its lease, and repeats [`Body::TakeOver`].
@@ -38,6 +40,11 @@ enum Stage {
 }
 
 impl Primary {
+    /// Whether a hand-over stops new proposals and changes of the members.
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.hand_over.is_some_and(|hand_over| !matches!(hand_over.stage, Stage::AwaitingReadLeases))
+    }
+
     /// Whether a hand-over has reached the stage in which the successor may take over.
     pub(super) fn has_given_up_lease(&self) -> bool {
         matches!(self.hand_over, Some(HandOver { stage: Stage::Yielding { .. }, .. }))
@@ -63,7 +70,7 @@ impl Primary {
             .max_by_key(|peer| (peer.is_past_start_grace(now.mono, local.options()), peer.persisted));
         let Some(successor) = best else { return };
 
-        self.hand_over = Some(HandOver { successor: successor.node, stage: Stage::Draining { since: now.mono } });
+        self.hand_over = Some(HandOver { successor: successor.node, stage: Stage::AwaitingReadLeases });
         self.advance(local, now, effects);
     }
 
@@ -74,6 +81,14 @@ impl Primary {
 
         // Draining ends when the primary gives up its lease. Yielding ends when a new epoch deposes this primary.
         match stage {
+            Stage::AwaitingReadLeases => {
+                if !self.peers.get(&successor).is_some_and(|peer| can_succeed(local, now.mono, peer, None)) {
+                    self.hand_over = None;
+                } else if self.read_leases.have_expired(now.mono) {
+                    self.hand_over = Some(HandOver { successor, stage: Stage::Draining { since: now.mono } });
+                    self.tend_hand_over(local, now, effects);
+                }
+            }
             Stage::Draining { since } => {
                 if self.is_drained(local, successor) {
                     self.release_promises(now.mono);

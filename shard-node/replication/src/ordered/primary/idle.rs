@@ -17,6 +17,11 @@ const TIME_TOLERANCE: Duration = Duration::from_millis(250);
 impl Primary {
     /// If this primary is idle, returns when its first peer counts as silent. See [`crate::Idle::silent_at`].
     pub(crate) fn idle_until(&self, local: &LocalState, now: Now, silent_after: Duration) -> Option<Mono> {
+        // Node heartbeats carry no read leases.
+        if self.read_leases.are_requested(now.mono) {
+            return None;
+        }
+
         // Any pending work needs ticks.
         let has_lease = self.serving_lease(local, now.mono).is_some();
         let has_work = self.has_work(local) || self.should_yield_for_room(local, now.mono);

@@ -108,7 +108,7 @@ impl Primary {
     }
 
     /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has contact or
-    /// can still regain it.
+    /// can still regain it, and while a read lease depends on the promises.
     ///
     /// A primary without contact serves nothing, so it must allow the other members to take over if they can reach each
     /// other. After it loses contact, the primary has `retry_after` to regain it by removing a silent member. It then
@@ -120,7 +120,7 @@ impl Primary {
     pub(super) fn asks_for_promises(&self, local: &LocalState, now: Mono) -> bool {
         let options = local.options();
         let may_regain_contact = now <= self.lease.last_contact + options.retry_after;
-        if may_regain_contact || self.has_contact(local, now) {
+        if may_regain_contact || self.has_contact(local, now) || !self.read_leases.have_expired(now) {
             return true;
         }
 

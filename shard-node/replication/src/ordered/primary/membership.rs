@@ -99,7 +99,7 @@ impl Primary {
         if local.is_voting() {
             return self.tend_voters(local, now, effects);
         }
-        if !local.changes().may_try(now.mono) || self.hand_over.is_some() || !local.is_healthy(now.mono) {
+        if !local.changes().may_try(now.mono) || self.is_handing_over() || !local.is_healthy(now.mono) {
             return;
         }
 
@@ -117,13 +117,28 @@ impl Primary {
 
         let removes_member = local.configuration().in_sync.iter().any(|member| !in_sync.contains(member));
         if removes_member && !local.hears_store(now.mono) {
+            self.read_leases.withhold(now.mono, local.options());
             return local.read_configuration(now, effects);
         }
 
         debug_assert!(in_sync.contains(&local.me()), "a primary must not remove itself");
         debug_assert!(local.is_async() || self.have_learners_caught_up(local, &in_sync), "a new member lacks commits");
         let proposal = GroupConfiguration { in_sync, ..local.configuration().clone() };
-        local.compare_and_swap(now, proposal, effects);
+        self.propose_configuration(local, now, proposal, effects);
+    }
+
+    /// Begins a compare-and-swap once all read leases have expired (rule "expire first").
+    fn propose_configuration(
+        &mut self,
+        local: &mut LocalState,
+        now: Now,
+        proposal: GroupConfiguration,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.read_leases.withhold(now.mono, local.options());
+        if self.read_leases.have_expired(now.mono) {
+            local.compare_and_swap(now, proposal, effects);
+        }
     }
 
     /// Whether the learners in a proposed in-sync set have persisted all committed entries.
@@ -151,7 +166,11 @@ impl Primary {
             // Commits wait briefly for a learner that is close, so that it can close the gap.
             let is_admissible = is_learner && !peer.is_leaving && (needs_slow || !peer.pace.is_excluded(now));
             if may_admit && is_admissible && peer.is_almost_caught_up(local, now) {
-                peer.delay_commits(now, local.options());
+                // The wait is shorter than a read lease, so it would be in vain before the leases have expired.
+                self.read_leases.withhold(now, local.options());
+                if self.read_leases.have_expired(now) {
+                    peer.delay_commits(now, local.options());
+                }
             }
         }
     }
@@ -268,7 +287,7 @@ impl Primary {
 
     /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (rule "caught-up members").
     /// No other change of the configuration may be unsettled.
-    fn propose_mode_change(&self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
+    fn propose_mode_change(&mut self, local: &mut LocalState, now: Now, effects: &mut Vec<Effect>) {
         debug_assert!(!local.is_voting(), "voters change their mode without this compare-and-swap");
         debug_assert!(local.changes().is_settled(), "a mode change must wait for other changes");
         let Some(change) = local.pending_mode_change() else { return };
@@ -293,7 +312,7 @@ impl Primary {
         if local.is_async() && !is_cancellation {
             next.left_async_in = next.epoch;
         }
-        local.compare_and_swap(now, next, effects);
+        self.propose_configuration(local, now, next, effects);
     }
 }
 

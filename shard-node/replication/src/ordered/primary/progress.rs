@@ -54,6 +54,8 @@ pub(super) struct PeerProgress {
     pub(super) round: u64,
     /// Newest reading of the peer's clock.
     pub(super) own_clock: Option<Mono>,
+    /// When the last acknowledgement arrived, if it requested a read lease. The peer took `own_clock` before that time.
+    pub(super) read_lease_requested_at: Option<Mono>,
     /// The index that the snapshot covers which the peer still receives from a former primary.
     pub(super) awaited_snapshot: Option<Index>,
     /// Whether the peer's node is about to stop.
@@ -133,6 +135,7 @@ impl PeerProgress {
             applied: Index::ZERO,
             round: 0,
             own_clock: None,
+            read_lease_requested_at: None,
             awaited_snapshot: None,
             is_leaving: false,
             is_log_confirmed: false,
@@ -208,6 +211,7 @@ impl PeerProgress {
         self.round = 0;
         self.awaited_snapshot = None;
         self.own_clock = None;
+        self.read_lease_requested_at = None;
         self.pace = Pace::default();
         self.is_leaving = false;
         self.is_log_confirmed = false;
@@ -257,6 +261,7 @@ impl PeerProgress {
         if self.boot == Some(contact.boot) {
             self.liveness.newest_heartbeat = self.liveness.newest_heartbeat.max(sent);
             self.own_clock = self.own_clock.max(Some(contact.clock));
+            self.read_lease_requested_at = None;
         }
     }
 

@@ -148,7 +148,7 @@ impl Primary {
         proposal: Proposal,
         effects: &mut Vec<Effect>,
     ) -> Entry {
-        debug_assert!(self.is_ready && self.hand_over.is_none(), "only a serving primary may order proposals");
+        debug_assert!(self.is_ready && !self.is_handing_over(), "only a serving primary may order proposals");
         let entry = next_entry(local, now, Payload::Command(proposal.command));
         effects.push(Effect::Proposed { id: proposal.id, position: entry.position });
         local.append_in_memory(entry.clone());
@@ -185,7 +185,7 @@ impl Primary {
         if !self.is_ready || !local.time.is_anchored() {
             return Err(ProposalError::NotReady);
         }
-        if self.hand_over.is_some() || self.lacks_write_lease(local, now) {
+        if self.is_handing_over() || self.lacks_write_lease(local, now) {
             return Err(ProposalError::Fenced);
         }
 

@@ -13,6 +13,7 @@
 use super::Primary;
 use super::in_flight::Batch;
 use super::progress::{Flow, PeerProgress};
+use super::read_leases::read_lease_length;
 use crate::contract::Effect;
 use crate::ordered::body::{Body, HeartbeatClocks};
 use crate::ordered::local::{Envelope, LocalState};
@@ -93,6 +94,7 @@ impl Primary {
             now: now.mono,
             round: self.reads.newest_round(),
             has_lease: self.serving_lease(local, now.mono).is_some(),
+            read_leases_end: self.grant_read_leases(local, now.mono),
             releases_promises: !self.asks_for_promises(local, now.mono),
             held,
             needed_after: self.needed_after(local, now.mono, held),
@@ -115,6 +117,8 @@ struct Sender<'a> {
     /// The newest confirming round of linearizable reads.
     round: u64,
     has_lease: bool,
+    /// Set if the messages grant read leases.
+    read_leases_end: Option<Mono>,
     releases_promises: bool,
     /// Every member has the entries through this index on disk.
     held: Index,
@@ -230,6 +234,7 @@ impl Sender<'_> {
             round: self.round,
             returned_backup_clock: if self.has_lease { peer.own_clock } else { None },
             returned_boot: peer.boot.unwrap_or_default(),
+            read_lease: read_lease_length(self.local, peer, self.read_leases_end).unwrap_or_default(),
             time: self.local.current_time(self.now),
             round_trip: self.round_trip,
             unleased: self.releases_promises,

@@ -30,6 +30,7 @@ impl Primary {
             disk_time,
             round,
             own_clock,
+            wants_read_lease,
             leaving,
             is_log_confirmed,
             awaited_snapshot,
@@ -60,6 +61,11 @@ impl Primary {
         peer.is_leaving = leaving;
         peer.is_log_confirmed |= is_log_confirmed;
         peer.awaited_snapshot = awaited_snapshot;
+
+        peer.read_lease_requested_at = wants_read_lease.then_some(now.mono);
+        if wants_read_lease {
+            self.read_leases.note_request(now.mono, local.options());
+        }
 
         // A promise extends the lease, unless the primary has released it since.
         if !promise.is_zero() && self.lease.counts_promise(heartbeat_ack) {

@@ -206,6 +206,11 @@ impl OrderedReplica {
         }
         let Some(reason) = self.backup.campaign_reason(&self.local, now.mono) else { return };
 
+        // Only a restarted primary keeps all members, and thus the holders of its read leases (rule "own grants").
+        if reason != CampaignReason::Restarted && now.mono < self.local.earlier_grants_end() {
+            return;
+        }
+
         let has_voters = self.local.is_voting() && !matches!(reason, CampaignReason::NewGroup | CampaignReason::Forced);
         if has_voters {
             self.campaign_for_votes(now, effects);

@@ -28,6 +28,7 @@ impl OrderedReplica {
 
             // The primary serves all other reads as linearizable, possibly in a later step.
             (_, Some(primary)) => return primary.read_linearizable(local, now, id, effects),
+            (ReadWanted::Local, None) => self.backup.read_locally(local, now, effects),
             (ReadWanted::Bounded(limit), None) => self.backup.staleness.read_bounded(local, now.mono, limit),
             (ReadWanted::Linearizable | ReadWanted::Session(None), None) => ReadAnswer::Rejected(ReadError::NotPrimary),
         };

@@ -177,6 +177,7 @@ impl Rig {
             disk_time: self.reported_disk_time,
             round: 0,
             own_clock: self.mono(),
+            wants_read_lease: false,
             leaving: false,
             is_log_confirmed: true,
         };

@@ -4,6 +4,7 @@ use super::World;
 use fulcrum_replication::{Input, LogChange, ReadAnswer, ReadId, ReadPermit, ReadWanted, Status};
 use fulcrum_types::{
     ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, ModeChange, NodeId, Payload,
+    StalenessBasis,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -330,6 +331,14 @@ impl World {
         }
     }
 
+    /// The holder of a read lease must have every entry that any replica has committed.
+    fn judge_read_lease(&mut self, id: NodeId) {
+        let Some(committed) = self.checks.history.last().map(|entry| entry.position) else { return };
+        if !self.nodes[&id].volatile.holds(committed) {
+            self.checks.fail(format!("{id} served a local read, although it lacks the committed entry {committed}"));
+        }
+    }
+
     fn judge(&mut self, id: NodeId, applied: Index, seen: Index, wanted: &ReadWanted, permit: &ReadPermit) {
         let now = self.now(id).mono;
         if let ReadWanted::Session(Some(position)) = wanted
@@ -341,7 +350,11 @@ impl World {
         if self.mode_of(id).may_lose_writes() || self.checks.forced {
             return;
         }
-        if matches!(wanted, ReadWanted::Linearizable | ReadWanted::Session(None)) && applied < seen {
+        if permit.basis == StalenessBasis::ReadLease {
+            return self.judge_read_lease(id);
+        }
+        if matches!(wanted, ReadWanted::Linearizable | ReadWanted::Local | ReadWanted::Session(None)) && applied < seen
+        {
             self.checks.fail(format!("{id} served a read at {applied}, although {seen} had been acknowledged before"));
         }
         let Some(fresh) = permit.fresh_as_of else { return };

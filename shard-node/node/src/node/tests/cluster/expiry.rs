@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn put_for(key: &'static str, ttl_ms: u64) -> WriteOp {
+pub(super) fn put_for(key: &'static str, ttl_ms: u64) -> WriteOp {
     let mut op = put(key, "v");
     if let Mutation::Put { ttl, .. } = &mut op.mutation {
         *ttl = Some(Duration::from_millis(ttl_ms));

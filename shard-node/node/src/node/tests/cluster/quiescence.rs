@@ -6,7 +6,7 @@ const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
 
 impl World {
     /// Creates a group with one key, and waits until it is quiescent. Returns the primary, too.
-    fn quiescent(mode: Mode) -> (Self, NodeId) {
+    pub(super) fn quiescent(mode: Mode) -> (Self, NodeId) {
         let mut world = World::new(options(mode, Fsync::Always));
         let primary = world.primary();
         world.until_in_sync(3);
@@ -17,7 +17,7 @@ impl World {
         (world, primary)
     }
 
-    fn quiescent_replicas(&self) -> usize {
+    pub(super) fn quiescent_replicas(&self) -> usize {
         self.nodes.values().map(|node| node.status().quiescent).sum()
     }
 

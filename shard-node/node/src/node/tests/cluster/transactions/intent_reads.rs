@@ -308,3 +308,19 @@ fn validation_reports_intents_before_outdated_reads() {
     let TransactionAnswer::Observations(seen) = answer_of(world.ask(primary, observe)) else { panic!() };
     assert!(!seen.met_intents);
 }
+
+#[test]
+fn a_key_is_dirty_from_its_prepare_until_a_backup_has_applied_the_resolution() {
+    let (mut world, primary, backup) = World::with_read_lease();
+    let id = world.id(1);
+    for step in [prepare(id, part(&["read"], &[("k", "2")])), commit(id)] {
+        world.ask(primary, step).unwrap();
+        assert!(world.is_dirty(backup, &["k"]));
+        assert!(!world.is_dirty(backup, &["read"]));
+    }
+
+    world.pass(100);
+    assert!(!world.is_dirty(backup, &["k"]));
+    world.ask(primary, transact(world.id(2), part(&[], &[("k", "3")]))).unwrap();
+    assert!(world.is_dirty(backup, &["k"]));
+}
