@@ -11,6 +11,7 @@
 //! The scenario [`cluster::day`] measures maintenance and clients beside each other.
 //!
 //! The scenarios [`cluster::floors`], [`cluster::levels`] and [`cluster::failover`] measure across zones.
+//! [`cluster::local_reads`] compares routers with and without local reads there.
 //! [`cluster::advice`] compares the predictions and the metrics of such a cluster with its clients' measurements.
 //!
 //! The scenario [`cluster::growth`] measures the storage with many keys.
@@ -44,10 +45,12 @@ struct Options {
     /// Scenario to run. Each except `cost` starts real processes and stores their data in TMPDIR.
     #[arg(long, value_name = "NAME", value_enum, default_value_t = Scenario::Cluster)]
     only: Scenario,
-    /// Number of rounds. The medians of all rounds are reported. `failover` has a default of 3, and `day` of 1.
+    /// Number of rounds. The medians of all rounds are reported. `failover` has a default of 3, `local-reads` of 5,
+    /// and `day` of 1.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"))]
     #[arg(default_value_if("only", "failover", "3"))]
+    #[arg(default_value_if("only", "local-reads", "5"))]
     #[arg(default_value_if("only", "day", "1"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds. `advice` has a default of 2,500.
@@ -106,6 +109,8 @@ enum Scenario {
     Floors,
     /// Measures which level reads with a target of 20 ms get across three zones, also with a lost zone
     Levels,
+    /// Measures what local reads gain and cost across three zones, and commits through a near and a far router
+    LocalReads,
     /// Compares `fulcrum advise` and the metrics of staleness with what clients in three zones measure
     Advice,
     /// Measures the pause of writes after a kill, a freeze, a lost zone and a one-way delay
@@ -144,6 +149,7 @@ fn main() -> Result<ExitCode> {
             verdict.rows
         }
         Scenario::Levels => cluster::levels::run(cluster)?,
+        Scenario::LocalReads => cluster::local_reads::run(plan, cluster)?,
         Scenario::Advice => advice::run(plan, cluster, &options.advice)?,
         Scenario::Day => {
             let verdict = day::run(plan, cluster, &options.day)?;

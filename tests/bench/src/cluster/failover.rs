@@ -25,17 +25,23 @@ use tokio::time::sleep;
 
 const REPLICAS: u32 = 3;
 const VICTIM: Member = Member::Node(1);
+/// The node in zone c.
+const BACKUP: Member = Member::Node(3);
 const MODES: [Mode; 5] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Async, Mode::Leaderless];
 /// Pause between two writes of a keyspace.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 const ONE_WAY_DELAY: Duration = Duration::from_millis(500);
 /// The limit for the median pause after a kill, in the modes that lose no writes.
 const KILL_PAUSE_MS_MAX: f64 = 350.0;
+/// The same after a freeze.
+const FREEZE_PAUSE_MS_MAX: f64 = 1_500.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
+pub(super) enum Fault {
     /// SIGKILL.
     Kill,
+    /// SIGKILL of [`BACKUP`] instead of the primary.
+    KillBackup,
     /// SIGSTOP.
     Freeze,
     /// No data passes between zone a and the other zones.
@@ -48,6 +54,7 @@ impl Fault {
     fn name(self) -> &'static str {
         match self {
             Fault::Kill => "kill",
+            Fault::KillBackup => "kill of a backup",
             Fault::Freeze => "freeze",
             Fault::LostZone => "lost zone",
             Fault::OneWayDelay => "one-way delay",
@@ -57,6 +64,7 @@ impl Fault {
     fn begin(self, processes: &mut Processes) -> Result<()> {
         match self {
             Fault::Kill => processes.cluster.kill(VICTIM),
+            Fault::KillBackup => processes.cluster.kill(BACKUP),
             Fault::Freeze => processes.cluster.signal(VICTIM, Signal::STOP)?,
             Fault::LostZone => processes.zones().cut_off(A),
             Fault::OneWayDelay => {
@@ -69,6 +77,7 @@ impl Fault {
     fn end(self, processes: &mut Processes) -> Result<()> {
         match self {
             Fault::Kill => processes.restart(VICTIM)?,
+            Fault::KillBackup => processes.restart(BACKUP)?,
             Fault::Freeze => processes.cluster.signal(VICTIM, Signal::CONT)?,
             Fault::LostZone | Fault::OneWayDelay => processes.zones().restore(),
         }
@@ -86,12 +95,7 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
         with_delays(options, REPLICAS, round_trips, async |sandbox, processes| {
             let client = processes.add_router(sandbox, Some(zone)).await?;
             for fault in faults {
-                let mut trials = Vec::new();
-                for round in 1..=plan.rounds {
-                    eprintln!("{}, round {round} of {} ...", fault.name(), plan.rounds);
-                    trials.push(trial(processes, &client, fault).await?);
-                }
-                rows.extend((0..MODES.len()).map(|place| row(fault, place, &trials)));
+                rows.extend(measure(processes, &client, fault, &MODES, plan.rounds).await?);
             }
             Ok(())
         })?;
@@ -99,18 +103,37 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Repeats a fault, and returns a row for each mode.
+pub(super) async fn measure(
+    processes: &mut Processes,
+    client: &Client,
+    fault: Fault,
+    modes: &[Mode],
+    rounds: u32,
+) -> Result<Vec<Row>> {
+    let mut trials = Vec::new();
+    for round in 1..=rounds {
+        eprintln!("{}, round {round} of {rounds} ...", fault.name());
+        let mut inserters = Vec::new();
+        for &mode in modes {
+            inserters.push(create_inserter(client, mode).await?);
+        }
+        trials.push(trial(processes, client, fault, &inserters, modes).await?);
+    }
+    Ok(modes.iter().enumerate().map(|(place, mode)| row(fault, *mode, place, &trials)).collect())
+}
+
 /// What one keyspace experienced in one trial.
-struct Outcome {
+pub(super) struct Outcome {
     /// The longest time without an acknowledgement while the fault lasted.
-    pause_ms: f64,
+    pub(super) pause_ms: f64,
     /// The same after the fault had ended.
     return_ms: f64,
     lost: usize,
 }
 
-/// Summarises the outcomes of the mode at `place` in [`MODES`].
-fn row(fault: Fault, place: usize, trials: &[Vec<Outcome>]) -> Row {
-    let mode = MODES[place];
+/// Summarises the outcomes at `place` in each trial.
+fn row(fault: Fault, mode: Mode, place: usize, trials: &[Vec<Outcome>]) -> Row {
     let outcomes = trials.iter().map(|trial| &trial[place]);
     let pauses: Vec<f64> = outcomes.clone().map(|outcome| outcome.pause_ms).collect();
     let longest = pauses.iter().copied().fold(0.0, f64::max);
@@ -118,24 +141,30 @@ fn row(fault: Fault, place: usize, trials: &[Vec<Outcome>]) -> Row {
     let lost: usize = outcomes.map(|outcome| outcome.lost).sum();
     let detail = format!("longest {longest:.0} ms; at the return {at_return:.0} ms; {lost} writes lost");
     let row = Row::new(&format!("{}: pause of {mode}", fault.name()), median(pauses), "ms", detail);
-    if fault == Fault::Kill && mode.is_strict() { row.bar(Bar::AtMost(KILL_PAUSE_MS_MAX)) } else { row }
+    match fault {
+        Fault::Kill if mode.is_strict() => row.bar(Bar::AtMost(KILL_PAUSE_MS_MAX)),
+        Fault::Freeze if mode.is_strict() => row.bar(Bar::AtMost(FREEZE_PAUSE_MS_MAX)),
+        _ => row,
+    }
 }
 
-async fn trial(processes: &mut Processes, client: &Client, fault: Fault) -> Result<Vec<Outcome>> {
-    let mut inserters = Vec::new();
-    for mode in MODES {
-        inserters.push(create_inserter(client, mode).await?);
-    }
-
+/// Runs the inserters during a fault, and then drops their keyspaces. `modes` has the mode of each.
+pub(super) async fn trial(
+    processes: &mut Processes,
+    client: &Client,
+    fault: Fault,
+    inserters: &[Arc<Inserter>],
+    modes: &[Mode],
+) -> Result<Vec<Outcome>> {
     let context = Arc::new(LoadContext::new(0));
     let writers = inserters.iter().map(|inserter| inserter.clone().run(context.clone(), 0, WRITE_PAUSE));
     let during = tokio::select! {
-        during = disturb(processes, client, fault, &inserters) => during?,
+        during = disturb(processes, client, fault, inserters) => during?,
         _ = join_all(writers) => unreachable!("the load is never stopped"),
     };
 
     let mut outcomes = Vec::new();
-    for (inserter, mode) in inserters.iter().zip(MODES) {
+    for (inserter, &mode) in inserters.iter().zip(modes) {
         let lost = inserter.find_lost_by_scan().await.map_err(annotate)?.len();
         ensure!(lost == 0 || mode == Mode::Async, "{}: {mode} lost {lost} writes", fault.name());
 
@@ -149,7 +178,7 @@ async fn trial(processes: &mut Processes, client: &Client, fault: Fault) -> Resu
 }
 
 /// Creates a new keyspace, because a group delays a failover that follows soon after another.
-async fn create_inserter(client: &Client, mode: Mode) -> Result<Arc<Inserter>> {
+pub(super) async fn create_inserter(client: &Client, mode: Mode) -> Result<Arc<Inserter>> {
     let primary_zone = mode.is_ordered().then(|| zone_name(A));
     let spec = KeyspaceSpec { primary_zone, ..scenario::spec(mode, REPLICAS, 1) };
     let keyspace = scenario::keyspace_with(client, &format!("{mode}-{}", fastrand::u32(..)), spec).await?;

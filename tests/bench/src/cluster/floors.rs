@@ -4,6 +4,7 @@
 //! Each zone has one replica of every group, and the primaries are in zone a. One client is in zone a and one in zone c,
 //! each beside a router. Only one request is in flight at a time, so that none waits for the CPU.
 
+use super::local_reads::until_local;
 use super::sandbox::until_ready;
 use super::zones::{A, C, RoundTrips, Zone, Zones, zone_name};
 use super::{ClusterOptions, with_delays};
@@ -22,6 +23,8 @@ const SAMPLES_PER_ROUND: u32 = 3;
 /// A median may exceed its floor by 10 %, or by this much.
 const TOLERANCE_MS: f64 = 3.0;
 const BOUNDED: Level = Level::Bounded(Duration::from_millis(500));
+/// A router tries a local read if that saves this much.
+const LOCAL_READS_FROM_MS: u32 = 5;
 /// The second `raft` keyspace of transactions.
 const OTHER: &str = "raft-other";
 
@@ -95,9 +98,15 @@ impl Cell {
 
     async fn reads(&self) -> Result<Vec<Row>> {
         let linearizable = self.mode.is_strict().then_some(Level::Linearizable);
+        let to_primary = self.round_trips.between(self.zone, A);
+        let is_local = self.mode == Mode::Sync && to_primary >= LOCAL_READS_FROM_MS;
+        if is_local {
+            until_local(&self.keyspace).await?;
+        }
+
         let mut rows = Vec::new();
         for level in linearizable.into_iter().chain([BOUNDED, Level::Eventual]) {
-            let floor = if level == Level::Linearizable { self.round_trips.between(self.zone, A) } else { 0 };
+            let floor = if level == Level::Linearizable && !is_local { to_primary } else { 0 };
             let keyspace = self.keyspace.clone().at(level);
             let times = times_ms(self.samples, async |_| scenario::get(&keyspace, 0).await).await?;
             rows.push(row(&self.name(&format!("read {level}")), times, floor)?);
@@ -111,7 +120,7 @@ impl Cell {
 }
 
 /// Returns the duration of each request. Random pauses keep the requests out of step with the timers of the servers.
-async fn times_ms(samples: u32, request: impl AsyncFn(u32) -> Result<()>) -> Result<Vec<f64>> {
+pub(super) async fn times_ms(samples: u32, request: impl AsyncFn(u32) -> Result<()>) -> Result<Vec<f64>> {
     let mut times = Vec::new();
     for number in 0..samples {
         sleep(Duration::from_millis(fastrand::u64(5..25))).await;

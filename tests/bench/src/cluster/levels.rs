@@ -51,6 +51,8 @@ async fn measure(processes: &Processes, far: &Client, mode: Mode) -> Result<[Row
     let spec = KeyspaceSpec { primary_zone: Some(zone_name(A)), ..scenario::spec(mode, REPLICAS, 1) };
     let near = scenario::keyspace_with(processes.client(), mode.name(), spec).await?;
     let far = far.keyspace(mode.name());
+    // A `sync` backup serves the linearizable read, except while the key is dirty.
+    let far_levels = if mode == Mode::Sync { &LEVELS[..2] } else { &LEVELS[1..2] };
     let phases = async {
         sleep(WARM_UP).await;
         let (in_a, in_c) = tokio::join!(reads(&near), reads(&far));
@@ -58,7 +60,7 @@ async fn measure(processes: &Processes, far: &Client, mode: Mode) -> Result<[Row
         let during_cut = reads(&far).await;
         [
             row(&format!("{mode}, client in a: linearizable"), &in_a, &[Level::Linearizable]),
-            row(&format!("{mode}, client in c: bounded"), &in_c, &[BOUNDED]),
+            row(&format!("{mode}, client in c: at least bounded"), &in_c, far_levels),
             row(&format!("{mode}, client in c, a cut off: any level"), &during_cut, &LEVELS),
         ]
     };
