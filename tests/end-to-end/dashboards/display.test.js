@@ -141,6 +141,19 @@ test("the table shows the measured staleness, unless it has too few samples", as
   assert.match(await cells(edited(panel, ">= 20", ">= 1e9")), /^(over 10 s|unknown) .*, unknown/);
 });
 
+test("the table shows the share of local reads, only for linearizable reads in sync", async () => {
+  const shares = async (panel) => {
+    const rows = (await table(panel, recording)).filter((row) => row["local reads"] !== "–");
+    return rows.map((row) => `${row.mode} ${row.level}: ${row["local reads"]}`).join();
+  };
+  const panel = titled("Modes and levels");
+  assert.match(await shares(panel), /^sync linearizable: \d+\.\d%$/);
+
+  // The recording has no distances, so all requests stand in for the local reads.
+  const distant = edited(edited(panel, "local_reads_total", "requests_total"), ',outcome="served"', "");
+  assert.equal(await shares(distant), "sync linearizable: 100.0%");
+});
+
 test("reads that are always lowered cause no warning", async () => {
   // All lowered reads of the recording ask an async keyspace for the level linearizable, and have the reason lag.
   const panel = titled("Reads lowered by lag or silence");
