@@ -28,6 +28,7 @@ mod eventually;
 mod failover_without_etcd;
 mod fast_clock;
 mod lamport_time;
+mod local_read;
 mod lose_a_write;
 mod minority_side;
 mod not_linearizable;
@@ -48,7 +49,7 @@ use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use stage::{Failure, Stage};
 
-static ALL: [Scenario; 22] = [
+static ALL: [Scenario; 23] = [
     add_a_group::SCENARIO,
     slow_replica::SCENARIO,
     lose_a_write::SCENARIO,
@@ -61,6 +62,7 @@ static ALL: [Scenario; 22] = [
     minority_side::SCENARIO,
     both_sides_write::SCENARIO,
     read_in_time::SCENARIO,
+    local_read::SCENARIO,
     own_write::SCENARIO,
     stale_read::SCENARIO,
     lamport_time::SCENARIO,

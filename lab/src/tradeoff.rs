@@ -142,6 +142,9 @@ impl Measurement<'_> {
         began: Instant,
         duration: Duration,
     ) -> Result<ModeFigures, LabError> {
+        if mode == Mode::Sync {
+            probes::await_read_lease(&self.far, keyspace).await?;
+        }
         let transactions = probes::commits_a_transaction(&self.near, keyspace).await?;
         let mut stale = Vec::new();
         for &level in levels(mode) {
@@ -255,6 +258,11 @@ mod tests {
         ];
         let write_floors = [(80.0, 160.0), (0.0, 80.0), (30.0, 110.0), (30.0, 110.0), (0.0, 0.0)];
         let lowers_far_reads = |one: &ModeFigures| one.levels_within_target == ["linearizable", "bounded"];
+        let reads_locally = |one: &ModeFigures| {
+            one.levels_within_target == ["linearizable"; 2] && one.reads[0].latency.far_ms.is_some_and(|ms| ms < 80.0)
+        };
+        let shows_reads =
+            |matrix: &Matrix| reads_locally(&matrix.modes[0]) && matrix.modes.iter().any(lowers_far_reads);
         let until = Instant::now() + Duration::from_secs(120);
         let matrix = loop {
             let lab = start_lab(3).await.unwrap();
@@ -262,10 +270,10 @@ mod tests {
             lab.stop().await;
             assert!(!measured.as_ref().is_ok_and(Matrix::breaks_a_guarantee), "{measured:?}");
             match measured {
-                Ok(matrix) if effects(&matrix) == expected && matrix.modes.iter().any(lowers_far_reads) => {
+                Ok(matrix) if effects(&matrix) == expected && shows_reads(&matrix) => {
                     break matrix;
                 }
-                other => assert!(Instant::now() < until, "{:#?}", other.as_ref().map(effects)),
+                other => assert!(Instant::now() < until, "{other:#?}"),
             }
         };
         for (figures, (near, far)) in matrix.modes.iter().zip(write_floors) {

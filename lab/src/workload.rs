@@ -28,6 +28,8 @@ const IN_FLIGHT_MAX: u32 = 4096;
 const SAMPLES_MAX: usize = 65_536;
 /// Staleness bound of [`Lab::missing`].
 const READ_BACK_BOUND: Duration = Duration::from_millis(100);
+/// A linearizable read uses the key from this many writes ago. The newest keys are dirty at a distant `sync` backup.
+const SETTLED_AFTER_WRITES: usize = 8;
 /// Number of replicas of each group.
 const REPLICAS: u32 = 3;
 
@@ -171,13 +173,14 @@ async fn generate(
 }
 
 impl Target {
-    /// Writes a new key in an even round. Reads that key in the next round.
+    /// Writes a new key in an even round. Reads that key in the next round, or an older one at `linearizable`.
     async fn request(&self, round: usize) {
         let number = round / 2;
-        let key = format!("{}/{number:07}", self.prefix);
         let levels = levels(self.mode);
         let is_read = round % 2 == 1;
         let level = if is_read { Some(levels[number % levels.len()]) } else { None };
+        let age = if level == Some(Level::Linearizable) { SETTLED_AFTER_WRITES } else { 0 };
+        let key = format!("{}/{:07}", self.prefix, number.saturating_sub(age));
 
         let began = Instant::now();
         let response = match level {

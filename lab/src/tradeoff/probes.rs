@@ -6,7 +6,7 @@ use crate::lab::{KEYSPACES, LabError};
 use crate::workload::{DEADLINE, levels, with_fresh_reads};
 use fulcrum_advice::{Advice, Choice};
 use fulcrum_client::{Client, Error, Session};
-use fulcrum_types::{ErrorAction, Level, Mode};
+use fulcrum_types::{ErrorAction, Level, Mode, StalenessBasis};
 use futures::future::join_all;
 use std::time::Duration;
 
@@ -15,6 +15,9 @@ const READS_WITH_TARGET: usize = 9;
 
 /// Number of attempts to provoke a stale read. An attempt fails if the machine stalls for 40 ms.
 const ATTEMPTS: u32 = 4;
+
+/// A backup gets its read lease within a few round trips, unless the machine is overloaded.
+const LEASE_ATTEMPTS: u32 = 30;
 
 /// The routers need a few seconds to count and report enough requests for an advice.
 const ADVICE_ATTEMPTS: u32 = 40;
@@ -35,6 +38,17 @@ pub(super) async fn prediction(client: &Client, keyspace: &str) -> Result<Choice
     Err(LabError(format!("no advice for '{keyspace}': {}", obstacle.as_deref().unwrap_or("a router is silent"))))
 }
 
+/// Reads until a backup serves a local read. The first gets only make it request the read lease.
+pub(super) async fn await_read_lease(far: &Client, keyspace: &str) -> Result<(), Error> {
+    let keyspace = far.keyspace(keyspace).at(Level::Linearizable);
+    for _ in 0..LEASE_ATTEMPTS {
+        if keyspace.get("item/lease").await?.receipt.basis == StalenessBasis::ReadLease {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Whether the keyspace accepts a transaction.
 pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Result<bool, Error> {
     match client.commit().put(keyspace, "item/debit", "1").put(keyspace, "item/credit", "1").await {
@@ -47,7 +61,11 @@ pub(super) async fn commits_a_transaction(client: &Client, keyspace: &str) -> Re
 /// the replica beside `far`.
 pub(super) async fn misses_a_write(near: &Client, far: &Client, keyspace: &str, level: Level) -> Result<bool, Error> {
     let writer = near.keyspace(keyspace);
-    let reader = far.keyspace(keyspace).in_session(&Session::new()).at(level);
+    let mut reader = far.keyspace(keyspace).at(level);
+    // A new session would send its first linearizable get to the primary, and thus not test a local read.
+    if level != Level::Linearizable {
+        reader = reader.in_session(&Session::new());
+    }
     for attempt in 0..ATTEMPTS {
         let key = format!("item/{level}/{attempt}");
         writer.put(&key, "new").blind().await?;

@@ -9,8 +9,9 @@ use fulcrum_advice::table::{Cell, MODES, ModeTable, Row, Section};
 use fulcrum_advice::{CutOff, Request};
 use fulcrum_terminal::{Paint, Table};
 
-const NOTES: [&str; 4] = [
-    "(83): the prediction of `fulcrum advise`. For faults, only a wrong one shows.",
+const NOTES: [&str; 5] = [
+    "(83): predicted by `fulcrum advise`. Measured faults show only a wrong one.",
+    "sync serves linearizable reads in c, unless their key is being written.",
     "if weak: only reads below linearizable (lin) can miss the other client's write.",
     "failover: writes pause until another replica is the primary.",
     "bounded is 500 ms, and 10 s in leaderless, whose quorums are 1 here.",
@@ -66,6 +67,7 @@ impl Matrix {
                 guarantee_section(&columns),
                 partition_section(&columns),
                 crash_section(&columns),
+                old_disk_section(&columns),
             ],
             notes: NOTES.into_iter().chain(was_busy.then_some(BUSY_NOTE)).map(str::to_owned).collect(),
         }
@@ -114,6 +116,15 @@ fn crash_section(columns: &[&ModeFigures]) -> Section {
         compare(Cell::writes(figures.crash_without_metadata.outside), &Cell::writes(figures.predicted.without_etcd))
     });
     Section { title: "primary and etcd fail".to_owned(), rows: vec![row] }
+}
+
+/// The measurement does not revert a disk, so this section has only predictions.
+fn old_disk_section(columns: &[&ModeFigures]) -> Section {
+    let row = Row::of("lost writes", columns, |figures| {
+        let cell = Cell::anomaly(figures.predicted.loses_writes_with_old_disk);
+        Cell { text: format!("({})", cell.text), ..cell }
+    });
+    Section { title: "an old disk returns".to_owned(), rows: vec![row] }
 }
 
 /// Adds the predicted effect of a fault to the measured one, if they differ.

@@ -74,7 +74,7 @@ async function checkPlot() {
 
 test("Next leads to every other scenario, which shows its effect beside its diagram", async (t) => {
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
-  assert.equal(ids.length, 22);
+  assert.equal(ids.length, 23);
   for (const id of ids.slice(1)) {
     await t.test(id, async (t) => {
       await page.selectOption("#filter", "");
