@@ -47,6 +47,8 @@ pub(crate) struct Dispatch {
     /// Makes the attempts, with `table` and `backends`.
     groups: StreamedGroupClient,
     admission: Admission,
+    /// Whether near backups may serve linearizable gets.
+    local_reads: bool,
     /// Counts the requests, to spread them over equally good replicas.
     rotation: AtomicU64,
     /// The recent latencies by which reads choose their levels.
@@ -85,11 +87,16 @@ impl Dispatch {
             key_issuer,
             metrics: Arc::new(metrics),
             sampler: Arc::default(),
+            local_reads: true,
             rotation: AtomicU64::new(0),
             read_history: Mutex::default(),
             started: Instant::now(),
             log_limiter: Mutex::default(),
         }
+    }
+
+    pub(crate) fn with_local_reads(self, local_reads: bool) -> Self {
+        Self { local_reads, ..self }
     }
 
     /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `callback` with
@@ -190,6 +197,13 @@ impl Dispatch {
         Mono(0) + (now - self.started)
     }
 
+    /// Makes a get a local read if its group has a near backup.
+    fn choose_backup(&self, request: &mut RoutedRequest, view: &RoutingView) {
+        if request.may_be_local && self.local_reads {
+            request.set_backup(view.near_backup(request.group, self.rotation.load(Ordering::Relaxed)));
+        }
+    }
+
     /// Returns the retry state of a request before its first attempt.
     fn new_attempts(&self, request: &RoutedRequest) -> Attempts {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
@@ -209,7 +223,9 @@ impl Dispatch {
 
         let reason = violation.to_string();
         match request.kind {
-            RequestKind::Read(_) | RequestKind::ReadAtPrimary(_) => Err(RequestError::ReceiptViolated { reason }),
+            RequestKind::Read(_) | RequestKind::ReadAtPrimary(_) | RequestKind::LocalRead(_) => {
+                Err(RequestError::ReceiptViolated { reason })
+            }
             RequestKind::Write { .. } => Err(RequestError::Unknown { reason }),
         }
     }

@@ -4,7 +4,7 @@ use crate::usage::Usage;
 use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable};
+use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable, local_reads};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
 use fulcrum_types::{GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
@@ -22,6 +22,8 @@ fulcrum_server::declare_metrics! {
             "Reads that got a weaker level which they accept, by reason: distance, silence or lag.",
         extra_reads_total: IntCounterVec[keyspace, mode] =
             "Reads at further levels that the router sent for reads that accept several: hedges and probes.",
+        local_reads_total: IntCounterVec[keyspace, outcome] =
+            "Linearizable gets sent to a near backup, by outcome: served, or else dirty, no_lease or failed.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
@@ -159,6 +161,18 @@ impl Metrics {
         if completed.attempts > 1 {
             self.retries_total.with_label_values(&[name, mode]).inc_by(u64::from(completed.attempts - 1) * requests);
         }
+    }
+
+    /// Counts the gets of a local read. After an error, they continue at the primary.
+    pub(crate) fn local_read(&self, request: &RoutedRequest, error: Option<&RequestError>) {
+        let outcome = match error {
+            None => "served",
+            Some(error) if local_reads::is_dirty(error) => "dirty",
+            Some(RequestError::NotPrimary { .. }) => "no_lease",
+            Some(_) => "failed",
+        };
+        let labels = [request.keyspace.name.as_str(), outcome];
+        self.local_reads_total.with_label_values(&labels).inc_by(request.operation.requests() as u64);
     }
 
     /// Counts reads that got a weaker level.

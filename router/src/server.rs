@@ -86,7 +86,8 @@ fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatc
     table.set_zone(config.zone.clone());
     let key_issuer = KeyIssuer::new(context.cluster_clock.clone());
     let metrics = Metrics::new(&context.metrics, context.requests.clone());
-    let dispatch = Arc::new(Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max));
+    let dispatch = Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max);
+    let dispatch = Arc::new(dispatch.with_local_reads(config.local_reads));
 
     let metrics = dispatch.metrics.clone();
     tokio::spawn(metrics.clone().refresh_gauges(context.table.clone()));

@@ -274,6 +274,9 @@ const (
 	StalenessBasis_STALENESS_BASIS_QUORUM StalenessBasis = 4
 	// `leaderless`: repair has recently given this replica everything that enough other replicas had.
 	StalenessBasis_STALENESS_BASIS_REPAIR StalenessBasis = 5
+	// `sync`: the backup's read lease was still valid after the get was evaluated, and no pending entry could change its
+	// keys. The proof covers only these keys. The receipt's index can precede acknowledged writes of other keys.
+	StalenessBasis_STALENESS_BASIS_READ_LEASE StalenessBasis = 6
 )
 
 // Enum value maps for StalenessBasis.
@@ -285,6 +288,7 @@ var (
 		3: "STALENESS_BASIS_HEARTBEAT_ACK",
 		4: "STALENESS_BASIS_QUORUM",
 		5: "STALENESS_BASIS_REPAIR",
+		6: "STALENESS_BASIS_READ_LEASE",
 	}
 	StalenessBasis_value = map[string]int32{
 		"STALENESS_BASIS_UNSPECIFIED":      0,
@@ -293,6 +297,7 @@ var (
 		"STALENESS_BASIS_HEARTBEAT_ACK":    3,
 		"STALENESS_BASIS_QUORUM":           4,
 		"STALENESS_BASIS_REPAIR":           5,
+		"STALENESS_BASIS_READ_LEASE":       6,
 	}
 )
 
@@ -3600,14 +3605,15 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x11FSYNC_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFSYNC_ALWAYS\x10\x01\x12\x12\n" +
 	"\x0eFSYNC_INTERVAL\x10\x02\x12\x0f\n" +
-	"\vFSYNC_NEVER\x10\x03*\xcd\x01\n" +
+	"\vFSYNC_NEVER\x10\x03*\xed\x01\n" +
 	"\x0eStalenessBasis\x12\x1f\n" +
 	"\x1bSTALENESS_BASIS_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15STALENESS_BASIS_LEASE\x10\x01\x12$\n" +
 	" STALENESS_BASIS_CONFIRMING_ROUND\x10\x02\x12!\n" +
 	"\x1dSTALENESS_BASIS_HEARTBEAT_ACK\x10\x03\x12\x1a\n" +
 	"\x16STALENESS_BASIS_QUORUM\x10\x04\x12\x1a\n" +
-	"\x16STALENESS_BASIS_REPAIR\x10\x05*l\n" +
+	"\x16STALENESS_BASIS_REPAIR\x10\x05\x12\x1e\n" +
+	"\x1aSTALENESS_BASIS_READ_LEASE\x10\x06*l\n" +
 	"\tLoweredBy\x12\x1a\n" +
 	"\x16LOWERED_BY_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LOWERED_BY_DISTANCE\x10\x01\x12\x12\n" +

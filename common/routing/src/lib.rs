@@ -43,7 +43,7 @@ pub use cluster_clock::ClusterClock;
 pub use contact::NodeContact;
 pub use follow::follow;
 pub use fulcrum_routing_policy::{
-    Attempts, Next, Primary, ReplicaWait, RequestKind, has_moved, home_slot, levels, requires_split,
+    Attempts, Next, Primary, ReplicaWait, RequestKind, has_moved, home_slot, levels, local_reads, requires_split,
 };
 pub use fulcrum_types::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};

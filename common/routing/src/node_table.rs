@@ -4,18 +4,20 @@
 //! address gets a new row, so a late result from the old address changes nothing.
 //!
 //! A node is **suspected** when a stream to it fails, or when it answers neither its requests nor a probe. Any response
-//! ends the suspicion.
+//! ends the suspicion. A node is **deposed** in a group for 1 s after another node has become primary in its place.
 
 use crate::node_clock::ClockReadings;
 use crate::relay_choice::RelayChoice;
+use crate::timers::DEPOSED_FOR;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_types::{MapVersion, NodeId};
+use fulcrum_types::{GroupId, MapVersion, NodeId};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// A round-trip time is the shortest of this many measurements. Longer ones include time in queues.
 pub(crate) const SAMPLES_KEPT: usize = 8;
@@ -41,11 +43,15 @@ pub(crate) struct NodeHealth {
     pub(crate) check: Notify,
     /// Tells the connections of all threads that the node has failed such a check.
     pub(crate) silence: Notify,
+    /// When this process learned that a group has replaced the node as its primary.
+    deposed_at: Mutex<BTreeMap<GroupId, Instant>>,
 
     /// The latest measurements of the round-trip time, newest first.
     samples: Mutex<VecDeque<Duration>>,
     /// The shortest of `samples` plus 1 ns, or 0 while there are too few. Requests read it without a lock.
     round_trip_ns: AtomicU64,
+    /// The lowest value of `round_trip_ns` since `samples` is full, or 0 before that.
+    best_round_trip_ns: AtomicU64,
     pub(crate) clock: Mutex<ClockReadings>,
 
     pub(crate) relay_choice: Mutex<RelayChoice>,
@@ -72,6 +78,13 @@ impl NodeHealth {
         self.is_suspected.load(Ordering::Relaxed)
     }
 
+    /// Returns the groups in which the node is deposed.
+    pub(crate) fn deposed_in(&self, now: Instant) -> BTreeSet<GroupId> {
+        let mut deposed_at = self.deposed_at.lock();
+        deposed_at.retain(|_, at| now < *at + DEPOSED_FOR);
+        deposed_at.keys().copied().collect()
+    }
+
     pub(crate) fn set_disk_full(&self, is_full: bool) {
         self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
@@ -84,10 +97,18 @@ impl NodeHealth {
         let mut samples = self.samples.lock();
         samples.push_front(sample);
         samples.truncate(SAMPLES_KEPT);
+        let shortest = samples.iter().copied().fold(sample, Duration::min);
+        let stored = shortest.as_nanos() as u64 + 1;
         if samples.len() >= SAMPLES_NEEDED {
-            let shortest = samples.iter().copied().fold(sample, Duration::min);
-            self.round_trip_ns.store(shortest.as_nanos() as u64 + 1, Ordering::Relaxed);
+            self.round_trip_ns.store(stored, Ordering::Relaxed);
         }
+        if samples.len() == SAMPLES_KEPT && self.best_round_trip().is_none_or(|best| shortest < best) {
+            self.best_round_trip_ns.store(stored, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn best_round_trip(&self) -> Option<Duration> {
+        self.best_round_trip_ns.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_nanos)
     }
 
     pub(crate) fn round_trip(&self) -> Option<Duration> {
@@ -130,6 +151,19 @@ impl NodeTable {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<NodeHealth>> {
         self.rows.values()
+    }
+
+    /// Records that a later epoch of `group` has the primary `new`.
+    pub(crate) fn replace_primary(&self, group: GroupId, old: NodeId, new: NodeId) {
+        if old == new {
+            return;
+        }
+        if let Some(row) = self.get(old) {
+            row.deposed_at.lock().insert(group, Instant::now());
+        }
+        if let Some(row) = self.get(new) {
+            row.deposed_at.lock().remove(&group);
+        }
     }
 
     /// Returns the suspected ones among `replicas`, and has them probed again.

@@ -1,10 +1,11 @@
 //! Decodes the consistency options of a client's read, and derives the read request for each group from them.
 
+use crate::local_reads;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::{MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
 use fulcrum_types::{
-    GroupId, Level, LogPosition, LoweredBy, Operation, Query, ReadRequest, RequestError, SessionToken, SlotSet,
+    GroupId, Level, LogPosition, LoweredBy, Mode, Operation, Query, ReadRequest, RequestError, SessionToken, SlotSet,
     VersionVector,
 };
 use std::sync::Arc;
@@ -69,6 +70,14 @@ impl ReadConsistency {
             is_local: false,
             query,
         }
+    }
+
+    /// Returns whether a get with these options may be a local read.
+    #[must_use]
+    pub fn may_be_local(&self, keyspace: &Keyspace, group: GroupId) -> bool {
+        self.level == Level::Linearizable
+            && keyspace.options.mode == Mode::Sync
+            && local_reads::session_allows(self.session.as_ref(), group)
     }
 
     /// Returns the writes of a `leaderless` group that the session has seen.

@@ -1,6 +1,6 @@
 //! A request to one group: how the calls of the public API create it, and how it adapts to a split.
 
-use crate::{Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, has_moved, requires_split};
+use crate::{Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, has_moved, local_reads, requires_split};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
@@ -8,8 +8,8 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_types::{
-    GroupId, Level, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, TraceContext,
-    WriteRequest,
+    GroupId, Level, Mode, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot,
+    TraceContext, WriteRequest,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -34,6 +34,9 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
+    /// Whether this is a client's get that a near backup may serve. Reads that need the newest position of the group
+    /// must not set it.
+    pub may_be_local: bool,
     /// How long a read of removed data waits for silent replicas.
     pub replica_wait: ReplicaWait,
     /// The client's session. A one-key request takes the child's position from it after a split.
@@ -65,6 +68,7 @@ impl RoutedRequest {
             until,
             passthrough: false,
             in_doubt: false,
+            may_be_local: false,
             session: None,
             fallback: None,
             trace: None,
@@ -116,6 +120,7 @@ impl RoutedRequest {
         let kind = RequestKind::of(&operation);
         Ok(Self {
             passthrough: true,
+            may_be_local: consistency.may_be_local(keyspace, group),
             session: consistency.session.map(Arc::new),
             fallback: consistency.fallback,
             ..Self::new("get", kind, keyspace.clone(), group, operation, until)
@@ -196,12 +201,23 @@ impl RoutedRequest {
                 let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
                 read.seen = seen;
                 read.seen_clock = clock.cloned().unwrap_or_default();
+                read.is_local = false;
                 self.kind = RequestKind::of_read(read.level, seen);
+                self.may_be_local &=
+                    keyspace.options.mode == Mode::Sync && local_reads::session_allows(self.session.as_deref(), group);
             }
             Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
             _ => {}
         }
         true
+    }
+
+    /// Addresses a linearizable get to `backup` as a local read, or else to the primary.
+    pub fn set_backup(&mut self, backup: Option<NodeId>) {
+        let Operation::Read(read) = &mut self.operation else { return };
+        debug_assert!(read.level == Level::Linearizable && matches!(read.query, Query::Get { .. }));
+        read.is_local = backup.is_some();
+        self.kind = backup.map_or(RequestKind::ReadAtPrimary(read.level), RequestKind::LocalRead);
     }
 
     /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could
@@ -235,7 +251,8 @@ impl RoutedRequest {
     /// alone.
     #[must_use]
     pub fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
-        self.is_coalesced() && result.as_ref().is_err_and(requires_split)
+        let Err(error) = result else { return false };
+        self.is_coalesced() && (requires_split(error) || (self.kind.is_local() && local_reads::is_dirty(error)))
     }
 
     /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read

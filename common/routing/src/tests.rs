@@ -2,7 +2,7 @@
 
 use crate::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingTable};
 use fulcrum_cluster::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
-use fulcrum_types::{Epoch, GroupId, Level, MapVersion, Mode, NodeId, RequestError};
+use fulcrum_types::{Epoch, GroupConfiguration, GroupId, Level, MapVersion, Mode, NodeId, RequestError};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,4 +137,43 @@ fn a_session_read_waits_briefly_at_the_near_replica_only_if_the_primary_is_far()
     };
     assert_eq!(waited([80, 60, 0]), (Next::Send(NodeId(1)), 20));
     assert_eq!(waited([2, 2, 0]), (Next::Send(NodeId(1)), 0));
+}
+
+fn near_backup((table, group): &(RoutingTable, GroupId)) -> Option<u64> {
+    table.view().near_backup(*group, 0).map(|node| node.0)
+}
+
+#[test]
+fn a_local_read_needs_a_backup_that_is_5_ms_nearer_and_half_as_far() {
+    for (round_trips_ms, backup) in
+        [([80, 60, 1], Some(3)), ([6, 6, 1], Some(3)), ([5, 1, 1], None), ([80, 60, 41], None), ([80, 9, 90], Some(2))]
+    {
+        assert_eq!(near_backup(&distant(Mode::Sync, Some("z3"), round_trips_ms)), backup, "{round_trips_ms:?}");
+    }
+}
+
+#[test]
+fn local_reads_avoid_suspected_backups_and_learners() {
+    let process = distant(Mode::Sync, Some("z3"), [80, 30, 1]);
+    let (table, group) = &process;
+    table.view().nodes.get(NodeId(3)).unwrap().suspect();
+    assert_eq!(near_backup(&process), Some(2));
+
+    let with_learners = |replicas| GroupConfiguration { primary: Some(NodeId(1)), replicas, ..Default::default() };
+    table.set_configuration(*group, &with_learners(vec![NodeId(2)]));
+    assert_eq!(near_backup(&process), None);
+    table.set_configuration(*group, &with_learners(Vec::new()));
+    assert_eq!(near_backup(&process), Some(2));
+}
+
+#[test]
+fn a_busy_primary_causes_no_local_reads() {
+    for (zone, first_ms, backup) in [(None, 1, None), (Some("z1"), 1, None), (None, 80, Some(3))] {
+        let process = distant(Mode::Sync, zone, [first_ms, 60, 1]);
+        assert_eq!(near_backup(&process), None, "the first measurements can all fall into one stall");
+        for _ in 0..100 {
+            process.0.view().nodes.get(NodeId(1)).unwrap().record_round_trip(Duration::from_millis(80));
+        }
+        assert_eq!(near_backup(&process), backup, "{zone:?}");
+    }
 }

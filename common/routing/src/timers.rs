@@ -18,6 +18,11 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 pub(crate) const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Interval between checks for timed-out attempts.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
+/// How long attempts at a group's former primary end early. Until the new primary is ready, redirects can still lead
+/// there. The time is limited, because the node can become primary again while the metadata store is down.
+pub(crate) const DEPOSED_FOR: Duration = Duration::from_secs(1);
+/// Time limit of such an attempt, in addition to two round trips. After a hand-over, the node still responds.
+pub(crate) const DEPOSED_TIMEOUT: Duration = Duration::from_millis(50);
 /// A request that waits for a cluster map causes a read of the stored version after this time. It is also the pause
 /// between two such reads.
 pub(crate) const STORED_VERSION_PAUSE: Duration = Duration::from_millis(250);
@@ -26,6 +31,7 @@ const _: () = {
     let deadline = DEFAULT_DEADLINE.as_millis();
     assert!(deadline <= DRAIN_TIMEOUT.as_millis(), "a shutdown must let a call reach its deadline");
     assert!(10 * SWEEP_INTERVAL.as_millis() <= ATTEMPT_TIMEOUT.as_millis(), "an attempt must end nearly on time");
+    assert!(DEPOSED_TIMEOUT.as_millis() + SWEEP_INTERVAL.as_millis() < DEPOSED_FOR.as_millis());
     assert!(ATTEMPT_TIMEOUT.as_millis() <= LARGE_ATTEMPT_TIMEOUT.as_millis());
     assert!(2 * LARGE_ATTEMPT_TIMEOUT.as_millis() <= deadline, "a request must have time for a second attempt");
     assert!(IN_SYNC_TIMEOUT.as_millis() < deadline, "the caller must learn that replicas are missing");

@@ -11,7 +11,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
-use fulcrum_routing_policy::{ClusterView, Primary};
+use fulcrum_routing_policy::{ClusterView, Primary, local_reads};
 use fulcrum_server::metrics::{Metrics, register_release};
 use fulcrum_types::{
     GroupConfiguration, GroupId, KeyspaceId, Level, LogPosition, MapVersion, NodeId, RequestError, Role,
@@ -35,6 +35,8 @@ pub struct RoutingView {
     /// The cluster map.
     pub map: Arc<ClusterMap>,
     primaries: BTreeMap<GroupId, Primary>,
+    /// The replicas outside the in-sync set, for the groups that have any.
+    learners: BTreeMap<GroupId, Vec<NodeId>>,
     /// When each keyspace last had a planned split in an earlier map, if that was recently.
     split_at: BTreeMap<KeyspaceId, Instant>,
     /// Empty unless the view comes from a [`RoutingTable`].
@@ -51,7 +53,13 @@ impl RoutingView {
     /// Creates a view with these primaries.
     #[must_use]
     pub fn with_primaries(map: Arc<ClusterMap>, primaries: impl IntoIterator<Item = (GroupId, Primary)>) -> Self {
-        Self { map, primaries: primaries.into_iter().collect(), split_at: BTreeMap::new(), nodes: NodeTable::default() }
+        Self {
+            map,
+            primaries: primaries.into_iter().collect(),
+            learners: BTreeMap::new(),
+            split_at: BTreeMap::new(),
+            nodes: NodeTable::default(),
+        }
     }
 
     /// Returns the last known primary of the group.
@@ -64,6 +72,18 @@ impl RoutingView {
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.nodes.round_trip(node)
+    }
+
+    /// Returns the backup for a local read, if a healthy one in the in-sync set is much nearer than the primary.
+    #[must_use]
+    pub fn near_backup(&self, group: GroupId, rotation: u64) -> Option<NodeId> {
+        local_reads::near_backup(self, group, rotation, |node| {
+            !self.learners(group).contains(&node) && self.nodes.suspects(&[node]).is_empty()
+        })
+    }
+
+    fn learners(&self, group: GroupId) -> &[NodeId] {
+        self.learners.get(&group).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the relation of a node's monotonic clock to that of this process, once the node has answered a probe.
@@ -111,6 +131,10 @@ impl ClusterView for RoutingView {
 
     fn round_trip(&self, node: NodeId) -> Option<Duration> {
         RoutingView::round_trip(self, node)
+    }
+
+    fn best_round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.nodes.get(node)?.best_round_trip()
     }
 
     fn is_outside_zone(&self, node: NodeId) -> bool {
@@ -268,16 +292,30 @@ impl RoutingTable {
 
         let view = Arc::make_mut(&mut current);
         view.primaries.retain(|group, _| map.groups().contains_key(group));
+        view.learners.retain(|group, _| map.groups().contains_key(group));
         view.nodes.follow(&map);
         view.note_splits();
         view.map = map;
         self.publish(current);
     }
 
-    /// Takes the primary from a group's configuration, unless a primary of the same or a later epoch is known.
+    /// Takes the learners from a group's configuration, and the primary unless one of the same or a later epoch is
+    /// known.
     pub fn set_configuration(&self, group: GroupId, configuration: &GroupConfiguration) {
-        if let Some(node) = configuration.primary {
-            self.set_primary(group, Primary { node, epoch: configuration.epoch });
+        let Some(node) = configuration.primary else { return };
+        self.set_primary(group, Primary { node, epoch: configuration.epoch });
+
+        let is_learner = |node: &NodeId| configuration.in_sync.iter().all(|member| member.node != *node);
+        let learners: Vec<NodeId> = configuration.replicas.iter().copied().filter(is_learner).collect();
+        if self.view().learners(group) == learners {
+            return;
+        }
+        let mut current = self.view.write();
+        let view = Arc::make_mut(&mut current);
+        if learners.is_empty() {
+            view.learners.remove(&group);
+        } else {
+            view.learners.insert(group, learners);
         }
     }
 
@@ -292,7 +330,10 @@ impl RoutingTable {
 
         let mut current = self.view.write();
         if is_newer(&current) {
-            Arc::make_mut(&mut current).primaries.insert(group, primary);
+            let view = Arc::make_mut(&mut current);
+            if let Some(old) = view.primaries.insert(group, primary) {
+                view.nodes.replace_primary(group, old.node, primary.node);
+            }
             self.publish(current);
         }
     }

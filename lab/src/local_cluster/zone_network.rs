@@ -101,7 +101,8 @@ impl ZoneNetwork {
     }
 
     /// Returns the detour for a service in `zone`. If `survives` is true, the loss of the zone spares the service.
-    pub(super) fn detour(&self, zone: Zone, survives: bool) -> Arc<dyn Detour> {
+    #[must_use]
+    pub fn detour(&self, zone: Zone, survives: bool) -> Arc<dyn Detour> {
         Arc::new(Caller { state: self.state.subscribe(), handle: self.handle.clone(), zone, survives })
     }
 }

@@ -6,6 +6,9 @@
 //! For example, a client asks for `linearizable`, but accepts `eventual` after 20 ms. The router asks the primary. If
 //! that response is overdue, it also asks a near replica. If the client gets the weaker result, the read is *lowered*,
 //! and its receipt says why. A `position` is the index of a level in the list, so 0 is the strongest.
+//!
+//! The strongest level can be a local read. If that fails, all levels end, and the request chooses again with the
+//! distance of the primary. A dirty key thus does not make the near backup count as slow for other keys.
 
 use super::Dispatch;
 use crate::dispatch::RoutedRequest;
@@ -137,6 +140,7 @@ impl<'a> LevelReads<'a> {
     fn ends_all_levels(&self, ended: &LevelResult) -> bool {
         match &ended.result {
             Ok(_) => false,
+            Err(_) if self.reads[ended.position].request.kind.is_local() => true,
             Err(RequestError::Locked { .. } | RequestError::SlotMoving) => {
                 self.reads[ended.position].request.must_split(&ended.result)
             }
@@ -216,7 +220,9 @@ impl Dispatch {
         for level in once(read.level).chain(fallback.levels.iter().copied()) {
             // A replica rejects a position from a later epoch, which an eventual read does not need.
             let seen = if level == Level::Eventual { None } else { read.seen };
-            let mut plain = self.plain_read(request, ReadRequest { level, seen, ..read.clone() }, rotation, &reads);
+            let is_local = read.is_local && level == Level::Linearizable;
+            let mut plain =
+                self.plain_read(request, ReadRequest { level, seen, is_local, ..read.clone() }, rotation, &reads);
 
             // A scan that was lowered earlier skips all levels above the one that it has achieved.
             if lowered_to.is_some_and(|(achieved, _)| achieved == level) {
@@ -250,7 +256,7 @@ impl Dispatch {
         let is_bulk = !matches!(&read.query, Query::Get { keys, .. } if keys.len() <= BULK_KEYS);
         let request = RoutedRequest {
             keyspace: original.keyspace.clone(),
-            kind: RequestKind::of_read(level, read.seen),
+            kind: if read.is_local { original.kind } else { RequestKind::of_read(level, read.seen) },
             operation: Operation::Read(read),
             session: None,
             fallback: None,

@@ -131,7 +131,7 @@ fn check_operation(table: &RoutingTable, request: &RoutedRequest, position: usiz
             let asked = writes.get(position).map_or(0, |write| write.quorum);
             check_with_options(table, request, claims, |options| check_quorum(claims, asked.max(options.write_quorum)))
         }
-        Operation::Read(read) => check_read(read, claims),
+        Operation::Read(read) => check_read(read, request.keyspace.options.mode, claims),
         Operation::Write(writes) => {
             let seen = writes.get(position).and_then(|write| write.seen);
             require(!is_behind(claims.position, seen), ViolationReason::Session)?;
@@ -162,9 +162,13 @@ fn check_quorum(claims: &Claims, needed: u32) -> Verdict {
     require(claims.acknowledged_by.count() >= needed.max(1) as usize, ViolationReason::Acknowledgements)
 }
 
-fn check_read(read: &ReadRequest, claims: &Claims) -> Verdict {
+fn check_read(read: &ReadRequest, mode: Mode, claims: &Claims) -> Verdict {
     require(satisfies(claims.achieved, read.level), ViolationReason::Level)?;
-    require(is_proved(claims, read.seen), ViolationReason::Proof)?;
+    let has_proof = match claims.basis {
+        StalenessBasis::ReadLease => read.is_local && mode == Mode::Sync && claims.role == Role::Backup,
+        _ => is_proved(claims, read.seen),
+    };
+    require(has_proof, ViolationReason::Proof)?;
     if matches!(claims.achieved, Level::Linearizable | Level::Session) {
         require(!is_behind(claims.position, read.seen), ViolationReason::Session)?;
     }

@@ -8,6 +8,7 @@
 //! | a child now owns the key of a one-key request | resend to the child, with the same idempotency key | later |
 //! | a child now owns some keys of a request | return `WrongGroup`; the caller splits | only the parts |
 //! | an error that may concern only one coalesced operation | return it; the caller splits | only the parts |
+//! | any other error of a local read | resend to the primary | later |
 //! | anything else | return it | now |
 
 use super::admission::Permit;
@@ -81,7 +82,8 @@ impl<D: RequestCallback> Requester<D> {
     }
 
     /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
-    pub(super) fn send(self, request: RoutedRequest, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
+    pub(super) fn send(self, mut request: RoutedRequest, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
+        dispatch.choose_backup(&mut request, view);
         let attempts = dispatch.new_attempts(&request);
         if let Some(fallback) = request.fallback.clone()
             && let Operation::Read(read) = &request.operation
@@ -147,6 +149,17 @@ impl<D: RequestCallback> Requester<D> {
         self.span.event(|| format!("a split gave the slot to {group}").into());
         let dispatch = self.permit.dispatch.clone();
         self.send(request, &dispatch, view, Instant::now());
+    }
+
+    /// Sends a get to the primary, after its local read has failed.
+    fn resend_to_primary(self, mut request: RoutedRequest) {
+        request.may_be_local = false;
+        request.set_backup(None);
+
+        let dispatch = self.permit.dispatch.clone();
+        let view = dispatch.table.view();
+        request.follow_slot(&view);
+        self.send(request, &dispatch, &view, Instant::now());
     }
 
     /// Counts the request in the metrics, and returns its final result.
@@ -221,6 +234,14 @@ impl<D: RequestCallback> RequestOwner for Requester<D> {
         // If the caller splits the request, the metrics count only its parts.
         if request.must_split(&result) {
             return self.return_to_caller(request, result, attempts);
+        }
+        if request.kind.is_local() && !self.is_lowered {
+            self.permit.dispatch.metrics.local_read(&request, result.as_ref().err());
+            if result.is_err() {
+                // Dirty keys are normal, so the way to the primary does not count as a retry.
+                self.attempts_made -= attempts.count();
+                return self.resend_to_primary(request);
+            }
         }
         let Err(wrong_group @ RequestError::WrongGroup { .. }) = result else {
             return self.count_and_return(request, result, attempts);

@@ -111,6 +111,7 @@ pub(crate) async fn get(
         let operation = consistency.request(newest, group, Query::get(keys.collect()));
         RoutedRequest {
             session: session.clone(),
+            may_be_local: consistency.may_be_local(&keyspace, group),
             fallback: consistency.fallback.clone(),
             ..RoutedRequest::new("batch_get", RequestKind::of(&operation), keyspace.clone(), group, operation, until)
         }

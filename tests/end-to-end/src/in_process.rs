@@ -11,6 +11,7 @@ mod force;
 mod histories;
 mod leaderless_api;
 mod lifecycle;
+mod local_reads;
 mod locks;
 mod metadata_outage;
 mod mode_cycle;

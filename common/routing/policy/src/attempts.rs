@@ -16,12 +16,12 @@
 //! **coalesced** request combines several operations of a client.
 
 use crate::distance::{nearest, rotate};
+use crate::replica_wait::ReplicaWait;
 use crate::request_kind::RequestKind;
 use crate::timers::{IN_SYNC_TIMEOUT, QUORUM_TIMEOUT};
 use crate::view::ClusterView;
 use fulcrum_types::{
-    AttemptError, CutOperation, Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError,
-    TransactionOperation,
+    AttemptError, Epoch, ErrorAction, GroupId, Level, NodeId, Operation, RequestError, TransactionOperation,
 };
 use std::time::Duration;
 
@@ -58,26 +58,6 @@ pub fn requires_split(error: &RequestError) -> bool {
             | RequestError::HistoryLost { .. }
             | RequestError::DiskFull { .. }
     )
-}
-
-/// How long a read waits for silent replicas if the others have removed its data. A silent one may still have it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaWait {
-    pauses: u32,
-}
-
-impl ReplicaWait {
-    /// Data counts as removed only if every replica says so.
-    pub const UNTIL_DEADLINE: Self = Self { pauses: u32::MAX };
-    /// These pauses last up to 4 s.
-    const FOR_PIN: Self = Self { pauses: 44 };
-    const NONE: Self = Self { pauses: 0 };
-
-    /// Returns the default for an operation. Only the read of a cut waits.
-    #[must_use]
-    pub fn of(operation: &Operation) -> Self {
-        if matches!(operation, Operation::Cut(CutOperation::Read(_))) { Self::FOR_PIN } else { Self::NONE }
-    }
 }
 
 /// The next step for a request.
@@ -302,6 +282,9 @@ impl Attempts {
 
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
     pub fn after(&mut self, view: &impl ClusterView, node: NodeId, failure: AttemptError, spent: Duration) -> Next {
+        if self.kind.is_local() {
+            return self.after_local_failure(node, failure);
+        }
         self.round.hint = None;
         self.reset_backoff_on_new_epoch(view);
 
@@ -316,6 +299,19 @@ impl Attempts {
             AttemptError::Lost(reason) => self.after_loss(view, node, reason),
             AttemptError::Rejected(RequestError::Unknown { reason }) => self.after_loss(view, node, reason),
             AttemptError::Rejected(error) => self.after_rejection(view, node, error, spent),
+        }
+    }
+
+    /// Ends a local read, unless it only needs more memory for its response.
+    fn after_local_failure(&mut self, node: NodeId, failure: AttemptError) -> Next {
+        match failure {
+            AttemptError::Rejected(RequestError::Throttled { bytes }) if bytes as usize > self.history.needed_bytes => {
+                self.after_throttle(node, bytes as usize)
+            }
+            AttemptError::Rejected(error) => Next::Fail(error),
+            AttemptError::NotSent(reason) | AttemptError::Lost(reason) => {
+                Next::Fail(RequestError::Unreachable { reason })
+            }
         }
     }
 
@@ -575,6 +571,9 @@ impl Attempts {
 
     /// Returns the replica to ask next, if one is left in this round.
     fn choose(&self, view: &impl ClusterView) -> Option<NodeId> {
+        if let RequestKind::LocalRead(backup) = self.kind {
+            return Some(backup);
+        }
         if let Some(hint) = self.round.hint
             && self.may_ask(hint)
         {

@@ -1,6 +1,6 @@
 //! Classifies requests by the two properties that [`Attempts`](super::Attempts) needs to know.
 
-use fulcrum_types::{CutOperation, Level, LogPosition, Operation, RequestError, TransactionOperation};
+use fulcrum_types::{CutOperation, Level, LogPosition, NodeId, Operation, RequestError, TransactionOperation};
 
 /// Determines which replicas of an ordered group can serve a request, and whether it can be repeated. Every replica of
 /// a `leaderless` group serves every kind.
@@ -10,6 +10,8 @@ pub enum RequestKind {
     Read(Level),
     /// A read that only the primary can serve at this level.
     ReadAtPrimary(Level),
+    /// A linearizable get that asks only this backup. See [`local_reads`](crate::local_reads).
+    LocalRead(NodeId),
     /// A write.
     Write {
         /// Whether the write can be retried safely, because the group detects duplicates (for example by an idempotency
@@ -61,6 +63,7 @@ impl RequestKind {
     pub fn read_level(self) -> Option<Level> {
         match self {
             RequestKind::Read(level) | RequestKind::ReadAtPrimary(level) => Some(level),
+            RequestKind::LocalRead(_) => Some(Level::Linearizable),
             RequestKind::Write { .. } => None,
         }
     }
@@ -70,7 +73,7 @@ impl RequestKind {
     #[must_use]
     pub fn final_error(self, error: RequestError) -> RequestError {
         match self {
-            RequestKind::Read(_) | RequestKind::ReadAtPrimary(_) => error.of_read(),
+            RequestKind::Read(_) | RequestKind::ReadAtPrimary(_) | RequestKind::LocalRead(_) => error.of_read(),
             RequestKind::Write { .. } => error,
         }
     }
@@ -81,7 +84,15 @@ impl RequestKind {
         !matches!(self, RequestKind::Write { idempotent: false })
     }
 
-    pub(crate) fn needs_primary(self) -> bool {
-        !matches!(self, RequestKind::Read(_))
+    /// Returns whether this is a local read.
+    #[must_use]
+    pub fn is_local(self) -> bool {
+        matches!(self, RequestKind::LocalRead(_))
+    }
+
+    /// Returns whether only the primary of an ordered group can serve the request.
+    #[must_use]
+    pub fn needs_primary(self) -> bool {
+        !matches!(self, RequestKind::Read(_) | RequestKind::LocalRead(_))
     }
 }

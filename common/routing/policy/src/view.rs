@@ -26,6 +26,11 @@ pub trait ClusterView {
     /// Returns the round-trip time from this process to a node, once it is measured.
     fn round_trip(&self, node: NodeId) -> Option<Duration>;
 
+    /// Returns the shortest round-trip time ever measured to a node, once the measurements span several seconds.
+    fn best_round_trip(&self, node: NodeId) -> Option<Duration> {
+        self.round_trip(node)
+    }
+
     /// Returns whether this process has a zone, and the node is not in it.
     fn is_outside_zone(&self, node: NodeId) -> bool;
 

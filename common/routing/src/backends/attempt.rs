@@ -1,7 +1,7 @@
 //! The terms of one attempt: how long the sender waits, and what it does if the node falls silent.
 
 use crate::timers::{ATTEMPT_TIMEOUT, LARGE_ATTEMPT_TIMEOUT};
-use crate::{Attempts, RequestKind, RoutedRequest};
+use crate::{Attempts, RoutedRequest};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_types::{GroupRequest, MapVersion, Operation, Query, ReadRequest};
@@ -26,6 +26,8 @@ pub(crate) struct Attempt {
     pub(super) map_version: MapVersion,
     /// How long the node has for its response.
     pub(super) timeout: Duration,
+    /// When the attempt has started.
+    pub(super) started: Instant,
     /// When to stop waiting for the response.
     pub(super) give_up: Instant,
     /// What happens if the node stops responding before `give_up`.
@@ -54,7 +56,7 @@ impl Attempt {
             OnSilence::Suspect
         };
 
-        Self { map_version: map.version(), timeout, give_up: now + timeout, on_silence }
+        Self { map_version: map.version(), timeout, started: now, give_up: now + timeout, on_silence }
     }
 
     /// Returns what the node receives in this attempt.
@@ -69,9 +71,9 @@ impl Attempt {
     }
 }
 
-/// Whether this is a get or scan that any replica can serve. The poll of a watch waits on purpose, so its silence
+/// Whether this is a get or scan that another replica can serve. The poll of a watch waits on purpose, so its silence
 /// shows no fault.
 fn is_read_at_any_replica(request: &RoutedRequest) -> bool {
-    matches!(request.kind, RequestKind::Read(_))
+    !request.kind.needs_primary()
         && matches!(request.operation, Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. }))
 }

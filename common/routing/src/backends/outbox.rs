@@ -8,6 +8,7 @@
 
 use super::{Attempt, OnSilence, Outcome, ResponseHandler};
 use crate::node_table::NodeHealth;
+use crate::timers::DEPOSED_TIMEOUT;
 use crate::{AttemptError, RoutedRequest};
 use bytes::Bytes;
 use fulcrum_api::in_flight_table::InFlightTable;
@@ -42,6 +43,7 @@ pub(super) struct Outbox {
 
 /// The handler of a request that has no response yet.
 struct PendingResponse {
+    started: Instant,
     give_up: Instant,
     /// Whether the request fails as soon as the node is suspected.
     may_leave: bool,
@@ -109,7 +111,7 @@ impl Outbox {
 
     /// Queues the request of `handler`, or passes it the reason for the rejection.
     pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, attempt: Attempt, allowance: Option<Allowance>) {
-        let Attempt { give_up, on_silence, .. } = attempt;
+        let Attempt { started, give_up, on_silence, .. } = attempt;
         // A request to a node that is already suspected has no better replica.
         let may_leave = on_silence == OnSilence::Leave && !self.node.is_suspected();
         let one_way = self.node.round_trip().unwrap_or_default() / 2;
@@ -129,7 +131,7 @@ impl Outbox {
                 return handler.answered(Err(failure), Instant::now());
             }
         };
-        queue.pending.insert(id, PendingResponse { give_up, may_leave, allowance, handler });
+        queue.pending.insert(id, PendingResponse { started, give_up, may_leave, allowance, handler });
         let is_first = queue.unsent_count() == 1;
         drop(queue);
 
@@ -220,6 +222,24 @@ impl Outbox {
         let now = Instant::now();
         let failure = AttemptError::Lost(format!("{} did not answer in time", self.node.id));
         self.fail_where(|_, pending| pending.give_up <= now, &failure);
+        self.fail_deposed(now);
+    }
+
+    /// Fails the repeatable requests that wait for this node as the primary of a group in which it is deposed. They
+    /// fail with `Lost`, because the node may have replicated a write.
+    pub(super) fn fail_deposed(&self, now: Instant) {
+        let groups = self.node.deposed_in(now);
+        if groups.is_empty() {
+            return;
+        }
+
+        let timeout = DEPOSED_TIMEOUT + 2 * self.node.round_trip().unwrap_or_default();
+        let must_leave = |_, pending: &PendingResponse| {
+            let RoutedRequest { kind, group, .. } = pending.handler.request();
+            kind.needs_primary() && kind.may_repeat() && groups.contains(group) && pending.started + timeout <= now
+        };
+        let failure = AttemptError::Lost(format!("{} did not answer, and is no longer the primary", self.node.id));
+        self.fail_where(must_leave, &failure);
     }
 
     /// Fails the requests that were sent on a broken stream.
@@ -277,9 +297,10 @@ impl Outbox {
 mod tests {
     use super::*;
     use crate::Attempts;
+    use crate::node_table::NodeTable;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{ClusterMap, KeyspaceOptions, NodeInfo};
-    use fulcrum_types::{Mode, Mutation, NodeId, Operation, WriteOp, WriteRequest};
+    use fulcrum_types::{GroupId, Mode, Mutation, NodeId, Operation, WriteOp, WriteRequest};
 
     type Ended = Arc<Mutex<Vec<(u64, Outcome)>>>;
 
@@ -305,17 +326,26 @@ mod tests {
     }
 
     fn submit_bytes(outbox: &Outbox, ended: &Ended, number: u64, bytes: usize) {
-        let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; bytes]));
+        // The deadline has passed, so the next sweep fails the request.
+        submit_until(outbox, ended, number, bytes, Instant::now());
+    }
+
+    fn map() -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId::of_number(1));
         map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
-        let id = map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
-        let keyspace = map.keyspace(id).unwrap().clone();
+        map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+        map
+    }
+
+    fn submit_until(outbox: &Outbox, ended: &Ended, number: u64, bytes: usize, until: Instant) {
+        let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; bytes]));
+        let map = map();
+        let keyspace = map.keyspace_by_name("k").unwrap().clone();
         let group = keyspace.group_of(b"k");
 
-        // The deadline has passed, so the next sweep fails the request.
         let now = Instant::now();
         let request =
-            RoutedRequest::write(keyspace, group, Operation::Write(vec![WriteRequest::new(None, vec![op])]), now);
+            RoutedRequest::write(keyspace, group, Operation::Write(vec![WriteRequest::new(None, vec![op])]), until);
         let attempt = Attempt::new(&request, &Attempts::new(group, request.kind, 0), &map, now);
         outbox.submit(Box::new(Test { request, number, ended: ended.clone() }), attempt, None);
     }
@@ -379,6 +409,25 @@ mod tests {
         );
         let ids = (0..3).flat_map(|_| outbox.take().items()).map(|request| request.unwrap().id);
         assert!(ids.eq(1..=3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sweep_fails_a_sent_write_only_if_its_own_group_has_deposed_the_node() {
+        let mut nodes = NodeTable::default();
+        nodes.follow(&map());
+        let group = map().keyspace_by_name("k").unwrap().group_of(b"k");
+        let outbox = Outbox::new(nodes.get(NodeId(1)).unwrap().clone());
+        let ended = Ended::default();
+        submit_until(&outbox, &ended, 1, 10, Instant::now() + Duration::from_secs(5));
+        outbox.take();
+        tokio::time::advance(DEPOSED_TIMEOUT).await;
+
+        nodes.replace_primary(GroupId(group.0 + 1), NodeId(1), NodeId(2));
+        outbox.fail_overdue();
+        assert!(outbox.has_unanswered());
+        nodes.replace_primary(group, NodeId(1), NodeId(2));
+        outbox.fail_overdue();
+        assert_eq!(take_ended(&ended), (vec![1], false));
     }
 
     #[test]

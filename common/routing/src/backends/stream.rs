@@ -6,10 +6,11 @@ use crate::AttemptError;
 use crate::timers::{OPEN_TIMEOUT, SWEEP_INTERVAL};
 use fulcrum_api::wire::batch::{RequestBatch, ResponseBatch};
 use fulcrum_api::wire::timeout::LONGEST_DEADLINE;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -35,6 +36,7 @@ pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
         let (batches, outbound) = mpsc::channel(BATCHES_IN_FLIGHT);
         let opened = tokio::select! {
             opened = open(path.client.clone(), outbound) => opened,
+            never = sweep_deposed(&outbox) => match never {},
             () = route.replaced(&path) => continue,
         };
         let mut responses = match opened {
@@ -55,6 +57,14 @@ pub(super) async fn run(route: Arc<Route>, outbox: Arc<Outbox>) {
                 tokio::spawn(drain(outbox.clone(), responses, outbox.last_sent_id()));
             }
         }
+    }
+}
+
+/// Lets requests leave a deposed primary while its stream opens. A frozen node never accepts the stream.
+async fn sweep_deposed(outbox: &Outbox) -> Infallible {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        outbox.fail_deposed(Instant::now());
     }
 }
 

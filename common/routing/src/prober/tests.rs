@@ -115,13 +115,23 @@ impl Process {
 
     /// Sends n1 a read that any replica can serve. Returns its failure, and how long it took.
     async fn read_at_n1(&self) -> (AttemptError, Duration) {
+        self.ask_n1(RequestKind::Read(Level::Eventual)).await
+    }
+
+    fn set_primary(&self, node: NodeId, epoch: u64) {
+        let group = self.table.view().map.keyspace_by_name("k").unwrap().group_of(b"k");
+        self.table.set_primary(group, crate::Primary { node, epoch: fulcrum_types::Epoch(epoch) });
+    }
+
+    /// Like [`Self::read_at_n1`], for any kind of request.
+    async fn ask_n1(&self, kind: RequestKind) -> (AttemptError, Duration) {
         let view = self.table.view();
         let keyspace = view.map.keyspace_by_name("k").unwrap().clone();
         let group = keyspace.group_of(b"k");
         let get = Operation::Read(ReadRequest::new(Level::Eventual, Query::get(vec![Bytes::from_static(b"k")])));
 
         let began = Instant::now();
-        let request = RoutedRequest::new("get", RequestKind::of(&get), keyspace, group, get, began + ms(5_000));
+        let request = RoutedRequest::new("get", kind, keyspace, group, get, began + ms(5_000));
         let attempt = Attempt::new(&request, &Attempts::new(group, request.kind, 0), &view.map, began);
         let outcome = self.backends.call(&view, N1, &request, attempt, None).await;
         (outcome.err().unwrap(), began.elapsed())
@@ -205,4 +215,47 @@ async fn a_removed_node_gets_no_probes_and_does_not_keep_the_process_ready() {
     sleep(ms(1_000)).await;
     assert!(process.backends.contact().is_cut_off());
     assert_eq!(process.network.take_probes("a:1"), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_read_leaves_a_frozen_backup() {
+    let process = Process::start(ms(1)).await;
+    process.network.set_delay("a:1", FROZEN);
+    let (_, took) = process.ask_n1(RequestKind::LocalRead(N1)).await;
+    assert!(took < ms(300), "{took:?}");
+    assert_eq!(process.suspects(), [N1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeatable_request_leaves_its_primary_when_a_later_epoch_has_another_one() {
+    let write = RequestKind::Write { idempotent: true };
+    for (kind, primary, epoch, leaves) in [
+        (write, N2, 6, true),
+        (RequestKind::ReadAtPrimary(Level::Linearizable), N2, 6, true),
+        (RequestKind::Write { idempotent: false }, N2, 6, false),
+        (write, N1, 6, false),
+        (write, N2, 4, false),
+    ] {
+        let process = Process::start(ms(1)).await;
+        process.set_primary(N1, 5);
+        let failover = async {
+            sleep(ms(400)).await;
+            process.set_primary(primary, epoch);
+        };
+        let ((failure, took), ()) = tokio::join!(process.ask_n1(kind), failover);
+        assert_eq!(took <= ms(430), leaves, "{kind:?}, {primary} in epoch {epoch}: {took:?}");
+        assert!(!leaves || matches!(failure, AttemptError::Lost(_)), "{failure:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redirect_to_the_former_primary_ends_early_only_just_after_the_failover() {
+    let write = RequestKind::Write { idempotent: true };
+    let process = Process::start(ms(1)).await;
+    process.set_primary(N1, 5);
+    process.set_primary(N2, 6);
+    assert!((ms(50)..ms(100)).contains(&process.ask_n1(write).await.1));
+
+    sleep(ms(2_000)).await;
+    assert!(process.ask_n1(write).await.1 >= ms(900), "the redirect can be newer than the view");
 }

@@ -12,6 +12,7 @@ const PAGE_SIZE = 8;
 const PROOFS = {
   lease: "the primary's lease",
   confirming_round: "asking the backups",
+  read_lease: "the backup's read lease",
   heartbeat_ack: "a recent heartbeat",
   quorum: "asking a quorum",
   repair: "a recent repair",

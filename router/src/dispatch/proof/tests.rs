@@ -175,6 +175,25 @@ fn a_response_at_a_weaker_level_is_a_violation() {
 }
 
 #[test]
+fn a_read_lease_proves_only_a_local_read_at_a_backup_in_sync_mode() {
+    let unproved = Some(ViolationReason::Proof);
+    for (mode, backup, role, seen, expected) in [
+        (Mode::Sync, Some(NODE), Role::Backup, None, None),
+        (Mode::Sync, Some(NODE), Role::Backup, Some(at(5, 50)), None),
+        (Mode::Sync, Some(NODE), Role::Backup, Some(at(5, 51)), Some(ViolationReason::Session)),
+        (Mode::Sync, None, Role::Backup, None, unproved),
+        (Mode::Sync, Some(NODE), Role::Learner, None, unproved),
+        (Mode::Sync, Some(NODE), Role::Primary, None, unproved),
+        (Mode::Raft, Some(NODE), Role::Backup, None, unproved),
+    ] {
+        let mut request = request(&keyspace(mode), read(Level::Linearizable, seen));
+        request.set_backup(backup);
+        let receipt = Receipt { role, basis: StalenessBasis::ReadLease, ..receipt(request.group, Level::Linearizable) };
+        assert_eq!(found(&request, &receipt), expected, "{mode} {backup:?} {role:?} {seen:?}");
+    }
+}
+
+#[test]
 fn each_level_needs_its_proof() {
     use StalenessBasis as Basis;
     let keyspace = keyspace(Mode::Sync);

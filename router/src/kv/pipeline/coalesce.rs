@@ -6,10 +6,10 @@
 //! write still has its own key, lock check, condition and stored outcome for retries.
 //!
 //! **Errors.** If an error may concern only one operation, the router splits the request and sends the operations
-//! individually. Examples are a key that a child now owns, values that are too large together, a lock, and a
-//! session whose history was lost. If an error concerns all operations, such as a lost response or a node that is not
-//! the primary, the router retries the request as a whole. If the request may have been applied before the split, each
-//! operation inherits that unknown outcome.
+//! individually. Examples are a key that a child now owns, values that are too large together, a lock, a dirty key,
+//! and a session whose history was lost. If an error concerns all operations, such as a lost response or a node that is
+//! not the primary, the router retries the request as a whole. If the request may have been applied before the split,
+//! each operation inherits that unknown outcome.
 //!
 //! **Order.** Writes to one group are sent in their order in the message, so two writes of one key are applied in that
 //! order. A write that the router must resend can lose its place. For example, the router resends a write whose key was

@@ -24,7 +24,7 @@ pub fn kv(address: SocketAddr) -> Kv {
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::SessionToken>) -> Op {
+pub fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::SessionToken>) -> Op {
     Op::Get(v1::GetRequest {
         keyspace: "accounts".into(),
         key: key.into(),
@@ -66,7 +66,7 @@ async fn put(kv: &mut Kv, key: String, value: impl Into<Bytes>) -> v1::Receipt {
     kv.put(put).await.unwrap().into_inner().receipt.unwrap()
 }
 
-fn got(answer: &Answer) -> (Option<&[u8]>, &v1::Receipt) {
+pub fn got(answer: &Answer) -> (Option<&[u8]>, &v1::Receipt) {
     let Answer::Get(got) = answer else { panic!("{answer:?}") };
     let value = got.value.as_ref().map(|value| &value.value[..]);
     (value, got.receipt.as_ref().unwrap())

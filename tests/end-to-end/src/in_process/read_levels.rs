@@ -62,7 +62,12 @@ async fn reads_are_lowered_while_the_primary_is_silent() {
 async fn far_reads_are_lowered_by_distance_and_lag_only_if_they_have_a_target() {
     let cluster = start_in_regions().await;
     let client = Client::connect(config_in(&cluster, Zone::C)).await.unwrap();
-    let spec = KeyspaceSpec { groups: Some(1), primary_zone: Some("a".into()), ..KeyspaceSpec::default() };
+    let spec = KeyspaceSpec {
+        mode: Some("raft".into()),
+        groups: Some(1),
+        primary_zone: Some("a".into()),
+        ..KeyspaceSpec::default()
+    };
     client.admin().create_keyspace("shop", spec).await.unwrap();
     let shop = client.keyspace("shop");
     shop.put("k", "7").await.unwrap();

@@ -459,3 +459,18 @@ fn a_wait_for_a_node_is_reported_in_any_order_and_is_final_while_that_node_is_do
         assert!(matches!(run(redirect()), Next::Pause(_)));
     }
 }
+
+#[test]
+fn a_local_read_asks_its_backup_again_only_with_more_memory() {
+    let (view, group) = led_by(1);
+    let backup = NodeId(3);
+    let too_large = rejected(RequestError::throttled(1 << 20));
+    let no_lease = rejected(RequestError::NotPrimary { hint: Some(NodeId(1)) });
+    for failure in [no_lease, too_large.clone(), rejected(RequestError::NotReady), AttemptError::Lost("silent".into())]
+    {
+        let mut read = Attempts::new(group, RequestKind::LocalRead(backup), 0);
+        assert_eq!(read.next(&view), Next::Send(backup));
+        assert_eq!(read.after(&view, backup, too_large.clone(), EARLY), Next::Send(backup));
+        assert!(matches!(read.after(&view, backup, failure, EARLY), Next::Fail(_)));
+    }
+}

@@ -21,6 +21,7 @@ struct GetOptions {
     seen: Option<LogPosition>,
     seen_clock: VersionVector,
     quorum: u32,
+    may_be_local: bool,
     until: Instant,
 }
 
@@ -34,14 +35,17 @@ struct GetBuffer {
 
 impl GetBuffer {
     fn into_request(self, options: GetOptions) -> CoalescedRequest {
-        let GetOptions { group, level, fallback, seen, seen_clock, quorum, until } = options;
+        let GetOptions { group, level, fallback, seen, seen_clock, quorum, may_be_local, until } = options;
         let query = Query::Get { coalesced: self.keys.len() > 1, keys: self.keys };
         let operation =
             Operation::Read(ReadRequest { level, seen, seen_clock, quorum, slots: None, is_local: false, query });
 
         let kind = RequestKind::of_read(level, seen);
-        let request =
-            RoutedRequest { fallback, ..RoutedRequest::new("get", kind, self.keyspace, group, operation, until) };
+        let request = RoutedRequest {
+            fallback,
+            may_be_local,
+            ..RoutedRequest::new("get", kind, self.keyspace, group, operation, until)
+        };
         CoalescedRequest::new(request, self.recipients)
     }
 }
@@ -69,6 +73,7 @@ impl GetCoalescer {
             seen: consistency.seen(keyspace, group),
             seen_clock: consistency.seen_clock(group),
             quorum: consistency.quorum,
+            may_be_local: consistency.may_be_local(keyspace, group),
             fallback: consistency.fallback,
             until,
         };
