@@ -280,3 +280,22 @@ fn groups_recover_from_one_fault_that_lasts() {
         groups_recover(mode, 1, &NODES[..1]);
     }
 }
+
+#[test]
+fn a_restarted_primary_without_responses_of_the_store_lets_a_backup_take_over() {
+    let primary = NODES[0];
+    let mut world = healthy(Mode::Sync, primary);
+    let before = world.configuration.epoch;
+    world.crash(primary);
+    world.deaf.insert(primary);
+    world.restart(primary);
+
+    // The backups cannot campaign before the restarted primary has won.
+    world.deaf.extend(NODES);
+    world.pass(10_000);
+    assert_eq!(world.configuration.epoch, before.next());
+
+    world.deaf.retain(|node| *node == primary);
+    assert!(recovery(&mut world, &[], false).is_some(), "{:?}", world.configuration);
+    assert!(world.checks.broken.is_empty(), "{:?}", world.checks.broken);
+}

@@ -99,7 +99,9 @@ impl Backup {
         let proposes = matches!(step, CampaignStep::Propose | CampaignStep::ProposeAfterProbe { .. });
         let is_stuck = self.campaign.failover.deferrals > MAX_DEFERRALS || local.must_wait(local.log().last());
         let keeps_members = matches!(reason, CampaignReason::Restarted | CampaignReason::Planned);
-        if !keeps_members && (proposes || !is_stuck) && !local.hears_store(now.mono) {
+        // A restarted replica leads only if it hears of its win. Each further blind win would delay the other members.
+        let has_unused_win = reason == CampaignReason::Restarted && local.hard_state().led < local.epoch();
+        if (!keeps_members || has_unused_win) && (proposes || !is_stuck) && !local.hears_store(now.mono) {
             return local.read_configuration(now, effects);
         }
 
