@@ -105,4 +105,5 @@ mod wall;
 mod window;
 
 pub use body::{Body, HeartbeatClocks, LogExtent, RangeChecksum, ScrubRange, StateSize};
+pub use limits::members_for_writes;
 pub use replica::OrderedReplica;

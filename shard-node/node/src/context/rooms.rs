@@ -46,14 +46,11 @@ impl RoomReports {
         }
     }
 
-    /// Whether a full disk has filled so recently that its groups may not have reacted yet.
-    pub(crate) fn has_just_filled(&self, node: NodeId) -> bool {
-        self.times.get(&node).is_none_or(|times| times.newest.since(times.full_since) < LEAVE_BEHIND_WITHIN)
-    }
-
-    /// Whether a group that changed at this time may not have reacted yet to the full disk of `node`.
-    pub(crate) fn is_recent(&self, node: NodeId, changed_at: Mono) -> bool {
-        self.times.get(&node).is_none_or(|times| times.newest.since(changed_at) < LEAVE_BEHIND_WITHIN)
+    /// Whether a group may not have reacted yet to the full disk of `node`. Its time starts again at `reconfigured_at`,
+    /// because a new group or a new primary can begin with a member that has been full for long.
+    pub(crate) fn is_newly_full(&self, node: NodeId, reconfigured_at: Mono) -> bool {
+        let Some(times) = self.times.get(&node) else { return true };
+        times.newest.since(times.full_since.max(reconfigured_at)) < LEAVE_BEHIND_WITHIN
     }
 }
 

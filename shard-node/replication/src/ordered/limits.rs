@@ -23,6 +23,13 @@ pub(super) fn majority_of(members: usize) -> usize {
     members / 2 + 1
 }
 
+/// The smallest number of its `members` with which a group accepts writes.
+#[must_use]
+pub fn members_for_writes(is_voting: bool, members: usize, min_in_sync: usize) -> usize {
+    let majority = if is_voting { majority_of(members) } else { 1 };
+    majority.max(min_in_sync)
+}
+
 impl Options {
     /// Minimum number of members that a primary expects to reach, including itself. If it reaches fewer, its own links
     /// may be broken, so it gives the other members time to take over.

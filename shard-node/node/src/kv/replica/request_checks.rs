@@ -7,6 +7,7 @@ use foldhash::fast::RandomState;
 use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
 use fulcrum_replication::Room;
+use fulcrum_replication::ordered::members_for_writes;
 use fulcrum_types::{
     Feature, Level, LogPosition, Mutation, NodeId, Query, ReadRequest, RequestError, Selection, WriteOp, WriteRequest,
 };
@@ -116,13 +117,10 @@ impl LocalReplica {
     /// Whether the group is probably about to suspend a full member, so that a retry can succeed.
     fn will_go_on_without(&self, node: &NodeContext, full: NodeId) -> bool {
         let members = &self.log.last_status().in_sync;
-        let needed =
-            if self.mode().is_voting() { members.len() / 2 + 1 } else { self.keyspace.options.min_in_sync as usize };
+        let min_in_sync = self.keyspace.options.min_in_sync as usize;
+        let needed = members_for_writes(self.mode().is_voting(), members.len(), min_in_sync);
         let ample = members.iter().filter(|member| node.room_of(**member) == Room::Ample).count();
-
-        // A new group or a new primary can begin with a member that has been full for long.
-        let is_new = node.room_reports.is_recent(full, self.log.last_status().reconfigured_at);
-        ample >= needed && (is_new || node.room_reports.has_just_filled(full))
+        ample >= needed && node.room_reports.is_newly_full(full, self.log.last_status().reconfigured_at)
     }
 
     /// Rejects a write if its session has seen a log position that this replica's history lacks (rule

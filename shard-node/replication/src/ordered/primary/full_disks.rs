@@ -11,7 +11,7 @@
 use super::Primary;
 use super::progress::PeerProgress;
 use crate::contract::{Effect, ProposalError, Room};
-use crate::ordered::limits::majority_of;
+use crate::ordered::limits::members_for_writes;
 use crate::ordered::local::LocalState;
 use crate::ordered::timers::FULL_HAND_OVER_GRACES;
 use fulcrum_types::{Member, Mono, Now};
@@ -65,7 +65,7 @@ impl Primary {
 
         let is_writable = |peer: &&PeerProgress| !peer.is_left_behind() && peer.is_responsive(now, local.options());
         let have = 1 + self.backups(local).filter(is_writable).count();
-        let need = members_for_writes(local);
+        let need = needed_members(local);
         if have < need { Err(ProposalError::NotEnoughReplicas { have, need }) } else { Ok(()) }
     }
 
@@ -79,14 +79,12 @@ impl Primary {
         };
         let mut rooms: Vec<Room> = local.configuration().in_sync.iter().map(room_of).collect();
         rooms.sort_unstable();
-        rooms.get(members_for_writes(local) - 1).copied().unwrap_or(Room::Exhausted)
+        rooms.get(needed_members(local) - 1).copied().unwrap_or(Room::Exhausted)
     }
 }
 
-/// The smallest number of members with which the group accepts writes.
-fn members_for_writes(local: &LocalState) -> usize {
-    let majority = if local.is_voting() { majority_of(local.configuration().in_sync.len()) } else { 1 };
-    majority.max(local.options().min_in_sync)
+fn needed_members(local: &LocalState) -> usize {
+    members_for_writes(local.is_voting(), local.configuration().in_sync.len(), local.options().min_in_sync)
 }
 
 /// The room of a peer. A peer that could not store the next write counts as exhausted.
