@@ -334,7 +334,7 @@ fn worst_lag(group: &GroupStatus) -> String {
 
 /// The last cell of a group's row: red if the group needs an operator, and yellow if it is degraded.
 fn group_state(group: &GroupStatus, status: &ClusterStatus, paint: Paint) -> String {
-    let absent = absent_replicas(group);
+    let absent = absent_replicas(group, status);
     match (group.state(), awaited_members(group)) {
         (GroupState::NeedsForcedStart, _) if group.is_leaderless() => {
             paint.red("too many members have lost data: run `fulcrum failover force`")
@@ -374,21 +374,21 @@ fn awaited_members(group: &GroupStatus) -> Option<String> {
 }
 
 /// Lists the replicas that do not take part in their group, each with its problem.
-fn absent_replicas(group: &GroupStatus) -> String {
-    // A replica can stay in the in-sync set while it is down, damaged or stopped. It then has no role.
-    let absent = group.replicas.iter().filter(|replica| {
-        !group.in_sync.contains(&replica.node) || !replica.reachable || replica.role() == Role::Unspecified
-    });
-    absent.map(|replica| format!("n{} {}", replica.node, replica_problem(replica))).collect::<Vec<_>>().join(", ")
+fn absent_replicas(group: &GroupStatus, status: &ClusterStatus) -> String {
+    let describe =
+        |replica: &ReplicaStatus| Some(format!("n{} {}", replica.node, replica_problem(replica, group, status)?));
+    group.replicas.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
 }
 
-/// Says why a replica does not take part in its group.
-fn replica_problem(replica: &ReplicaStatus) -> &'static str {
-    match (replica.reachable, replica.role()) {
-        (false, _) => "unreachable",
-        (true, Role::Learner) => "catching up",
-        (true, Role::Unspecified) => "damaged or stopped",
-        (true, _) => "not in sync",
+/// Says why a replica does not take part in its group. It can stay in the in-sync set while it is down or full.
+fn replica_problem(replica: &ReplicaStatus, group: &GroupStatus, status: &ClusterStatus) -> Option<&'static str> {
+    match replica.role() {
+        _ if !replica.reachable => Some("unreachable"),
+        Role::Unspecified => Some("damaged or stopped"),
+        _ if status.nodes.iter().any(|node| node.id == replica.node && node.disk_full) => Some("has a full disk"),
+        _ if group.in_sync.contains(&replica.node) => None,
+        Role::Learner => Some("catching up"),
+        _ => Some("not in sync"),
     }
 }
 
@@ -672,12 +672,13 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     }
 
     #[test]
-    fn a_voter_that_is_down_is_shown() {
+    fn a_voter_that_is_down_or_full_is_shown() {
         let mut status = sample();
+        status.nodes.push(NodeStatus { id: 2, reachable: true, disk_full: true, ..NodeStatus::default() });
         let group = &mut status.groups[0];
         (group.mode, group.in_sync) = (v1::Mode::Raft.into(), vec![1, 2, 3]);
         let shown = render(&status, Paint::plain());
-        assert!(shown.contains("n3 unreachable"), "{shown}");
+        assert!(shown.contains("n2 has a full disk, n3 unreachable"), "{shown}");
     }
 
     #[test]
