@@ -15,6 +15,10 @@ use fulcrum_types::Entry;
 /// A replica stops applying entries after this much work in one iteration of the event loop. A small write counts 2 to
 /// 4. After a slow disk or a restart, one commit can cover hundreds of thousands of writes.
 const WORK_PER_ITERATION: usize = 8_192;
+/// Each entry adds this much towards that limit, for its decoding and its response. Writes of one key are not
+/// coalesced, so a burst of them would otherwise delay the heartbeats. The limit still covers more small writes than
+/// an iteration admits.
+const WORK_PER_ENTRY: usize = 8;
 /// A replica ignores that limit while its unapplied entries have more bytes than this. Its acknowledgements then wait,
 /// which slows the primary down.
 const BACKLOG_BYTES: usize = 32 * 1024 * 1024;
@@ -62,7 +66,7 @@ impl Applier {
         let outcome = machine.apply_step(&mut node.io.store, entry, self.fetch.as_mut())?;
         let writes = outcome.as_ref().map_or(0, ApplyOutcome::writes);
         let work = 1 + node.io.store.take_work().max(writes);
-        self.work += work;
+        self.work += work + if outcome.is_some() { WORK_PER_ENTRY } else { 0 };
         node.work += work;
         Ok(outcome)
     }

@@ -210,6 +210,6 @@ fn a_large_commit_is_applied_in_several_iterations_and_reads_wait_for_it() {
     while bench.node.end_iteration(at(2), &mut bench.out) {
         iterations += 1;
     }
-    assert!((5..20).contains(&iterations), "{iterations} iterations");
+    assert!((20..40).contains(&iterations), "{iterations} iterations");
     assert_eq!(value(bench.replies()[0].1.as_ref().unwrap()), Some(b"last".to_vec()));
 }
