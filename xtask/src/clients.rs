@@ -1,7 +1,8 @@
 //! `cargo xtask clients`: installs, lints, builds and tests the client packages, the examples and the tutorial.
 //!
-//! The command builds the packages in parallel, and then runs their tests in parallel. [`survival`] runs last and alone,
-//! because no call of it may miss its deadline. `clients/README.md` describes the tests that the packages share.
+//! The command builds the packages and then runs their tests, in parallel if the machine has enough cores. [`survival`]
+//! runs last and alone, because no call of it may miss its deadline.
+//! `clients/README.md` describes the tests that the packages share.
 
 mod survival;
 
@@ -26,6 +27,8 @@ use crate::{go, npm};
 
 /// Exit code if a tool is missing.
 const MISSING: u8 = 3;
+/// Most scripts run a client beside whole unoptimised clusters. With fewer cores, their nodes miss heartbeats.
+const CORES_PER_SCRIPT: usize = 2;
 pub(crate) const OUT: &str = "target/clients";
 const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
@@ -120,8 +123,14 @@ impl Shell {
         command
     }
 
-    /// Runs the scripts in parallel. Each becomes a step of the report.
+    /// Runs as many scripts at a time as the cores allow. Each becomes a step of the report.
     fn run(&self, report: &mut Report, scripts: &[Script]) -> Result<()> {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let at_once = (cores / CORES_PER_SCRIPT).max(1);
+        scripts.chunks(at_once).try_for_each(|batch| self.run_in_parallel(report, batch))
+    }
+
+    fn run_in_parallel(&self, report: &mut Report, scripts: &[Script]) -> Result<()> {
         thread::scope(|scope| {
             let commands = scripts.iter().map(|script| self.command(script.folder, &script.commands));
             let running: Vec<_> =
