@@ -59,6 +59,15 @@ impl Attempt {
         Self { map_version: map.version(), timeout, started: now, give_up: now + timeout, on_silence }
     }
 
+    /// Gives a write to a busy primary at least half of its remaining time. A retry would join the same queue and take
+    /// another log entry, so a burst that outlasts the usual limit would multiply its own work.
+    pub(super) fn extend_for_queue(&mut self, request: &RoutedRequest) {
+        if self.on_silence == OnSilence::Wait {
+            self.timeout = self.timeout.max(request.until.saturating_duration_since(self.started) / 2);
+            self.give_up = self.started + self.timeout;
+        }
+    }
+
     /// Returns what the node receives in this attempt.
     pub(super) fn message<'a>(&self, request: &'a RoutedRequest) -> GroupRequest<&'a Operation> {
         GroupRequest {

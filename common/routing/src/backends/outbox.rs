@@ -16,7 +16,7 @@ use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch, item_i
 use fulcrum_api::wire::{Malformed, internal, shard};
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_server::pools::Allowance;
-use fulcrum_types::RequestError;
+use fulcrum_types::{Operation, RequestError};
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ const QUEUE_REQUESTS: usize = 4096;
 const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// The same for a small request.
 const QUEUE_BYTES_IF_SMALL: usize = 4 * QUEUE_BYTES;
+/// A node counts as busy while it has so many unanswered writes. Polls of watches wait on purpose.
+const BUSY_WRITES: usize = 256;
 
 /// Encoded requests that wait to be sent, and the handlers that wait for responses.
 ///
@@ -47,6 +49,7 @@ struct PendingResponse {
     give_up: Instant,
     /// Whether the request fails as soon as the node is suspected.
     may_leave: bool,
+    is_write: bool,
     /// The memory that is reserved for the response.
     allowance: Option<Allowance>,
     handler: Box<dyn ResponseHandler>,
@@ -60,6 +63,8 @@ struct SendQueue {
     /// Id of the last request that was sent or rejected.
     last_sent_id: u64,
     pending: InFlightTable<PendingResponse>,
+    /// Number of writes in `pending`.
+    pending_writes: usize,
     /// While set, every new request fails with this error.
     rejection: Option<AttemptError>,
     is_closed: bool,
@@ -68,6 +73,18 @@ struct SendQueue {
 impl SendQueue {
     fn unsent_count(&self) -> usize {
         (self.last_id - self.last_sent_id) as usize
+    }
+
+    fn remove(&mut self, id: u64) -> Option<PendingResponse> {
+        let pending = self.pending.remove(id)?;
+        self.pending_writes -= usize::from(pending.is_write);
+        Some(pending)
+    }
+
+    fn extract(&mut self, matches: impl Fn(u64, &PendingResponse) -> bool) -> Vec<(u64, PendingResponse)> {
+        let extracted = self.pending.extract(matches);
+        self.pending_writes -= extracted.iter().filter(|(_, pending)| pending.is_write).count();
+        extracted
     }
 
     /// Adds a request and returns its id, unless the queue or a message has no room for it.
@@ -110,13 +127,18 @@ impl Outbox {
     }
 
     /// Queues the request of `handler`, or passes it the reason for the rejection.
-    pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, attempt: Attempt, allowance: Option<Allowance>) {
-        let Attempt { started, give_up, on_silence, .. } = attempt;
+    pub(super) fn submit(&self, handler: Box<dyn ResponseHandler>, mut attempt: Attempt, allowance: Option<Allowance>) {
+        let Attempt { started, on_silence, .. } = attempt;
         // A request to a node that is already suspected has no better replica.
         let may_leave = on_silence == OnSilence::Leave && !self.node.is_suspected();
+        let is_write = matches!(handler.request().operation, Operation::Write(_));
         let one_way = self.node.round_trip().unwrap_or_default() / 2;
 
         let mut queue = self.queue.lock();
+        // A frozen node seems busy too, but only until a missed ping ends its stream.
+        if is_write && queue.pending_writes >= BUSY_WRITES && !self.node.is_suspected() {
+            attempt.extend_for_queue(handler.request());
+        }
         let pushed = match &queue.rejection {
             Some(failure) => Err(failure.clone()),
             None if queue.is_closed => Err(self.closing_error()),
@@ -131,7 +153,10 @@ impl Outbox {
                 return handler.answered(Err(failure), Instant::now());
             }
         };
-        queue.pending.insert(id, PendingResponse { started, give_up, may_leave, allowance, handler });
+        queue
+            .pending
+            .insert(id, PendingResponse { started, give_up: attempt.give_up, may_leave, is_write, allowance, handler });
+        queue.pending_writes += usize::from(is_write);
         let is_first = queue.unsent_count() == 1;
         drop(queue);
 
@@ -196,7 +221,7 @@ impl Outbox {
         while let Some(encoded) = responses.next_encoded() {
             let mut encoded = encoded?;
             let id = item_id(&encoded)?.id;
-            let Some(pending) = self.queue.lock().pending.remove(id) else {
+            let Some(pending) = self.queue.lock().remove(id) else {
                 // The request has timed out.
                 continue;
             };
@@ -282,7 +307,7 @@ impl Outbox {
     }
 
     fn fail_where(&self, matches: impl Fn(u64, &PendingResponse) -> bool, failure: &AttemptError) {
-        let failed = self.queue.lock().pending.extract(|id, pending| matches(id, pending));
+        let failed = self.queue.lock().extract(matches);
         // Free all allowances before the first handler retries.
         let handlers: Vec<_> = failed.into_iter().map(|(_, pending)| pending.handler).collect();
 
@@ -300,7 +325,7 @@ mod tests {
     use crate::node_table::NodeTable;
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{ClusterMap, KeyspaceOptions, NodeInfo};
-    use fulcrum_types::{GroupId, Mode, Mutation, NodeId, Operation, WriteOp, WriteRequest};
+    use fulcrum_types::{GroupId, Mode, Mutation, NodeId, WriteOp, WriteRequest};
 
     type Ended = Arc<Mutex<Vec<(u64, Outcome)>>>;
 
@@ -428,6 +453,25 @@ mod tests {
         nodes.replace_primary(group, NodeId(1), NodeId(2));
         outbox.fail_overdue();
         assert_eq!(take_ended(&ended), (vec![1], false));
+    }
+
+    #[test]
+    fn a_write_behind_many_others_gets_half_of_its_time_unless_the_node_is_suspected() {
+        let (outbox, ended) = (Outbox::new(Arc::default()), Ended::default());
+        let until = Instant::now() + Duration::from_secs(600);
+        for number in 0..=BUSY_WRITES as u64 {
+            submit_until(&outbox, &ended, number, 1, until);
+        }
+        outbox.node.suspect();
+        submit_until(&outbox, &ended, 0, 1, until);
+
+        let mut queue = outbox.queue.lock();
+        let has_half = |pending: &&PendingResponse| pending.give_up == pending.started + (until - pending.started) / 2;
+        assert_eq!(queue.pending.values().filter(has_half).count(), 1);
+
+        queue.remove(1);
+        queue.extract(|_, _| true);
+        assert_eq!(queue.pending_writes, 0);
     }
 
     #[test]
