@@ -230,7 +230,7 @@ pub enum Command {
     ///
     /// The command uses the round trips, fsync times and requests that the cluster has measured. It changes nothing,
     /// and sends no load.
-    #[command(after_help = "Example:\n  fulcrum advise orders --within 50ms")]
+    #[command(after_help = "Examples:\n  fulcrum advise orders --within 50ms\n  fulcrum advise orders -v")]
     Advise(AdviseArgs),
     /// Create and change keyspaces to match a file
     ///

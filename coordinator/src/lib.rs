@@ -44,4 +44,4 @@ pub use coordinator::Coordinator;
 pub use lock_rights::LockRights;
 pub use metrics::Metrics;
 pub use server::start;
-pub use service::TransactionsService;
+pub use service::{TransactionObserver, TransactionsService};

@@ -19,7 +19,9 @@ use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_server::pools::Account;
-use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
+use fulcrum_types::{
+    CommitRequest, OutcomeRequest, Receipt, RequestError, ResolveRequest, TraceContext, TransactionRead,
+};
 use futures::stream::BoxStream;
 use measurement::Measurement;
 use prost::Message;
@@ -36,6 +38,16 @@ const MESSAGES_AHEAD: usize = 8;
 /// Room for the fields around a response in a pipeline.
 const ENVELOPE_BYTES: usize = 64;
 
+/// Learns of each successful read and commit, with the receipts of its groups. A router derives its advice from them.
+pub trait TransactionObserver: Send + Sync {
+    /// Whether the observer wants to learn of requests now.
+    fn is_active(&self) -> bool;
+    /// A read has returned its values.
+    fn on_read(&self, is_consistent: bool, receipts: &[Receipt], took: Duration);
+    /// A commit has returned its outcome.
+    fn on_commit(&self, commit: &CommitRequest, receipts: &[Receipt], took: Duration);
+}
+
 /// The `Transactions` service.
 #[derive(Clone)]
 pub struct TransactionsService {
@@ -45,6 +57,7 @@ pub struct TransactionsService {
     default_deadline: Duration,
     lifecycle: Lifecycle,
     contact: Arc<NodeContact>,
+    observer: Option<Arc<dyn TransactionObserver>>,
 }
 
 impl TransactionsService {
@@ -73,7 +86,18 @@ impl TransactionsService {
             default_deadline,
             lifecycle: context.lifecycle.clone(),
             contact: context.backends.contact().clone(),
+            observer: None,
         }
+    }
+
+    /// Reports the reads and commits to `observer`.
+    #[must_use]
+    pub fn with_observer(self, observer: Arc<dyn TransactionObserver>) -> Self {
+        Self { observer: Some(observer), ..self }
+    }
+
+    fn active_observer(&self) -> Option<&Arc<dyn TransactionObserver>> {
+        self.observer.as_ref().filter(|observer| observer.is_active())
     }
 
     /// Wraps the service for a tonic server.
@@ -102,12 +126,16 @@ impl TransactionsService {
         let read = TransactionRead::try_from(request)?;
 
         let measurement = Measurement::of_read(&self.coordinator.map(), &read);
+        let is_consistent = read.consistent;
         let values = if self.contact.is_cut_off() {
             Err(cut_off_error())
         } else {
             self.coordinator.read(read, caller, until, trace).await
         };
-        measurement.end(&self.requests, values.as_ref().err());
+        let took = measurement.end(&self.requests, values.as_ref().err());
+        if let (Some(observer), Ok(values)) = (self.active_observer(), &values) {
+            observer.on_read(is_consistent, &values.receipts, took);
+        }
 
         let response = v1::TransactionReadResponse::from(values?);
         // Each group limits only its own part. A larger response would end the pipeline that carries it.
@@ -130,12 +158,16 @@ impl TransactionsService {
         let commit = CommitRequest::try_from(request)?;
 
         let measurement = Measurement::of_commit(&self.coordinator.map(), &commit);
+        let observed = self.active_observer().map(|observer| (observer, Box::new(commit.clone())));
         let committed = if self.contact.is_cut_off() {
             Err(cut_off_error())
         } else {
             self.coordinator.commit(commit, caller, until, trace).await
         };
-        measurement.end(&self.requests, committed.as_ref().err());
+        let took = measurement.end(&self.requests, committed.as_ref().err());
+        if let (Some((observer, commit)), Ok(committed)) = (observed, &committed) {
+            observer.on_commit(&commit, &committed.receipts, took);
+        }
         Ok(committed?.into())
     }
 }

@@ -26,7 +26,7 @@ use fulcrum_routing::levels::ReadHistory;
 use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::telemetry::in_trace;
-use fulcrum_types::{Answered, MapVersion, Mono, RequestError, TraceContext};
+use fulcrum_types::{Answered, MapVersion, Mode, Mono, RequestError, TraceContext};
 use key_issuer::KeyIssuer;
 use parking_lot::Mutex;
 use proof::Violation;
@@ -199,7 +199,7 @@ impl Dispatch {
 
     /// Makes a get a local read if its group has a near backup.
     fn choose_backup(&self, request: &mut RoutedRequest, view: &RoutingView) {
-        if request.may_be_local && self.local_reads {
+        if request.may_be_local && self.local_reads && request.keyspace.options.mode == Mode::Sync {
             request.set_backup(view.near_backup(request.group, self.rotation.load(Ordering::Relaxed)));
         }
     }

@@ -61,7 +61,8 @@ impl Router {
 fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, RouterInspector) {
     let dispatch = start_dispatch(config, &context);
     let groups = Arc::new(SampledGroups::new(context.groups.clone(), dispatch.sampler.clone()));
-    let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline);
+    let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline)
+        .with_observer(dispatch.clone());
     let backup = start_backup(&context, &dispatch);
     let admin = start_admin(config, &context, &dispatch);
     let kv =
@@ -129,6 +130,6 @@ fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Di
     tokio::spawn(alters::follow(table.clone(), store.clone()));
     tokio::spawn(admin.clone().follow_losses());
 
-    tokio::spawn(admin.clone().report_usage(config.zone.clone(), context.requests.clone()));
+    tokio::spawn(admin.clone().report_usage(config.zone.clone(), config.local_reads));
     admin
 }

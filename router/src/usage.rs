@@ -3,14 +3,23 @@
 //! The metrics cannot replace this record. They lack the features and bounds of requests, and mix the latencies of
 //! different primary zones.
 
+mod samples;
+mod transactions;
+
+pub(crate) use samples::{Round, Sample, call_of, layout_of};
+
+use bytes::Bytes;
 use foldhash::HashMap;
-use fulcrum_advice::{ByZone, Clients, Demand, Request, UsedFeature, median};
+use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_routing::{RequestKind, RoutedRequest};
-use fulcrum_types::{Condition, KeyspaceId, Level, Mode, Mutation, Operation, WriteOp};
+use fulcrum_routing::{RoutedRequest, RoutingView};
+use fulcrum_types::{Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, ReadRequest, WriteOp};
 use parking_lot::Mutex;
+use samples::PathBuilder;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -19,10 +28,23 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(30);
 /// Rates are averages over at least this time, so that the first requests do not look like a flood.
 const SPAN_MIN: Duration = Duration::from_secs(2);
+/// The first requests of a record can be probes long before the load. Once it has five times as many, rates ignore
+/// their time. Otherwise one early put would dilute the traffic of its router against that of the others.
+const EARLY_REQUESTS: u64 = 10;
 /// A median uses at most this many of the newest samples.
 const SAMPLES_MAX: usize = 128;
 /// A measured median is unknown with fewer samples.
 const SAMPLES_MIN: usize = 20;
+/// A report omits the older samples of a kind of request once it has this many distinct paths, or has read this many
+/// calls from [`SAMPLES_MIN`] samples or more.
+const PATHS_MAX: usize = 32;
+const CALLS_MAX: usize = 4096;
+/// A request adds at most this many of its keys to a sample.
+const KEYS_PER_REQUEST: usize = 4;
+/// Short hashes keep the reports small.
+const KEY_HASHES: u64 = 1_000_000;
+/// A backup requests read leases for this long after a local read. A later get goes to the primary.
+const READ_LEASE_DEMAND: Duration = Duration::from_secs(10);
 
 /// The options under which a router has measured. A change of them discards the record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -38,20 +60,26 @@ impl Setting {
 }
 
 /// Events of one kind.
-#[derive(Clone, Default)]
-struct Series {
+#[derive(Clone)]
+struct Series<T> {
     current: u64,
     previous: u64,
     /// Newest first.
-    samples_ms: VecDeque<f32>,
+    samples: VecDeque<T>,
 }
 
-impl Series {
-    fn add(&mut self, events: u64, sample: Option<Duration>) {
+impl<T> Default for Series<T> {
+    fn default() -> Self {
+        Self { current: 0, previous: 0, samples: VecDeque::new() }
+    }
+}
+
+impl<T> Series<T> {
+    fn add(&mut self, events: u64, sample: Option<T>) {
         self.current += events;
         if let Some(sample) = sample {
-            self.samples_ms.truncate(SAMPLES_MAX - 1);
-            self.samples_ms.push_front(sample.as_secs_f32() * 1e3);
+            self.samples.truncate(SAMPLES_MAX - 1);
+            self.samples.push_front(sample);
         }
     }
 
@@ -59,19 +87,61 @@ impl Series {
         self.current + self.previous
     }
 
-    fn median_ms(&self, samples_min: usize) -> Option<f64> {
-        if self.samples_ms.len() < samples_min {
-            return None;
-        }
-        median(self.samples_ms.iter().map(|ms| (f64::from(*ms), 1.0)))
-    }
-
     /// Forgets the previous period. Returns whether any event remains.
     fn next_period(&mut self) -> bool {
         self.previous = std::mem::take(&mut self.current);
-        self.samples_ms.truncate(self.previous as usize);
+        self.samples.truncate(self.previous as usize);
         self.previous > 0
     }
+}
+
+impl Series<Duration> {
+    fn median_ms(&self, samples_min: usize) -> Option<f64> {
+        if self.samples.len() < samples_min {
+            return None;
+        }
+        median(self.samples.iter().map(|time| (time.as_secs_f64() * 1e3, 1.0)))
+    }
+}
+
+impl Series<u32> {
+    fn add_keys<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) {
+        for (number, key) in keys.enumerate() {
+            self.add(1, (number < KEYS_PER_REQUEST).then(|| hash_of(key)));
+        }
+    }
+
+    fn key_sample(&self, seconds: f64) -> KeySample {
+        KeySample { per_second: self.count() as f64 / seconds, hashes: self.samples.iter().copied().collect() }
+    }
+}
+
+impl Series<Arc<Sample>> {
+    /// The measured median and the paths come from the same samples, so that the model can be checked against it.
+    fn summary(&self, seconds: f64, builder: &mut PathBuilder) -> (Demand, Vec<(Path, f64)>) {
+        let mut paths: BTreeMap<Path, f64> = BTreeMap::new();
+        let mut times = Series::<Duration>::default();
+        let mut calls = 0;
+        for sample in &self.samples {
+            *paths.entry(builder.path(sample)).or_default() += 1.0;
+            times.add(1, sample.took);
+            calls += sample.rounds.iter().map(Vec::len).sum::<usize>();
+            if paths.len() >= PATHS_MAX || (calls >= CALLS_MAX && times.count() >= SAMPLES_MIN as u64) {
+                break;
+            }
+        }
+
+        let per_second = self.count() as f64 / seconds;
+        let rates = paths.into_iter().map(|(path, samples)| (path, per_second * samples / times.count() as f64));
+        (Demand { requests: self.count(), per_second, measured_ms: times.median_ms(SAMPLES_MIN) }, rates.collect())
+    }
+}
+
+/// All routers of a release compute the same hash.
+fn hash_of(key: &[u8]) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key);
+    (hasher.finish() % KEY_HASHES) as u32
 }
 
 /// The record of one keyspace.
@@ -80,12 +150,17 @@ struct KeyspaceUsage {
     setting: Setting,
     began: Instant,
     period_began: Instant,
-    requests: BTreeMap<Request, Series>,
-    features: BTreeMap<UsedFeature, Series>,
-    visibility: ByZone<Series>,
-    bounds: Series,
-    /// The `session` reads without a position.
-    new_sessions: Series,
+    /// When the last of the [`EARLY_REQUESTS`] has arrived.
+    load_began: Option<Instant>,
+    requests: BTreeMap<Request, Series<Arc<Sample>>>,
+    features: BTreeMap<UsedFeature, Series<()>>,
+    visibility: ByZone<Series<Duration>>,
+    bounds: Series<Duration>,
+    /// The keys of `linearizable` gets.
+    read_keys: Series<u32>,
+    written_keys: Series<u32>,
+    /// When each group last had a get that would make a backup request read leases.
+    last_gets: HashMap<GroupId, Instant>,
 }
 
 impl KeyspaceUsage {
@@ -95,11 +170,14 @@ impl KeyspaceUsage {
             setting: Setting { mode: keyspace.options.mode, primary_zone: keyspace.options.primary_zone.clone() },
             began: now,
             period_began: now,
+            load_began: None,
             requests: BTreeMap::new(),
             features: BTreeMap::new(),
             visibility: ByZone::new(),
             bounds: Series::default(),
-            new_sessions: Series::default(),
+            read_keys: Series::default(),
+            written_keys: Series::default(),
+            last_gets: HashMap::default(),
         }
     }
 
@@ -122,15 +200,53 @@ impl KeyspaceUsage {
 
         let count = request.operation.requests() as u64;
         let level = request.kind.read_level();
-        self.requests.entry(Request::at(level)).or_default().add(count, took);
-        let needs_primary = matches!(request.kind, RequestKind::ReadAtPrimary(_)) && self.setting.mode.is_ordered();
+        // The parts of batches and scans do not pass through. Their callers record the whole request.
+        if request.passthrough || request.name == "await_lock" {
+            self.add_sample(Request::at(level), count, Sample { rounds: vec![vec![call_of(request)]], keys: 1, took });
+        }
         match level {
-            None => request.operation.write_ops().filter_map(feature_of).for_each(|feature| self.uses(feature)),
-            Some(Level::Linearizable) => self.uses(UsedFeature::LinearizableReads),
+            None => {
+                request.operation.write_ops().filter_map(feature_of).for_each(|feature| self.uses(feature));
+                self.written_keys.add_keys(request.operation.write_ops().map(|write| &write.key));
+            }
+            Some(Level::Linearizable) => {
+                self.uses(UsedFeature::LinearizableReads);
+                if let Operation::Read(ReadRequest { query: Query::Get { keys, .. }, .. }) = &request.operation {
+                    self.read_keys.add_keys(keys.iter());
+                }
+            }
             Some(Level::Bounded(bound)) => self.bounds.add(count, Some(bound)),
-            Some(Level::Session) if needs_primary => self.new_sessions.add(count, None),
             Some(Level::Session | Level::Eventual) => {}
         }
+    }
+
+    fn add_sample(&mut self, kind: Request, count: u64, mut sample: Sample) {
+        for (group, access) in sample.rounds.iter_mut().flatten().filter(|(_, access)| *access == Access::Local) {
+            let now = Instant::now();
+            if self.last_gets.insert(*group, now).is_none_or(|last| now - last > READ_LEASE_DEMAND) {
+                *access = Access::Linearizable;
+            }
+        }
+        self.requests.entry(kind).or_default().add(count, Some(Arc::new(sample)));
+        if self.load_began.is_none() && self.count() >= EARLY_REQUESTS {
+            self.load_began = Some(Instant::now());
+        }
+    }
+
+    fn count(&self) -> u64 {
+        self.requests.values().map(Series::count).sum()
+    }
+
+    /// The time over which the rates are averaged.
+    fn span(&self) -> Duration {
+        let count = self.count();
+        let span = match self.load_began {
+            Some(began) if began > self.began && count >= 5 * EARLY_REQUESTS => {
+                began.elapsed().mul_f64(count as f64 / (count - EARLY_REQUESTS) as f64)
+            }
+            _ => self.began.elapsed(),
+        };
+        span.max(SPAN_MIN)
     }
 
     /// Begins the next period if it is due. Returns whether the keyspace is still in use.
@@ -141,28 +257,29 @@ impl KeyspaceUsage {
             self.features.retain(|_, series| series.next_period());
             self.visibility.retain(|_, series| series.next_period());
             self.bounds.next_period();
-            self.new_sessions.next_period();
+            self.read_keys.next_period();
+            self.written_keys.next_period();
         }
         !self.requests.is_empty() || !self.features.is_empty()
     }
 
-    fn summary(&self) -> Clients {
-        let seconds = self.began.elapsed().max(SPAN_MIN).as_secs_f64();
-        let demand = |series: &Series| Demand {
-            requests: series.count(),
-            per_second: series.count() as f64 / seconds,
-            measured_ms: series.median_ms(SAMPLES_MIN),
-        };
-        let delay = |(zone, series): (&String, &Series)| Some((zone.clone(), series.median_ms(SAMPLES_MIN)?));
-        let session_reads = self.requests.get(&Request::Session).map_or(0, Series::count);
-        Clients {
-            round_trips_ms: ByZone::new(),
-            demand: self.requests.iter().map(|(request, series)| (*request, demand(series))).collect(),
+    fn summary(&self, builder: &mut PathBuilder) -> Clients {
+        let seconds = self.span().as_secs_f64();
+        let delay = |(zone, series): (&String, &Series<Duration>)| Some((zone.clone(), series.median_ms(SAMPLES_MIN)?));
+        let mut clients = Clients {
             bound_ms: self.bounds.median_ms(1),
-            sessions_are_new: 2 * self.new_sessions.count() > session_reads,
+            read_keys: vec![self.read_keys.key_sample(seconds)],
+            written_keys: vec![self.written_keys.key_sample(seconds)],
             visibility_ms: self.visibility.iter().filter_map(delay).collect(),
             features: self.features.keys().copied().collect(),
+            ..Clients::default()
+        };
+        for (request, series) in &self.requests {
+            let (demand, paths) = series.summary(seconds, builder);
+            clients.demand.insert(*request, demand);
+            clients.paths.insert(*request, paths);
         }
+        clients
     }
 }
 
@@ -189,6 +306,11 @@ impl Usage {
         self.is_off.store(zones.len() < 2, Ordering::Relaxed);
     }
 
+    /// Whether requests are recorded.
+    pub(crate) fn is_on(&self) -> bool {
+        !self.is_off.load(Ordering::Relaxed)
+    }
+
     /// Records a successful request. `took` is `None` if its latency is that of another level.
     pub(crate) fn request(&self, request: &RoutedRequest, took: Option<Duration>) {
         self.update(&request.keyspace, |usage| usage.add(request, took));
@@ -199,10 +321,11 @@ impl Usage {
         self.update(keyspace, |usage| usage.uses(feature));
     }
 
-    /// Records committed transactions. Each weighs as much as a write.
-    pub(crate) fn commits(&self, keyspace: &Keyspace, commits: u64) {
-        self.feature(keyspace, UsedFeature::Transactions);
-        self.update(keyspace, |usage| usage.requests.entry(Request::Write).or_default().add(commits, None));
+    /// Records a successful request that can wait for several groups.
+    pub(crate) fn sample(&self, keyspace: &Keyspace, kind: Request, sample: Sample) {
+        if sample.rounds.iter().any(|round| !round.is_empty()) {
+            self.update(keyspace, |usage| usage.add_sample(kind, 1, sample));
+        }
     }
 
     /// Records the visibility delay of a write at a replica in `zone`.
@@ -221,14 +344,19 @@ impl Usage {
     }
 
     /// Summarizes a keyspace, without round trips. It sorts a copy of the samples, so that no request waits for that.
-    pub(crate) fn summary(&self, keyspace: KeyspaceId) -> Option<(Setting, Clients)> {
+    pub(crate) fn summary(
+        &self,
+        view: &RoutingView,
+        keyspace: KeyspaceId,
+        local_reads: bool,
+    ) -> Option<(Setting, Clients)> {
         let usage = self.keyspaces.lock().get(&keyspace)?.clone();
-        let clients = usage.summary();
-        Some((usage.setting, clients))
+        let clients = usage.summary(&mut PathBuilder::new(view, keyspace, local_reads));
+        Some((usage.setting, Clients { local_reads, ..clients }))
     }
 
     fn update(&self, keyspace: &Keyspace, change: impl FnOnce(&mut KeyspaceUsage)) {
-        if self.is_off.load(Ordering::Relaxed) {
+        if !self.is_on() {
             return;
         }
         let mut keyspaces = self.keyspaces.lock();
@@ -244,13 +372,32 @@ impl Usage {
 mod tests {
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_report_has_the_rate_of_the_load_and_only_gets_that_can_be_local() {
+        let (dispatch, _) = crate::dispatch::tests::dispatch(9);
+        let keyspace = dispatch.keyspace("k").unwrap();
+        let get = Sample { rounds: vec![vec![(keyspace.group_of(b"k"), Access::Local)]], keys: 1, took: None };
+        let mut usage = KeyspaceUsage::new(&keyspace);
+        for pause_ms in [0, 15_000].into_iter().chain([100; 98]) {
+            tokio::time::advance(Duration::from_millis(pause_ms)).await;
+            usage.add_sample(Request::Linearizable, 1, get.clone());
+        }
+
+        let rates = |local_reads| {
+            let clients = usage.summary(&mut PathBuilder::new(&dispatch.table.view(), keyspace.id, local_reads));
+            Vec::from_iter(clients.paths[&Request::Linearizable].iter().map(|(_, rate)| format!("{rate:.1}")))
+        };
+        assert_eq!(rates(true), ["0.2", "9.8"], "the first two gets find no read lease");
+        assert_eq!(rates(false), ["10.0"]);
+    }
+
     #[test]
     fn a_series_forgets_its_events_and_samples_after_two_periods() {
         let mut series = Series::default();
         (0..500).for_each(|_| series.add(1, Some(Duration::from_secs(2))));
         assert!(series.next_period());
         (0..30).for_each(|_| series.add(1, Some(Duration::from_secs(1))));
-        assert_eq!((series.count(), series.median_ms(20), series.samples_ms.len()), (530, Some(2000.0), SAMPLES_MAX));
+        assert_eq!((series.count(), series.median_ms(20), series.samples.len()), (530, Some(2000.0), SAMPLES_MAX));
 
         assert!(series.next_period());
         assert_eq!((series.count(), series.median_ms(20), series.median_ms(31)), (30, Some(1000.0), None));

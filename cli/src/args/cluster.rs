@@ -273,7 +273,7 @@ pub struct KeyspaceScaleArgs {
 pub struct AdviseArgs {
     /// Name of the keyspace
     pub keyspace: String,
-    /// Also list the strongest choices that keep the median of every kind of request within this time
+    /// Also name the strongest choice that keeps the median of every kind of request within this time
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub within: Option<Duration>,
 }

@@ -11,12 +11,16 @@ use fulcrum_lab::tradeoff::render;
 use std::time::Duration;
 
 const TEXT_COLUMNS: usize = 80;
+/// Limit of the output without `-v`.
+const LINES_MAX: usize = 25;
+const DETAILS_HINT: &str = "Add -v for all warnings, measurements, latencies and guarantees.";
 /// An alter waits this long for its prediction, and then continues without it.
 const PREDICTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints the advice for a keyspace, or why there is none.
 pub async fn run(context: &Context, args: &AdviseArgs) -> CommandResult {
     let advice = fetch(&context.admin().await?, &args.keyspace, args.within).await?;
+    let describe = if context.global.verbose > 0 { describe_fully } else { describe_briefly };
     context.show(&advice, describe(&advice.report(), context.paint))
 }
 
@@ -49,17 +53,45 @@ async fn fetch(admin: &Admin, keyspace: &str, within: Option<Duration>) -> Resul
     })
 }
 
-fn describe(report: &Report, paint: Paint) -> String {
-    let mut parts = vec![wrap(&report.facts.join("\n"), TEXT_COLUMNS, 2) + "\n"];
+fn describe_fully(report: &Report, paint: Paint) -> String {
+    let mut parts: Vec<String> = vec![report.verdict.iter().map(|statement| paragraph(statement, paint)).collect()];
+    if !report.facts.is_empty() {
+        parts.push(wrap(&report.facts.join("\n"), TEXT_COLUMNS, 2) + "\n");
+    }
     parts.extend(report.tables.iter().map(|table| render(table, paint)));
-
-    let mut verdict = String::new();
-    for Statement { text, command } in &report.verdict {
-        verdict += &format!("{}\n", wrap(text, TEXT_COLUMNS, 3));
-        verdict.extend(command.iter().map(|command| format!("   {}\n", paint.cyan(command))));
-    }
-    if !verdict.is_empty() {
-        parts.push(verdict);
-    }
     parts.join("\n")
+}
+
+/// The verdict and the summary, as far as their parts fit into [`LINES_MAX`].
+fn describe_briefly(report: &Report, paint: Paint) -> String {
+    let hint = paint.dim(DETAILS_HINT) + "\n";
+    let summary = report.tables.first().map(|table| format!("\n{}", render(table, paint)));
+    let mut text = String::new();
+    for part in report.verdict.iter().map(|statement| paragraph(statement, paint)).chain(summary) {
+        if text.lines().count() + part.lines().count() >= LINES_MAX {
+            return text + &hint;
+        }
+        text += &part;
+    }
+    if report.tables.is_empty() { text } else { text + &hint }
+}
+
+fn paragraph(Statement { text, command }: &Statement, paint: Paint) -> String {
+    let command = command.as_ref().map(|command| format!("    {}\n", paint.cyan(command)));
+    format!("{}\n{}", wrap(text, TEXT_COLUMNS, 2), command.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_warnings_neither_displace_the_answer_nor_exceed_the_limit() {
+        let warnings = vec!["A node did not respond.".to_owned(); 40];
+        let report = Advice { obstacle: Some(String::new()), warnings, ..Advice::default() }.report();
+        let brief = describe_briefly(&report, Paint::for_stderr());
+        assert!(brief.starts_with("No advice") && brief.contains(DETAILS_HINT), "{brief}");
+        assert_eq!(brief.lines().count(), LINES_MAX);
+        assert_eq!(describe_fully(&report, Paint::for_stderr()).lines().count(), 41);
+    }
 }

@@ -42,18 +42,22 @@ fn the_advice_names_a_faster_choice_whose_command_works() {
     assert!(text(&run(router, "advise idle").stdout).contains("too little traffic"));
     assert!(advice.round_trips_ms["b to c"] >= 60.0, "{advice:?}");
     assert!(advice.traffic["a"][&Request::Write].measured_ms >= Some(80.0), "{advice:?}");
+    assert!(advice.present().unwrap().latency_ms["a"][&Request::Commit] >= 60.0, "{advice:?}");
     assert!(advice.choice(Mode::Async, Some("a")).unwrap().lacks.contains(&UsedFeature::Transactions));
 
     // A busy machine can distort single measurements.
     let best = "fulcrum keyspace alter orders --mode raft --primary-zone a";
-    advice_when(router, |advice| {
-        advice.faster.first().is_some_and(|first| advice.choices[*first].command.as_deref() == Some(best))
+    let mut shown = String::new();
+    let is_advised = wait::until(Duration::from_secs(120), || {
+        shown = text(&run(router, "advise orders --within 50ms").stdout);
+        shown.contains(best)
     });
-    let shown = text(&run(router, "advise orders --within 50ms").stdout);
-    assert!(shown.contains(best) && shown.contains("sync (now)") && shown.contains("within 50 ms"), "{shown}");
+    assert!(is_advised.is_some() && shown.contains("within 50 ms") && shown.lines().count() <= 25, "{shown}");
+    let details = text(&run(router, "advise orders -v").stdout);
+    assert!(["sync (now)", "raft/paxos", "old disk"].iter().all(|words| details.contains(words)), "{details}");
 
     let plan = text(&run(router, best.trim_start_matches("fulcrum ")).stderr);
     assert!(plan.contains("to raft with primaries in a") && plan.contains("median ms from a"), "{plan}");
-    let altered = advice_when(router, |advice| advice.faster.is_empty());
+    let altered = advice_when(router, |advice| advice.is_reliable && advice.faster.is_empty());
     assert_eq!(altered.present().unwrap().mode, Mode::Raft);
 }

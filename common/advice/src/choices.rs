@@ -1,8 +1,10 @@
 //! Lists the choices of a keyspace, predicts each from the models of its groups, and ranks them.
 
+use crate::dirty_keys::WriteRates;
 use crate::faults::{CutOff, Writes};
 use crate::latency::GroupModel;
 use crate::observations::{ByZone, Clients, Demand, Observations, Request, UsedFeature, median};
+use crate::paths::KeyspaceModel;
 use crate::table::MODES;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError};
 use fulcrum_types::{Fsync, Mode};
@@ -14,7 +16,7 @@ const REQUESTS_MIN: u64 = 100;
 /// A choice is faster only if it saves this share of the latency, and this time. Smaller gains are noise.
 const GAIN_MIN: f64 = 0.05;
 const GAIN_MIN_MS: f64 = 1.0;
-/// The advice warns if a measured median differs from its prediction by this share, and by this time.
+/// The advice recommends nothing if a measured median differs from its prediction by this share, and by this time.
 const ERROR_MAX: f64 = 0.3;
 const ERROR_MAX_MS: f64 = 5.0;
 
@@ -39,11 +41,14 @@ pub struct Advice {
     pub features: BTreeSet<UsedFeature>,
     /// The predictions.
     pub choices: Vec<Choice>,
-    /// The indices of the choices that are faster than the present one and keep its guarantees, fastest first.
+    /// Whether the model matches the measured present. If not, `faster` and `within` are empty, and a warning says why.
+    pub is_reliable: bool,
+    /// The indices of the choices that are faster than the present one, fastest first. They keep its guarantees, except
+    /// for [`Choice::loses_writes_with_old_disk`] and [`Choice::without_etcd`].
     pub faster: Vec<usize>,
     /// The latency target.
     pub within_ms: Option<f64>,
-    /// The indices of the strongest choices that meet the target, fastest first.
+    /// The indices of the strongest choices that meet the target, best first.
     pub within: Vec<usize>,
 }
 
@@ -62,6 +67,8 @@ pub struct Choice {
     pub mean_ms: f64,
     /// The highest median of a request that clients send.
     pub slowest_ms: f64,
+    /// A router that is clearly faster for commits across groups than their own, by the zone of the clients.
+    pub commit_routers: ByZone<CommitRouter>,
     /// The median visibility delay, by the zone of the replica.
     pub visibility_ms: ByZone<f64>,
     /// The number of replicas that a write waits for.
@@ -76,10 +83,21 @@ pub struct Choice {
     pub loses_writes_with_zone: bool,
     /// Whether a power failure in all zones can lose acknowledged writes.
     pub loses_writes_with_power: bool,
+    /// Whether a restart of one node on an undetected old copy of its disk can lose acknowledged writes.
+    pub loses_writes_with_old_disk: bool,
     /// The features in use that the mode lacks.
     pub lacks: Vec<UsedFeature>,
     /// The command that makes this choice. `None` for the present one, and for one that needs a new keyspace.
     pub command: Option<String>,
+}
+
+/// A router near the primaries. A commit across groups crosses the distance to it once, instead of once per round.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommitRouter {
+    /// The zone of the router.
+    pub zone: String,
+    /// The median latency of such a commit, including the client's round trip to that zone.
+    pub ms: f64,
 }
 
 impl Advice {
@@ -101,11 +119,11 @@ impl Advice {
         for (zone, times) in &self.present()?.latency_ms {
             for (request, predicted) in times {
                 if let Some(measured) = self.traffic[zone].get(request).and_then(|demand| demand.measured_ms)
-                    && (measured - predicted).abs() > ERROR_MAX_MS.max(ERROR_MAX * predicted)
+                    && (measured - predicted).abs() > ERROR_MAX_MS.max(ERROR_MAX * predicted.min(measured))
                 {
                     return Some(format!(
-                        "The predictions are uncertain: {request}s from {zone} take {measured:.0} ms instead of \
-                         {predicted:.0}. The model ignores overload, faults and large requests."
+                        "The {request}s from {zone} take {measured:.0} ms instead of the predicted {predicted:.0}. The \
+                         model ignores overload, faults, lock conflicts and large requests."
                     ));
                 }
             }
@@ -113,22 +131,53 @@ impl Advice {
         None
     }
 
-    /// The indices of the wanted choices, fastest first.
-    fn ranked(&self, is_wanted: impl Fn(&Choice) -> bool) -> Vec<usize> {
+    /// The indices of the wanted choices, fastest first. The present mode wins a tie.
+    fn ranked(&self, present: &Choice, is_wanted: impl Fn(&Choice) -> bool) -> Vec<usize> {
         let mut indices: Vec<_> = (0..self.choices.len()).filter(|index| is_wanted(&self.choices[*index])).collect();
+        indices.sort_by_key(|index| (self.choices[*index].mode != present.mode, !self.choices[*index].is_present));
         indices.sort_by(|one, other| self.choices[*one].mean_ms.total_cmp(&self.choices[*other].mean_ms));
+        indices
+    }
+
+    /// A choice that survives fewer faults counts only if it is clearly faster than all choices without that cost.
+    fn faster_than(&self, present: &Choice) -> Vec<usize> {
+        let safe =
+            self.choices.iter().filter(|choice| choice.improves_on(present) && !choice.survives_less_than(present));
+        let safe_ms = safe.map(|choice| choice.mean_ms).fold(present.mean_ms, f64::min);
+        self.ranked(present, |choice| {
+            choice.improves_on(present) && (!choice.survives_less_than(present) || is_gain(safe_ms, choice.mean_ms))
+        })
+    }
+
+    fn strongest_within_target(&self, present: &Choice) -> Vec<usize> {
+        let meets_target = |choice: &Choice| self.within_ms.is_some_and(|target| choice.slowest_ms <= target);
+        let strongest = self.choices.iter().filter(|choice| meets_target(choice)).map(Choice::strength).max();
+        let mut indices = self.ranked(present, |choice| meets_target(choice) && Some(choice.strength()) == strongest);
+        indices.sort_by_key(|index| {
+            let choice = &self.choices[*index];
+            (!choice.is_present, choice.lacks.len(), choice.survives_less_than(present))
+        });
         indices
     }
 }
 
+fn is_gain(before_ms: f64, after_ms: f64) -> bool {
+    before_ms - after_ms >= GAIN_MIN_MS.max(GAIN_MIN * before_ms)
+}
+
 impl Choice {
+    /// Compares the two faults in which `sync` differs from `raft` and `paxos`: an old disk, and an outage of etcd.
+    pub(crate) fn survives_less_than(&self, present: &Self) -> bool {
+        self.without_etcd > present.without_etcd
+            || (self.loses_writes_with_old_disk && !present.loses_writes_with_old_disk)
+    }
+
     fn improves_on(&self, present: &Self) -> bool {
         let fatal_zones = |choice: &Self| choice.cut_off.values().filter(|cut| cut.outside == Writes::Stop).count();
         self.command.is_some()
-            && present.mean_ms - self.mean_ms >= GAIN_MIN_MS.max(GAIN_MIN * present.mean_ms)
+            && is_gain(present.mean_ms, self.mean_ms)
             && self.strength() >= present.strength()
             && self.disks_min >= present.disks_min
-            && self.without_etcd <= present.without_etcd
             && fatal_zones(self) <= fatal_zones(present)
     }
 
@@ -153,11 +202,13 @@ pub fn advise(keyspace: &Keyspace, observed: &Observations, within_ms: Option<f6
         }
     }
 
-    advice.warnings.extend(advice.misprediction());
-    advice.faster = advice.ranked(|choice| advice.present().is_some_and(|present| choice.improves_on(present)));
-    let meets_target = |choice: &Choice| within_ms.is_some_and(|target| choice.slowest_ms <= target);
-    let strongest = advice.choices.iter().filter(|choice| meets_target(choice)).map(Choice::strength).max();
-    advice.within = advice.ranked(|choice| meets_target(choice) && Some(choice.strength()) == strongest);
+    if let Some(misprediction) = advice.misprediction() {
+        advice.warnings.insert(0, misprediction);
+    } else if let Some(present) = advice.present().cloned() {
+        advice.is_reliable = true;
+        advice.faster = advice.faster_than(&present);
+        advice.within = advice.strongest_within_target(&present);
+    }
     advice
 }
 
@@ -185,12 +236,14 @@ fn measurements(keyspace: &Keyspace, observed: &Observations) -> Advice {
 
 /// Returns why a prediction would be a guess. Without an obstacle, the model finds every time that it needs.
 fn obstacle(keyspace: &Keyspace, observed: &Observations) -> Option<String> {
-    let with_replicas = observed.layouts.keys().flat_map(|layout| &layout.0);
-    let zones: BTreeSet<_> = with_replicas.chain(observed.disks.keys()).chain(&keyspace.options.primary_zone).collect();
+    let layouts: BTreeSet<_> = observed.layouts.keys().chain(observed.calls().map(|call| &call.layout)).collect();
+    let options = observed.other_keyspaces.values().chain([&keyspace.options]);
+    let mut zones: BTreeSet<_> = layouts.iter().flat_map(|layout| &layout.0).chain(observed.disks.keys()).collect();
+    zones.extend(options.flat_map(|options| &options.primary_zone));
     if zones.len() < 2 {
         return Some("All nodes are in one zone, so no distance separates the modes. Choose by guarantees.".to_owned());
     }
-    if zones.iter().any(|zone| zone.is_empty()) {
+    if zones.iter().any(|zone| zone.is_empty()) || layouts.iter().any(|layout| layout.0.is_empty()) {
         return Some("A node of the keyspace has no zone. Start every shard-node with --zone.".to_owned());
     }
     if keyspace.alteration.becoming.is_some() {
@@ -240,11 +293,9 @@ fn choices_of(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOp
     for primary_zone in zones {
         let keeps_zone = primary_zone == options.primary_zone;
         let options = &KeyspaceOptions { primary_zone, ..options.clone() };
-        let mut groups = Vec::new();
-        for (layout, count) in observed.layouts.iter().filter(|(layout, _)| !layout.0.is_empty()) {
-            let layout = layout.with_primary_in(options.primary_zone.as_deref());
-            groups.push(GroupModel { observed, options, layout, weight: f64::from(*count) });
-        }
+        let layouts = observed.layouts.iter();
+        let groups: Vec<_> =
+            layouts.map(|(layout, count)| GroupModel::new(observed, options, layout, *count)).collect();
 
         // A zone with slow disks would hand its primaries over again.
         if keeps_zone || groups.iter().all(|group| group.primary() == 0) {
@@ -256,22 +307,24 @@ fn choices_of(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOp
 
 fn predict(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptions, groups: &[GroupModel]) -> Choice {
     let mode = options.mode;
-    let latency = |clients: &Clients, request| {
-        median(groups.iter().map(|group| (group.latency(clients, request), group.weight))).unwrap_or(0.0)
-    };
-    let is_offered = |request: &Request| *request != Request::Linearizable || mode.is_strict();
-
+    let model = KeyspaceModel { observed, options };
     let mut latency_ms = ByZone::new();
+    let mut commit_routers = ByZone::new();
     let mut sent = Vec::new();
     for (zone, clients) in &observed.clients {
-        let offered = Request::ALL.into_iter().filter(is_offered);
-        let times: BTreeMap<_, _> = offered.map(|request| (request, latency(clients, request))).collect();
-        // `session` replaces `linearizable` as the default level.
-        let time = |request| *times.get(request).unwrap_or(&times[&Request::Session]);
-        sent.extend(clients.demand.iter().map(|(request, demand)| (time(request), demand.per_second)));
+        let write_rates = if mode == Mode::Sync { WriteRates::of(observed, clients) } else { WriteRates::default() };
+        let requests: BTreeSet<_> = clients.demand.keys().copied().chain(Request::ALL).collect();
+        let time = |request| (request, model.latency(clients, &write_rates, request));
+        let mut times: BTreeMap<_, _> = requests.into_iter().map(time).collect();
+        sent.extend(clients.demand.iter().map(|(request, demand)| (times[request], demand.per_second)));
+
+        times.retain(|request, _| request.exists_in(mode));
+        let router = times.get(&Request::CrossGroupCommit).and_then(|own_ms| commit_router(&model, clients, *own_ms));
+        commit_routers.extend(router.map(|router| (zone.clone(), router)));
         latency_ms.insert(zone.clone(), times);
     }
 
+    let disks_min = if mode.is_strict() { options.min_in_sync } else { options.write_quorum.max(1) };
     let total_rate: f64 = sent.iter().map(|(_, rate)| rate).sum();
     let cut_off = |zone| groups.iter().map(|group| group.cut_off(zone)).fold(CutOff::default(), CutOff::worst);
     let features: BTreeSet<_> = observed.clients.values().flat_map(|clients| &clients.features).copied().collect();
@@ -282,16 +335,33 @@ fn predict(keyspace: &Keyspace, observed: &Observations, options: &KeyspaceOptio
         latency_ms,
         mean_ms: sent.iter().map(|(ms, rate)| ms * rate / total_rate).sum(),
         slowest_ms: sent.iter().map(|(ms, _)| *ms).fold(0.0, f64::max),
+        commit_routers,
         visibility_ms: visibility(observed, groups),
         disks: groups.iter().map(GroupModel::copies).min().unwrap_or(0),
-        disks_min: if mode.is_strict() { options.min_in_sync } else { options.write_quorum.max(1) },
+        disks_min,
         cut_off: observed.disks.keys().map(|zone| (zone.clone(), cut_off(zone.as_str()))).collect(),
         without_etcd: groups.iter().map(GroupModel::without_etcd).max().unwrap_or_default(),
         loses_writes_with_zone: groups.iter().any(GroupModel::depends_on_one_zone),
         loses_writes_with_power: options.fsync != Fsync::Always,
+        loses_writes_with_old_disk: disks_min < 2 || !(mode == Mode::Sync || options.wait_after_restart),
         lacks: features.into_iter().filter(|feature| !feature.exists_in(mode)).collect(),
         command: command(keyspace, options),
     }
+}
+
+/// The best zone for the router of these clients' commits across groups, if it clearly beats `own_ms`.
+fn commit_router(model: &KeyspaceModel, clients: &Clients, own_ms: f64) -> Option<CommitRouter> {
+    let zones = || model.observed.disks.keys();
+    let mut moved = clients.clone();
+    let routers = zones().map(|zone| {
+        let round_trip = |other: &String| (other.clone(), model.observed.round_trip(zone, other).unwrap_or(0.0));
+        moved.round_trips_ms = zones().map(round_trip).collect();
+        let at_router = model.latency(&moved, &WriteRates::default(), Request::CrossGroupCommit);
+        CommitRouter { zone: zone.clone(), ms: clients.round_trips_ms[zone] + at_router }
+    });
+    let best = routers.min_by(|one, other| one.ms.total_cmp(&other.ms))?;
+    // A smaller gain can come from the different measurements of routers and nodes.
+    is_gain(own_ms, best.ms + ERROR_MAX_MS).then_some(best)
 }
 
 /// The median visibility delay of the writes of all clients, by the zone of the replica.

@@ -1,11 +1,12 @@
 //! The model of the latencies of one healthy group. A replica is an index into the group's layout.
 
 use crate::observations::{Clients, Disk, Layout, Observations, Request};
+use crate::paths::Access;
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_types::{Conflicts, Fsync, Mode};
 
-/// The assumed round trip between a client and the router of its zone, which the cluster cannot measure.
-const CLIENT_MS: f64 = 0.3;
+/// A router tries a local read if a backup is this much nearer than the primary, and at most half as far.
+const LOCAL_GAIN_MIN_MS: f64 = 5.0;
 /// The time after which a commit notice leaves the primary.
 const COMMIT_NOTICE_MS: f64 = 3.0;
 /// A disk is slow if it takes this much longer than a majority: the default of `shard_node.slow_replicas`.
@@ -32,24 +33,47 @@ pub(crate) struct GroupModel<'a> {
     pub(crate) weight: f64,
 }
 
-impl GroupModel<'_> {
-    /// The median latency of a request.
-    pub(crate) fn latency(&self, clients: &Clients, request: Request) -> f64 {
-        let server = self.server(clients, request);
-        let waited = match request {
-            Request::Write => self.commit(server),
+impl<'a> GroupModel<'a> {
+    /// Models `groups` groups with this present layout, after their primaries have moved to the zone in `options`.
+    pub(crate) fn new(observed: &'a Observations, options: &'a KeyspaceOptions, layout: &Layout, groups: u32) -> Self {
+        let layout = layout.with_primary_in(options.primary_zone.as_deref());
+        Self { observed, options, layout, weight: f64::from(groups) }
+    }
+
+    /// The median latency of a router's call, if no key is dirty.
+    pub(crate) fn latency(&self, clients: &Clients, access: Access) -> f64 {
+        let server = self.server(clients, access);
+        let waited = match access {
+            Access::Write => self.commit(server),
             // A primary has a lease, so no read of an ordered group waits for another replica.
             _ if self.options.mode.is_ordered() => 0.0,
-            Request::Session => self.quorum_round_trip(server, self.options.read_quorum as usize),
-            Request::Bounded => self.leaderless_proof(clients, server),
-            Request::Linearizable | Request::Eventual => 0.0,
+            Access::Bounded => self.leaderless_proof(clients, server),
+            Access::Eventual => 0.0,
+            Access::Linearizable | Access::Local | Access::NewSession | Access::Session => {
+                self.quorum_round_trip(server, self.options.read_quorum as usize)
+            }
         };
-        CLIENT_MS + self.distance(clients, server) + waited
+        self.distance(clients, server) + waited
+    }
+
+    /// The backup that serves the local reads of these clients.
+    pub(crate) fn local_backup(&self, clients: &Clients) -> Option<usize> {
+        let in_sync = self.in_sync();
+        let by_distance = self.replicas_by(|replica| self.distance(clients, replica));
+        let nearest = by_distance.into_iter().find(|replica| in_sync.contains(replica))?;
+        let distance = self.distance(clients, nearest);
+        let gain = self.distance(clients, self.primary()) - distance;
+        (self.options.mode == Mode::Sync && gain >= LOCAL_GAIN_MIN_MS.max(distance)).then_some(nearest)
+    }
+
+    /// The time between the arrival of an entry at a backup and that of its commit notice.
+    pub(crate) fn unapplied_ms(&self) -> f64 {
+        self.commit(self.primary()) + COMMIT_NOTICE_MS
     }
 
     /// The time from the router's acknowledgement of a write until `replica` serves it, which needs no fsync there.
     pub(crate) fn visibility(&self, clients: &Clients, replica: usize) -> f64 {
-        let server = self.server(clients, Request::Write);
+        let server = self.server(clients, Access::Write);
         if replica == server {
             return 0.0;
         }
@@ -81,7 +105,7 @@ impl GroupModel<'_> {
     }
 
     /// The replica that answers a request.
-    fn server(&self, clients: &Clients, request: Request) -> usize {
+    fn server(&self, clients: &Clients, access: Access) -> usize {
         let nearest = self.replicas_by(|replica| self.distance(clients, replica))[0];
         if !self.options.mode.is_ordered() {
             return nearest;
@@ -89,11 +113,13 @@ impl GroupModel<'_> {
 
         let primary = self.primary();
         let provable = self.round_trip(primary, nearest) + 2e3 * self.options.timing.heartbeat.as_secs_f64();
-        match request {
-            Request::Write | Request::Linearizable => primary,
-            Request::Bounded if clients.bound_ms.unwrap_or(DEFAULT_BOUND_MS) < provable => primary,
-            Request::Session if clients.sessions_are_new => primary,
-            Request::Bounded | Request::Session | Request::Eventual => nearest,
+        match access {
+            // `session` replaces `linearizable` as the default level.
+            Access::Linearizable | Access::Local if !self.options.mode.is_strict() => nearest,
+            Access::Write | Access::Linearizable | Access::NewSession => primary,
+            Access::Local => self.local_backup(clients).unwrap_or(primary),
+            Access::Bounded if clients.bound_ms.unwrap_or(DEFAULT_BOUND_MS) < provable => primary,
+            Access::Bounded | Access::Session | Access::Eventual => nearest,
         }
     }
 

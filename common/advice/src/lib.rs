@@ -2,6 +2,7 @@
 //!
 //! - `observations`: the input, which a router gathers.
 //! - `latency` and `faults`: the model of one group.
+//! - `paths` and `dirty_keys`: the model of a request, which can wait for several groups and rounds.
 //! - `choices`: [`advise`] applies the model to all groups, and ranks the choices.
 //! - `report` puts the advice into words and into a [`table`], for the terminal and the console.
 //!
@@ -10,15 +11,19 @@
 pub mod table;
 
 mod choices;
+mod dirty_keys;
 mod faults;
 mod latency;
 mod observations;
+mod paths;
 mod report;
 
 #[cfg(test)]
 mod tests;
 
-pub use choices::{Advice, Choice, advise};
+pub use choices::{Advice, Choice, CommitRouter, advise};
+pub use dirty_keys::KeySample;
 pub use faults::{CutOff, Writes};
 pub use observations::{ByZone, Clients, Demand, Disk, Layout, Observations, Request, UsedFeature, median};
+pub use paths::{Access, Call, Path};
 pub use report::{Report, Statement};

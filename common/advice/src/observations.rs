@@ -1,6 +1,9 @@
 //! The input of the model: distances, disks, the places of the replicas, and the recent traffic of one keyspace.
 
-use fulcrum_types::{Level, Mode};
+use crate::dirty_keys::KeySample;
+use crate::paths::{Call, Path};
+use fulcrum_cluster::KeyspaceOptions;
+use fulcrum_types::{KeyspaceId, Level, Mode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use strum::Display;
@@ -13,6 +16,8 @@ pub type ByZone<T> = BTreeMap<String, T>;
 pub struct Observations {
     /// The number of groups with each layout.
     pub layouts: BTreeMap<Layout, u32>,
+    /// The options of the other keyspaces that its transactions use.
+    pub other_keyspaces: BTreeMap<KeyspaceId, KeyspaceOptions>,
     /// The typical disk of each zone that has responded.
     pub disks: ByZone<Disk>,
     /// The round trips from the nodes of each zone to those of each zone. One direction is enough.
@@ -24,6 +29,11 @@ pub struct Observations {
 }
 
 impl Observations {
+    /// The calls of all recorded paths.
+    pub fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.clients.values().flat_map(|clients| clients.paths.values().flatten()).flat_map(|(path, _)| path.calls())
+    }
+
     /// The round trip between the nodes of two zones, if it was measured.
     pub(crate) fn round_trip(&self, one: &str, other: &str) -> Option<f64> {
         let measured = |from: &str, to: &str| self.round_trips_ms.get(from)?.get(to).copied();
@@ -32,7 +42,7 @@ impl Observations {
 }
 
 /// The zone of each replica of a group. The primary comes first.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Layout(pub Vec<String>);
 
 impl Layout {
@@ -71,8 +81,14 @@ pub struct Clients {
     pub demand: BTreeMap<Request, Demand>,
     /// The median bound of the `bounded` reads.
     pub bound_ms: Option<f64>,
-    /// Whether most `session` reads have no position in their group. Only the primary serves such a read.
-    pub sessions_are_new: bool,
+    /// The paths of each kind of request, with their rates.
+    pub paths: BTreeMap<Request, Vec<(Path, f64)>>,
+    /// Whether a router has the setting `local_reads` on.
+    pub local_reads: bool,
+    /// The keys of `linearizable` gets, by router.
+    pub read_keys: Vec<KeySample>,
+    /// The keys of writes and commits, by router.
+    pub written_keys: Vec<KeySample>,
     /// The median visibility delay of the writes, by the zone of the replica.
     pub visibility_ms: ByZone<f64>,
     /// The features that the requests have used.
@@ -86,17 +102,20 @@ impl Clients {
 
     /// Adds another router of the same zone. Medians cannot be added, so those of the busier router count.
     pub fn add(&mut self, other: Self) {
-        if other.per_second(Request::Bounded) > self.per_second(Request::Bounded) {
+        if self.bound_ms.is_none() || other.per_second(Request::Bounded) > self.per_second(Request::Bounded) {
             self.bound_ms = other.bound_ms;
-        }
-        if other.per_second(Request::Session) > self.per_second(Request::Session) {
-            self.sessions_are_new = other.sessions_are_new;
         }
         if other.per_second(Request::Write) > self.per_second(Request::Write) {
             self.visibility_ms.extend(other.visibility_ms);
         }
         self.round_trips_ms.extend(other.round_trips_ms);
         self.features.extend(other.features);
+        self.local_reads |= other.local_reads;
+        self.read_keys.extend(other.read_keys);
+        self.written_keys.extend(other.written_keys);
+        for (request, paths) in other.paths {
+            self.paths.entry(request).or_default().extend(paths);
+        }
 
         for (request, more) in other.demand {
             let demand = self.demand.entry(request).or_default();
@@ -139,11 +158,37 @@ pub enum Request {
     /// An `eventual` read.
     #[strum(to_string = "eventual read")]
     Eventual,
+    /// A batch of gets, at any level.
+    #[strum(to_string = "batch get")]
+    BatchGet,
+    /// A batch of writes.
+    #[strum(to_string = "batch write")]
+    BatchWrite,
+    /// One page of a scan of all groups, at any level.
+    #[strum(to_string = "scan")]
+    Scan,
+    /// One page of a scan within one partition key.
+    #[strum(to_string = "partition scan")]
+    PartitionScan,
+    /// A read of a transaction, or the validation of a transaction without writes.
+    #[strum(to_string = "transaction read")]
+    TransactionRead,
+    /// A commit in one group.
+    #[strum(to_string = "one-group commit")]
+    Commit,
+    /// A commit across groups.
+    #[strum(to_string = "cross-group commit")]
+    CrossGroupCommit,
 }
 
 impl Request {
-    /// The write, and the reads from the strongest to the weakest.
+    /// All requests for one key: the write, and the reads from the strongest to the weakest.
     pub const ALL: [Self; 5] = [Self::Write, Self::Linearizable, Self::Bounded, Self::Session, Self::Eventual];
+
+    pub(crate) fn exists_in(self, mode: Mode) -> bool {
+        mode.is_strict()
+            || !matches!(self, Self::Linearizable | Self::TransactionRead | Self::Commit | Self::CrossGroupCommit)
+    }
 
     /// Returns the read at a level, or the write for `None`.
     #[must_use]

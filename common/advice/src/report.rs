@@ -1,14 +1,14 @@
-//! Puts an advice into words and tables: the measurements, a table per primary zone, a summary, and the verdict.
+//! Puts an advice into words and tables: the verdict, a summary, the measurements, and a table per primary zone.
+
+mod verdict;
 
 use crate::choices::{Advice, Choice};
 use crate::faults::{CutOff, Writes};
-use crate::observations::Request;
+use crate::observations::{Request, UsedFeature};
 use crate::table::{Cell, MODES, ModeTable, Row, Section, time};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// A list of the verdict names at most this many choices. The summary shows all of them.
-const LISTED_MAX: usize = 4;
 const NOTES: [&str; 3] = [
     "Times are predicted. The present choice has its measured times in parentheses.",
     "visibility delay: from the acknowledgement of a write until a replica serves it.",
@@ -16,14 +16,14 @@ const NOTES: [&str; 3] = [
 ];
 
 /// An advice as people read it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// The measurements or the obstacle, and the warnings.
-    pub facts: Vec<String>,
-    /// The predictions.
-    pub tables: Vec<ModeTable>,
-    /// The recommendation.
+    /// The recommendation or why there is none, and then the warnings.
     pub verdict: Vec<Statement>,
+    /// The measurements.
+    pub facts: Vec<String>,
+    /// The predictions. The summary comes first.
+    pub tables: Vec<ModeTable>,
 }
 
 /// A sentence of the recommendation.
@@ -45,14 +45,16 @@ impl Advice {
     /// Describes the whole advice.
     #[must_use]
     pub fn report(&self) -> Report {
-        let mut report = Report { facts: Vec::new(), tables: Vec::new(), verdict: Vec::new() };
-        report.facts.extend(self.obstacle.iter().map(|why| format!("No advice for '{}'. {why}", self.keyspace)));
+        let mut report = Report::default();
+        report.verdict.extend(
+            self.obstacle.iter().map(|why| Statement::from(format!("No advice for '{}'. {why}", self.keyspace))),
+        );
         if let Some(present) = self.present() {
-            report.facts = self.facts(present);
+            report.facts = self.facts();
             report.tables = self.tables(present);
             report.verdict = self.verdict(present);
         }
-        report.facts.extend(self.warnings.iter().cloned());
+        report.verdict.extend(self.warnings.iter().cloned().map(Statement::from));
         report
     }
 
@@ -62,19 +64,19 @@ impl Advice {
         let present = self.present()?;
         let caption = format!("change {} to {}", name(present), name(planned));
         let mut table = self.table(caption, &[present, planned]);
-        let average =
-            format!("The average request takes {} ms instead of {}.", time(planned.mean_ms), time(present.mean_ms));
+        let average = if self.is_reliable {
+            format!("The average request takes {} ms instead of {}.", time(planned.mean_ms), time(present.mean_ms))
+        } else {
+            "These predictions are unreliable: the model misses a measured time by over 30 %.".to_owned()
+        };
         table.notes = vec![NOTES[0].to_owned(), average];
         Some(table)
     }
 
-    fn facts(&self, present: &Choice) -> Vec<String> {
+    fn facts(&self) -> Vec<String> {
         let round_trips = list(self.round_trips_ms.iter().map(|(pair, ms)| format!("{pair}: {}", time(*ms))));
         let fsyncs = list(self.fsync_ms.iter().map(|(zone, ms)| format!("{zone}: {ms:.1}")));
-        let mut facts = vec![
-            format!("Keyspace '{}' is {}.", self.keyspace, name(present)),
-            format!("Round trips in ms: {round_trips}. Fsyncs in ms: {fsyncs}."),
-        ];
+        let mut facts = vec![format!("Round trips in ms: {round_trips}. Fsyncs in ms: {fsyncs}.")];
         for (zone, demands) in self.traffic.iter().filter(|(_, demands)| !demands.is_empty()) {
             let rates = demands.iter().map(|(request, demand)| format!("{:.1} {request}s", demand.per_second));
             facts.push(format!("Per second from {zone}: {}.", list(rates)));
@@ -82,7 +84,7 @@ impl Advice {
         facts
     }
 
-    /// The table of the present primary zone, what differs in each other zone, and the summary.
+    /// The summary, the table of the present primary zone, and what differs in each other zone.
     fn tables(&self, present: &Choice) -> Vec<ModeTable> {
         let columns = |zone| MODES.iter().filter_map(|mode| self.choice(*mode, zone)).collect::<Vec<_>>();
         let ordered = self.choices.iter().filter(|choice| choice.mode.is_ordered());
@@ -103,23 +105,22 @@ impl Advice {
 
         let summary = |title: &str, ms: fn(&Choice) -> f64| {
             let row = |zone: &Option<&str>| {
-                let cell = |column: &Choice| Cell::time(self.choice(column.mode, *zone).map(ms), None);
+                let cell = |column: &Choice| {
+                    if column.lacks.contains(&UsedFeature::Transactions) {
+                        return Cell::feature(false);
+                    }
+                    Cell::time(self.choice(column.mode, *zone).map(ms), None)
+                };
                 Row::of(primaries(*zone), &columns(present_zone), cell)
             };
             section(title, zones.iter().map(row))
         };
-        let mut sections = vec![summary("average request, ms", |choice| choice.mean_ms)];
-        if self.within_ms.is_some() {
-            sections.push(summary("slowest request, ms", |choice| choice.slowest_ms));
-        }
-        let notes = vec!["A change to or from leaderless needs a new keyspace.".to_owned()];
-        tables.push(ModeTable {
-            caption: "Summary for this traffic".to_owned(),
-            present: None,
-            sections,
-            notes,
-            ..first
-        });
+        let average = summary("average request, ms", |choice| choice.mean_ms);
+        let slowest = self.within_ms.map(|_| summary("slowest request, ms", |choice| choice.slowest_ms));
+        let caption = format!("Summary for '{}', now {}", self.keyspace, name(present));
+        let sections = slowest.into_iter().chain([average]).collect();
+        tables.insert(0, ModeTable { caption, present: None, sections, ..first });
+        tables.iter_mut().for_each(ModeTable::merge_paxos);
         tables
     }
 
@@ -143,7 +144,7 @@ impl Advice {
 
         let modes = columns.iter().map(|choice| choice.mode).collect();
         let present = columns.iter().find(|choice| choice.is_present).map(|choice| choice.mode);
-        ModeTable { caption, modes, present, sections, notes: Vec::new() }
+        ModeTable { caption, modes, merges_paxos: false, present, sections, notes: Vec::new() }
     }
 
     fn latencies(&self, zone: &str, columns: &[&Choice]) -> Section {
@@ -157,48 +158,14 @@ impl Advice {
                 }
             })
         };
-        section(format!("median ms from {zone}"), Request::ALL.map(row))
-    }
-
-    fn verdict(&self, present: &Choice) -> Vec<Statement> {
-        let now = time(present.mean_ms);
-        let heading = if self.faster.is_empty() {
-            format!("Keep {}. No alter is clearly faster with the same guarantees.", name(present))
-        } else {
-            format!("The average request takes {now} ms. Faster with the same guarantees, best first:")
-        };
-        let mut verdict = vec![heading.into()];
-        verdict.extend(self.statements(&self.faster, |choice| format!("{} ms", time(choice.mean_ms))));
-
-        let Some(target) = self.within_ms else { return verdict };
-        let heading = if self.within.is_empty() {
-            let best = time(self.choices.iter().map(|choice| choice.slowest_ms).fold(f64::INFINITY, f64::min));
-            format!("No choice keeps every median within {target} ms. The closest needs {best} ms.")
-        } else {
-            format!("The strongest choices that keep every median within {target} ms:")
-        };
-        verdict.push(heading.into());
-        verdict.extend(self.statements(&self.within, |choice| format!("up to {} ms", time(choice.slowest_ms))));
-        verdict
-    }
-
-    fn statements(&self, indices: &[usize], latency: impl Fn(&Choice) -> String) -> Vec<Statement> {
-        let mut statements = Vec::new();
-        for (rank, choice) in (1..=LISTED_MAX).zip(indices.iter().filter_map(|index| self.choices.get(*index))) {
-            let text = format!("{rank}. {}: {}.{}", name(choice), latency(choice), remarks(choice));
-            statements.push(Statement { text, command: choice.command.clone() });
-        }
-        if indices.len() > LISTED_MAX {
-            statements.push(format!("The summary shows {} more.", indices.len() - LISTED_MAX).into());
-        }
-        statements
+        let requests: BTreeSet<_> = self.traffic[zone].keys().copied().chain(Request::ALL).collect();
+        section(format!("median ms from {zone}"), requests.into_iter().map(row))
     }
 }
 
 /// Compares two rows without their measured times.
 fn predicts_the_same(one: &Row, other: &Row) -> bool {
-    let prediction = |cell: &Cell| cell.ms.map_or_else(|| cell.text.clone(), time);
-    one.label == other.label && one.cells.iter().map(prediction).eq(other.cells.iter().map(prediction))
+    one.label == other.label && one.cells.iter().map(Cell::prediction).eq(other.cells.iter().map(Cell::prediction))
 }
 
 fn fault_sections(columns: &[&Choice]) -> [Section; 3] {
@@ -213,6 +180,7 @@ fn fault_sections(columns: &[&Choice]) -> [Section; 3] {
         Row::of("disks waited for", columns, |choice| Cell::plain(choice.disks)),
         Row::of("lost if a zone dies", columns, |choice| Cell::anomaly(choice.loses_writes_with_zone)),
         Row::of("lost in a power cut", columns, |choice| Cell::anomaly(choice.loses_writes_with_power)),
+        Row::of("lost on an old disk", columns, |choice| Cell::anomaly(choice.loses_writes_with_old_disk)),
     ];
     [
         section("acknowledged writes", durability),
@@ -229,23 +197,6 @@ fn writes_cell(choice: &Choice, side: fn(&CutOff) -> Writes) -> Cell {
         cell.text += &format!(" if {}", list(fatal));
     }
     cell
-}
-
-/// What an operator must know before making a choice.
-fn remarks(choice: &Choice) -> String {
-    let mut text = String::new();
-    if !choice.lacks.is_empty() {
-        text += &format!(" It lacks {}, which clients use.", list(choice.lacks.iter()));
-    }
-    if choice.loses_writes_with_zone {
-        text += " It can lose acknowledged writes.";
-    }
-    if choice.is_present {
-        text += " This is the present choice.";
-    } else if choice.command.is_none() {
-        text += " It needs a new keyspace.";
-    }
-    text
 }
 
 fn name(choice: &Choice) -> String {

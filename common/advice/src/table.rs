@@ -14,12 +14,43 @@ pub struct ModeTable {
     pub caption: String,
     /// The columns.
     pub modes: Vec<Mode>,
+    /// Whether the column of `raft` also stands for `paxos`.
+    pub merges_paxos: bool,
     /// The column of the present choice.
     pub present: Option<Mode>,
     /// The rows.
     pub sections: Vec<Section>,
     /// The lines below the table.
     pub notes: Vec<String>,
+}
+
+impl ModeTable {
+    /// The heading of each column.
+    #[must_use]
+    pub fn headings(&self) -> Vec<String> {
+        let name = |mode: &Mode| if self.merges_paxos && *mode == Mode::Raft { "raft/paxos" } else { mode.name() };
+        self.modes.iter().map(|mode| name(mode).to_owned()).collect()
+    }
+
+    /// Shows `raft` and `paxos` as one column if they predict the same. It keeps the present choice's measured times.
+    pub(crate) fn merge_paxos(&mut self) {
+        let Some(raft) = self.modes.windows(2).position(|pair| pair == [Mode::Raft, Mode::Paxos]) else { return };
+        let paxos = raft + 1;
+        let mut rows = self.sections.iter().flat_map(|section| &section.rows);
+        if rows.any(|row| row.cells[raft].prediction() != row.cells[paxos].prediction()) {
+            return;
+        }
+
+        let is_paxos_present = self.present == Some(Mode::Paxos);
+        for row in self.sections.iter_mut().flat_map(|section| &mut section.rows) {
+            row.cells.remove(if is_paxos_present { raft } else { paxos });
+        }
+        if is_paxos_present {
+            self.present = Some(Mode::Raft);
+        }
+        self.modes.remove(paxos);
+        self.merges_paxos = true;
+    }
 }
 
 /// Rows under one heading.
@@ -59,6 +90,11 @@ pub struct Cell {
 }
 
 impl Cell {
+    /// The content without a measured time.
+    pub(crate) fn prediction(&self) -> String {
+        self.ms.map_or_else(|| self.text.clone(), time)
+    }
+
     /// Shows a text.
     pub fn plain(text: impl ToString) -> Self {
         Self { text: text.to_string(), is_cost: false, ms: None }

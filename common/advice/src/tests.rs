@@ -1,6 +1,6 @@
 //! Tables of cases for the model. The round trips are a-b 30 ms, a-c 80 ms and b-c 60 ms, and an fsync takes 2 ms.
 
-use crate::Request::{Bounded, Eventual, Linearizable, Session, Write};
+use crate::Request::{BatchGet, Bounded, CrossGroupCommit, Eventual, Linearizable, Scan, Session, Write};
 use crate::Writes::{Continue, FailOver, Stop};
 use crate::*;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, SlotTable};
@@ -19,10 +19,14 @@ fn by_zone<T>(values: [T; 3]) -> ByZone<T> {
     ["a", "b", "c"].map(str::to_owned).into_iter().zip(values).collect()
 }
 
+fn layout(zones: &str) -> Layout {
+    Layout(zones.chars().map(String::from).collect())
+}
+
 impl Case {
     /// Each word of `groups` is a layout. Clients in a and c write and read.
     fn new(mode: Mode, groups: &str) -> Self {
-        let layouts: Vec<_> = groups.split(' ').map(|word| Layout(word.chars().map(String::from).collect())).collect();
+        let layouts: Vec<_> = groups.split(' ').map(layout).collect();
         let keyspace = Keyspace {
             id: KeyspaceId(1),
             name: "shop".into(),
@@ -38,20 +42,38 @@ impl Case {
         let clients = [("a", 90.0), ("c", 10.0)].map(|(zone, per_second)| {
             let demand = [Write, Eventual].map(|kind| (kind, Demand { requests: 30, per_second, measured_ms: None }));
             let round_trips_ms = round_trips_ms[zone].clone();
-            (zone.to_owned(), Clients { round_trips_ms, demand: demand.into(), ..Clients::default() })
+            (
+                zone.to_owned(),
+                Clients { round_trips_ms, demand: demand.into(), local_reads: true, ..Clients::default() },
+            )
         });
         let observed = Observations {
             layouts: layouts.into_iter().map(|layout| (layout, 1)).collect(),
             disks: by_zone([Disk { fsync_ms: 2.0, utilization: 0.1 }; 3]),
             round_trips_ms,
             clients: clients.into(),
-            warnings: Vec::new(),
+            ..Observations::default()
         };
         Self { keyspace, observed }
     }
 
     fn disk(&mut self, zone: &str, fsync_ms: f64, utilization: f64) {
         self.observed.disks.insert(zone.to_owned(), Disk { fsync_ms, utilization });
+    }
+
+    /// Adds 1,000 requests per second in zone c, and returns their path. Each round lists the layouts that it calls.
+    fn send(&mut self, request: Request, access: Access, rounds: &[&str]) -> &mut Path {
+        let call = |zones| Call { access, layout: layout(zones), other_keyspace: None };
+        let rounds = rounds.iter().map(|round| (round.split(' ').map(call).collect(), 1)).collect();
+        self.far().demand.insert(request, Demand { requests: 1000, per_second: 1000.0, measured_ms: None });
+        &mut self.far().paths.entry(request).or_insert(vec![(Path { rounds, keys: 1 }, 1000.0)])[0].0
+    }
+
+    /// Zone c reads the keys 0 to 99. Zone a writes the `keys` at this total rate.
+    fn write_keys(&mut self, keys: std::ops::Range<u32>, per_second: f64) {
+        self.far().read_keys = vec![KeySample { per_second: 10.0, hashes: (0..100).collect() }];
+        let written = KeySample { per_second, hashes: keys.cycle().take(100).collect() };
+        self.observed.clients.get_mut("a").unwrap().written_keys = vec![written];
     }
 
     fn far(&mut self) -> &mut Clients {
@@ -102,9 +124,20 @@ fn latencies_follow_the_path_of_a_request() {
         (Raft, "abc", |_| {}, Bounded, [0, 0]),
         (Raft, "abc", |case| case.far().bound_ms = Some(100.0), Bounded, [0, 80]),
         (Raft, "abc", |_| {}, Session, [0, 0]),
-        (Raft, "abc", |case| case.far().sessions_are_new = true, Session, [0, 80]),
+        (Raft, "abc", |case| _ = case.send(Session, Access::NewSession, &["abc"]), Session, [0, 80]),
         (Leaderless, "abc", |_| {}, Session, [30, 60]),
         (Leaderless, "abc", |case| case.far().bound_ms = Some(5000.0), Bounded, [30, 0]),
+        // Local reads.
+        (Sync, "abc", |_| {}, Linearizable, [0, 0]),
+        (Sync, "aab", |_| {}, Linearizable, [0, 80]),
+        (Sync, "abc", |case| case.disk("c", 200.0, 0.1), Linearizable, [0, 80]),
+        (Sync, "abc", |case| case.far().local_reads = false, Linearizable, [0, 80]),
+        (Sync, "abc", |case| case.write_keys(0..100, 500.0), Linearizable, [0, 0]),
+        (Sync, "abc", |case| case.write_keys(0..100, 1000.0), Linearizable, [0, 80]),
+        (Sync, "abc", |case| case.write_keys(0..1, 10_000.0), Linearizable, [0, 0]),
+        (Sync, "abc", |case| case.write_keys(100..200, 10_000.0), Linearizable, [0, 0]),
+        // Two samples from 1,000 keys have a tenth in common.
+        (Sync, "abc", |case| case.write_keys(90..190, 10_000.0), Linearizable, [0, 80]),
     ];
     for (number, (mode, groups, change, request, expected)) in cases.iter().enumerate() {
         let choice = present(*mode, groups, *change);
@@ -146,6 +179,7 @@ fn a_faster_choice_keeps_the_guarantees_and_is_a_valid_alter() {
     let cases: &[(Mode, &str, Change, &str)] = &[
         (Sync, "bac", |_| {}, "raft:a paxos:a raft: raft:b paxos: paxos:b sync:a"),
         (Raft, "abc", |_| {}, ""),
+        (Paxos, "bac", |_| {}, "paxos:a raft:a"),
         (Raft, "cab", |_| {}, "raft:a paxos:a raft:b paxos:b"),
         (Sync, "cab", |case| case.keyspace.options.min_in_sync = 3, "sync:a sync:b"),
         (Sync, "cab", |case| case.keyspace.options.fsync = Fsync::Never, "sync:a sync:b"),
@@ -186,17 +220,90 @@ fn missing_measurements_prevent_a_prediction() {
     ];
     for (groups, change, words) in cases {
         let report = advice(Sync, groups, *change, None).report();
-        assert!(report.tables.is_empty() && report.facts[0].contains(words), "{report:?}");
+        assert!(report.tables.is_empty() && report.verdict[0].text.contains(words), "{report:?}");
     }
 }
 
 #[test]
-fn a_measurement_that_contradicts_the_model_causes_a_warning() {
-    let warnings = |measured_ms| {
+fn a_measurement_that_contradicts_the_model_prevents_a_recommendation() {
+    for (measured_ms, is_reliable) in [(120.0, false), (180.0, true), (220.0, false)] {
         let mut case = Case::new(Sync, "abc");
         case.far().demand.get_mut(&Write).unwrap().measured_ms = Some(measured_ms);
-        advise(&case.keyspace, &case.observed, None).warnings.concat()
-    };
-    assert_eq!(warnings(180.0), "");
-    assert!(warnings(300.0).contains("writes from c take 300 ms instead of 162"));
+        let advice = advise(&case.keyspace, &case.observed, Some(500.0));
+        assert_eq!([advice.is_reliable, !advice.faster.is_empty(), !advice.within.is_empty()], [is_reliable; 3]);
+        assert_eq!(verdict(&advice).contains("instead of the predicted 162"), !is_reliable);
+        assert_eq!(verdict(&advice).starts_with("No recommendation"), !is_reliable);
+    }
+}
+
+fn verdict(advice: &Advice) -> String {
+    advice.report().verdict.into_iter().map(|statement| statement.text).collect()
+}
+
+#[test]
+fn each_round_waits_for_its_slowest_group() {
+    let cases: &[(Mode, Request, Access, &[&str], u32)] = &[
+        (Sync, Scan, Access::Linearizable, &["abc bac cab"], 80),
+        (Sync, Scan, Access::Linearizable, &["abc bac cab", "bac"], 140),
+        (Raft, Scan, Access::Eventual, &["abc bac cab"], 0),
+        (Raft, CrossGroupCommit, Access::Write, &["abc", "abc"], 224),
+        (Sync, CrossGroupCommit, Access::Write, &["abc", "abc"], 324),
+        (Raft, CrossGroupCommit, Access::Write, &["abc bac", "cab"], 174),
+    ];
+    for (number, (mode, request, access, rounds, expected)) in cases.iter().enumerate() {
+        let mut case = Case::new(*mode, "abc bac cab");
+        case.send(*request, *access, rounds);
+        let advice = advise(&case.keyspace, &case.observed, None);
+        assert_eq!(advice.present().unwrap().latency_ms["c"][request] as u32, *expected, "case {number}");
+    }
+}
+
+#[test]
+fn one_dirty_key_sends_a_batch_to_the_primary() {
+    for (keys, expected) in [(2, 0), (20, 80)] {
+        let mut case = Case::new(Raft, "abc");
+        case.write_keys(0..100, 100.0);
+        case.send(BatchGet, Access::Local, &["abc"]).keys = keys;
+        let advice = advise(&case.keyspace, &case.observed, None);
+        assert_eq!(advice.choice(Sync, None).unwrap().latency_ms["c"][&BatchGet] as u32, expected);
+    }
+}
+
+#[test]
+fn a_choice_does_not_affect_the_other_keyspace_of_a_commit() {
+    let mut case = Case::new(Raft, "abc");
+    case.observed.other_keyspaces.insert(KeyspaceId(2), KeyspaceOptions::of(Sync, 3));
+    let call = Call { access: Access::Write, layout: layout("abc"), other_keyspace: Some(KeyspaceId(2)) };
+    case.send(CrossGroupCommit, Access::Write, &["abc"]).rounds.push(([call].into(), 1));
+    let advice = advise(&case.keyspace, &case.observed, None);
+    assert_eq!(advice.choice(Raft, Some("c")).unwrap().latency_ms["c"][&CrossGroupCommit] as u32, 62 + 162);
+}
+
+#[test]
+fn distant_commits_across_groups_are_faster_at_a_router_beside_the_primaries() {
+    let advice = advice(Raft, "abc", |case| _ = case.send(CrossGroupCommit, Access::Write, &["abc", "abc"]), None);
+    assert!(verdict(&advice).contains("from c to a router in a (144 ms instead of 224)"));
+    assert!(advice.choice(Raft, Some("c")).unwrap().commit_routers.is_empty());
+}
+
+#[test]
+fn the_verdict_names_the_guarantee_that_another_mode_gives_up() {
+    let to_raft = verdict(&advice(Sync, "bac", |_| {}, None));
+    assert!(to_raft.contains("old disk") && to_raft.contains("same guarantees: sync"), "{to_raft}");
+    assert_eq!(verdict(&advice(Sync, "abc", |_| {}, Some(115.0))).matches("old disk").count(), 1);
+    let waiting = verdict(&advice(Sync, "bac", |case| case.keyspace.options.wait_after_restart = true, None));
+    assert!(waiting.starts_with("Fastest: raft") && !waiting.contains("old disk"), "{waiting}");
+
+    let mut case = Case::new(Raft, "abc");
+    case.send(Linearizable, Access::Local, &["abc"]);
+    let to_sync = verdict(&advise(&case.keyspace, &case.observed, None));
+    assert!(to_sync.starts_with("Fastest: sync") && to_sync.contains("etcd is down"), "{to_sync}");
+}
+
+#[test]
+fn raft_and_paxos_share_a_column_that_keeps_the_measured_times() {
+    let measure: Change = |case| case.far().demand.get_mut(&Write).unwrap().measured_ms = Some(115.0);
+    let tables = advice(Paxos, "abc", measure, None).report().tables;
+    assert!(tables.iter().all(|table| table.headings() == ["sync", "raft/paxos", "async", "leaderless"]));
+    assert_eq!((tables[1].present, &*tables[1].sections[1].rows[0].cells[1].text), (Some(Raft), "112 (115)"));
 }

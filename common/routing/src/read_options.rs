@@ -5,7 +5,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::{MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
 use fulcrum_types::{
-    GroupId, Level, LogPosition, LoweredBy, Mode, Operation, Query, ReadRequest, RequestError, SessionToken, SlotSet,
+    GroupId, Level, LogPosition, LoweredBy, Operation, Query, ReadRequest, RequestError, SessionToken, SlotSet,
     VersionVector,
 };
 use std::sync::Arc;
@@ -72,12 +72,10 @@ impl ReadConsistency {
         }
     }
 
-    /// Returns whether a get with these options may be a local read.
+    /// Returns whether a get with these options may be a local read in `sync`.
     #[must_use]
-    pub fn may_be_local(&self, keyspace: &Keyspace, group: GroupId) -> bool {
-        self.level == Level::Linearizable
-            && keyspace.options.mode == Mode::Sync
-            && local_reads::session_allows(self.session.as_ref(), group)
+    pub fn may_be_local(&self, group: GroupId) -> bool {
+        self.level == Level::Linearizable && local_reads::session_allows(self.session.as_ref(), group)
     }
 
     /// Returns the writes of a `leaderless` group that the session has seen.

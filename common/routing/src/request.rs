@@ -8,8 +8,8 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_types::{
-    GroupId, Level, Mode, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot,
-    TraceContext, WriteRequest,
+    GroupId, Level, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, TraceContext,
+    WriteRequest,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -34,8 +34,8 @@ pub struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
-    /// Whether this is a client's get that a near backup may serve. Reads that need the newest position of the group
-    /// must not set it.
+    /// Whether this is a client's get that a near backup may serve in `sync`. The advice needs it in all modes. Reads
+    /// that need the newest position of the group must not set it.
     pub may_be_local: bool,
     /// How long a read of removed data waits for silent replicas.
     pub replica_wait: ReplicaWait,
@@ -120,7 +120,7 @@ impl RoutedRequest {
         let kind = RequestKind::of(&operation);
         Ok(Self {
             passthrough: true,
-            may_be_local: consistency.may_be_local(keyspace, group),
+            may_be_local: consistency.may_be_local(group),
             session: consistency.session.map(Arc::new),
             fallback: consistency.fallback,
             ..Self::new("get", kind, keyspace.clone(), group, operation, until)
@@ -203,8 +203,7 @@ impl RoutedRequest {
                 read.seen_clock = clock.cloned().unwrap_or_default();
                 read.is_local = false;
                 self.kind = RequestKind::of_read(read.level, seen);
-                self.may_be_local &=
-                    keyspace.options.mode == Mode::Sync && local_reads::session_allows(self.session.as_deref(), group);
+                self.may_be_local &= local_reads::session_allows(self.session.as_deref(), group);
             }
             Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
             _ => {}

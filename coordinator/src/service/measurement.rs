@@ -4,6 +4,7 @@ use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::metrics::{RequestMetrics, RequestSample};
 use fulcrum_types::{CommitRequest, GroupId, Level, Locking, RequestError, TransactionRead};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A read or commit in flight.
@@ -63,8 +64,8 @@ impl Measurement {
         }
     }
 
-    /// Records one sample in each keyspace of the request.
-    pub(super) fn end(self, metrics: &RequestMetrics, error: Option<&RequestError>) {
+    /// Records one sample in each keyspace of the request. Returns its latency.
+    pub(super) fn end(self, metrics: &RequestMetrics, error: Option<&RequestError>) -> Duration {
         let took = self.began.elapsed();
         for (keyspace, mut groups) in self.keyspaces {
             groups.sort_unstable();
@@ -81,5 +82,6 @@ impl Measurement {
                 staleness: None,
             });
         }
+        took
     }
 }

@@ -23,7 +23,7 @@ const BUSY_NOTE: &str = "This machine was busy, so the times include waits for t
 /// Formats a table of modes for the terminal. The text ends with a line break.
 #[must_use]
 pub fn render(content: &ModeTable, paint: Paint) -> String {
-    let mut headings: Vec<_> = content.modes.iter().map(ToString::to_string).collect();
+    let mut headings = content.headings();
     if let Some(present) = content.modes.iter().position(|mode| Some(*mode) == content.present) {
         headings[present] += " (now)";
     }
@@ -60,6 +60,7 @@ impl Matrix {
         ModeTable {
             caption: format!("One replica per zone, primary in a. Round trips in ms: {}.", round_trips.join(", ")),
             modes: columns.iter().map(|figures| figures.mode).collect(),
+            merges_paxos: false,
             present: None,
             sections: vec![
                 latency_section(&columns, Zone::A),

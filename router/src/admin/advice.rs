@@ -6,21 +6,19 @@
 
 use super::methods::reserve_reports;
 use super::{AdminService, node_request, visible};
-use crate::usage::Setting;
-use fulcrum_advice::{Advice, ByZone, Clients, Disk, Layout, Observations, advise};
+use crate::usage::{Setting, layout_of};
+use fulcrum_advice::{Advice, ByZone, Clients, Disk, Observations, advise};
 use fulcrum_api::wire::internal::{MeasureRequest, MeasureResponse, ReportUsageRequest};
 use fulcrum_api::wire::v1::AdviseRequest;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::RoutingView;
 use fulcrum_server::auth::Caller;
-use fulcrum_server::metrics::RequestMetrics;
 use fulcrum_types::{KeyspaceId, NodeId};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
@@ -40,27 +38,14 @@ struct UsageReport {
 }
 
 impl AdminService {
-    /// Reports the usage of this router, forever. `zone` is its own.
-    pub(crate) async fn report_usage(self, zone: Option<String>, requests: Arc<RequestMetrics>) {
+    /// Reports the usage of this router, forever. `zone` and `local_reads` are its settings.
+    pub(crate) async fn report_usage(self, zone: Option<String>, local_reads: bool) {
         let router = random_u64();
         let usage = self.dispatch.metrics.usage();
-        let mut known_commits = HashMap::new();
         let mut was_idle = true;
         loop {
             tokio::time::sleep(REPORT_EVERY).await;
             let view = self.dispatch.table.view();
-
-            // Transactions do not pass the dispatcher.
-            let commits = requests.commits();
-            for (id, total) in &commits {
-                let new = total.saturating_sub(known_commits.get(id).copied().unwrap_or(0));
-                if new > 0
-                    && let Some(keyspace) = view.map.keyspace(*id)
-                {
-                    usage.commits(keyspace, new);
-                }
-            }
-            known_commits = commits;
 
             // One empty report withdraws the last one. A single zone gets no advice.
             let active = usage.expire(&view.map);
@@ -69,7 +54,8 @@ impl AdminService {
             if stays_idle || holders.len() < 2 {
                 continue;
             }
-            let report = ReportUsageRequest { router, keyspaces: self.reports(&view, zone.as_deref(), active).await };
+            let keyspaces = self.reports(&view, zone.as_deref(), local_reads, active).await;
+            let report = ReportUsageRequest { router, keyspaces };
             join_all(holders.into_iter().map(|node| self.send_report(&view, node, report.clone()))).await;
         }
     }
@@ -79,6 +65,7 @@ impl AdminService {
         &self,
         view: &RoutingView,
         zone: Option<&str>,
+        local_reads: bool,
         active: BTreeSet<KeyspaceId>,
     ) -> HashMap<u64, String> {
         let mut round_trips_ms = ByZone::new();
@@ -95,7 +82,9 @@ impl AdminService {
 
         let mut reports = HashMap::new();
         for id in active {
-            let Some((setting, clients)) = self.dispatch.metrics.usage().summary(id) else { continue };
+            let Some((setting, clients)) = self.dispatch.metrics.usage().summary(view, id, local_reads) else {
+                continue;
+            };
             let clients = Clients { round_trips_ms: round_trips_ms.clone(), ..clients };
             reports.insert(id.0, json!(UsageReport { zone: zone.clone(), setting, clients }).to_string());
             tokio::task::yield_now().await;
@@ -138,6 +127,8 @@ impl AdminService {
 
         add_layouts(&mut observed, view, keyspace);
         add_clients(&mut observed, keyspace, &answers);
+        let others = observed.calls().filter_map(|call| view.map.keyspace(call.other_keyspace?));
+        observed.other_keyspaces = others.map(|other| (other.id, other.options.clone())).collect();
         answers.retain(|node, _| measured.contains(node));
         add_nodes(&mut observed, &view.map, &answers);
         observed
@@ -185,14 +176,8 @@ fn measured_nodes(map: &ClusterMap, keyspace: &Keyspace) -> Vec<NodeId> {
 }
 
 fn add_layouts(observed: &mut Observations, view: &RoutingView, keyspace: &Keyspace) {
-    let zone_of = |node: &NodeId| view.map.zone(*node).unwrap_or_default().to_owned();
-    for group in view.map.groups_of(keyspace.id) {
-        let mut replicas = view.map.replicas(group).to_vec();
-        let primary = view.primary(group).map(|primary| primary.node);
-        replicas.sort_by_key(|node| Some(*node) != primary);
-        // A group has a further replica while one of them moves.
-        replicas.truncate(keyspace.options.replication_factor as usize);
-        *observed.layouts.entry(Layout(replicas.iter().map(zone_of).collect())).or_default() += 1;
+    for layout in view.map.groups_of(keyspace.id).filter_map(|group| layout_of(view, group)) {
+        *observed.layouts.entry(layout).or_default() += 1;
     }
 
     if let Some(zone) = &keyspace.options.primary_zone

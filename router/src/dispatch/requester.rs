@@ -46,6 +46,8 @@ pub(super) struct Requester<D> {
     first_node: Option<NodeId>,
     /// Whether the response has a weaker level than the read asked for.
     is_lowered: bool,
+    /// Whether a local read has failed, so that the get needs the primary.
+    has_left_backup: bool,
     /// Receives the result, exactly once.
     callback: D,
 }
@@ -73,6 +75,7 @@ impl<D: RequestCallback> Requester<D> {
             attempts_made: 0,
             first_node: None,
             is_lowered: false,
+            has_left_backup: false,
             callback,
         }
     }
@@ -83,7 +86,9 @@ impl<D: RequestCallback> Requester<D> {
 
     /// Starts the first attempt. Only a read that accepts several levels needs a task for that.
     pub(super) fn send(self, mut request: RoutedRequest, dispatch: &Dispatch, view: &RoutingView, now: Instant) {
-        dispatch.choose_backup(&mut request, view);
+        if !self.has_left_backup {
+            dispatch.choose_backup(&mut request, view);
+        }
         let attempts = dispatch.new_attempts(&request);
         if let Some(fallback) = request.fallback.clone()
             && let Operation::Read(read) = &request.operation
@@ -152,8 +157,8 @@ impl<D: RequestCallback> Requester<D> {
     }
 
     /// Sends a get to the primary, after its local read has failed.
-    fn resend_to_primary(self, mut request: RoutedRequest) {
-        request.may_be_local = false;
+    fn resend_to_primary(mut self, mut request: RoutedRequest) {
+        self.has_left_backup = true;
         request.set_backup(None);
 
         let dispatch = self.permit.dispatch.clone();

@@ -9,7 +9,9 @@ use crate::cuts::names_snapshot;
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
 use crate::kv::snapshot_gets;
 use crate::replies::{read_items, write_outcomes};
+use crate::usage::{Round, Sample, call_of};
 use bytes::Bytes;
+use fulcrum_advice::{Access, Request};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
@@ -57,15 +59,26 @@ async fn run_parts(
     };
 
     // Send all parts at once, and handle the results in the order of their arrival.
+    let usage = dispatch.metrics.usage();
+    let began = Instant::now();
+    let mut round = Round::new();
     let all_positions: Vec<usize> = (0..keys.len()).collect();
     let mut in_flight = FuturesUnordered::new();
     for (group, positions) in by_group(keyspace, keys, &all_positions) {
-        in_flight.push(send(create_request(keyspace, group, &positions), positions));
+        let request = create_request(keyspace, group, &positions);
+        if usage.is_on() {
+            round.push(call_of(&request));
+        }
+        in_flight.push(send(request, positions));
     }
 
+    // The latency of a batch with a failed or lowered part says nothing about its path.
+    let mut is_typical = true;
     while let Some((Part { group, positions }, PartResult { result, in_doubt })) = in_flight.next().await {
         let Err(error @ RequestError::WrongGroup { .. }) = result else {
-            on_result(positions, result.and_then(into_answer));
+            let result = result.and_then(into_answer);
+            is_typical &= result.as_ref().is_ok_and(|answered| answered.receipt.lowered.is_none());
+            on_result(positions, result);
             continue;
         };
 
@@ -85,6 +98,13 @@ async fn run_parts(
             in_flight.push(send(request, positions));
         }
     }
+
+    let (kind, keys) = match round.first() {
+        None => return,
+        Some((_, Access::Write)) => (Request::BatchWrite, 0),
+        Some(_) => (Request::BatchGet, keys.len() as u32),
+    };
+    usage.sample(keyspace, kind, Sample { rounds: vec![round], keys, took: is_typical.then(|| began.elapsed()) });
 }
 
 /// Serves `Kv.BatchGet`.
@@ -111,7 +131,7 @@ pub(crate) async fn get(
         let operation = consistency.request(newest, group, Query::get(keys.collect()));
         RoutedRequest {
             session: session.clone(),
-            may_be_local: consistency.may_be_local(&keyspace, group),
+            may_be_local: consistency.may_be_local(group),
             fallback: consistency.fallback.clone(),
             ..RoutedRequest::new("batch_get", RequestKind::of(&operation), keyspace.clone(), group, operation, until)
         }

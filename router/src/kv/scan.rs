@@ -18,7 +18,9 @@ use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{owner_at, owners_at, request_at, snapshot_of};
 use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
 use crate::replies::unexpected_answer;
+use crate::usage::{Round, Sample, call_of};
 use bytes::Bytes;
+use fulcrum_advice::Request;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
@@ -177,6 +179,8 @@ impl Scan {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<v1::ScanPage, RequestError> {
+        let began = Instant::now();
+        let mut rounds = Vec::new();
         let mut page = Page::new(self.page_rows);
         self.merge.fill(&mut page);
         for _ in 0..ROUNDS_PER_PAGE {
@@ -185,11 +189,22 @@ impl Scan {
             if page.is_ready() || is_finished {
                 break;
             }
-            self.read_round(until, trace).await?;
+            let round = self.read_round(until, trace).await?;
+            if !round.is_empty() {
+                rounds.push(round);
+            }
             self.merge.fill(&mut page);
         }
 
+        self.record_usage(rounds, began.elapsed());
         Ok(self.page_to_wire(page))
+    }
+
+    fn record_usage(&self, rounds: Vec<Round>, took: Duration) {
+        let kind = if self.slot.is_some() { Request::PartitionScan } else { Request::Scan };
+        let is_lowered = self.receipts.values().any(|receipt| receipt.lowered.is_some());
+        let sample = Sample { rounds, keys: 0, took: (!is_lowered).then_some(took) };
+        self.dispatch.metrics.usage().sample(&self.keyspace, kind, sample);
     }
 
     /// Adds the resume token and the receipts to the page that was filled last.
@@ -217,8 +232,8 @@ impl Scan {
         resume_token::at(self.keyspace.id, self.merge.position())
     }
 
-    /// Runs one round of reads in parallel.
-    async fn read_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<(), RequestError> {
+    /// Runs one round of reads in parallel. Returns its calls if the advice needs them.
+    async fn read_round(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<Round, RequestError> {
         let trace = if self.rounds < ROUNDS_TRACED { trace } else { None };
         self.rounds += 1;
 
@@ -238,8 +253,12 @@ impl Scan {
         // Send the reads that the merge needs next.
         let dispatch = &self.dispatch;
         let mut responses = FuturesUnordered::new();
+        let mut round = Round::new();
         for read in self.merge.plan() {
             let request = self.read_request(keyspace.clone(), &read, until);
+            if dispatch.metrics.usage().is_on() && self.snapshot.is_none() {
+                round.push(call_of(&request));
+            }
             responses.push(async move { (read, dispatch.ask(request, trace).await) });
         }
 
@@ -260,7 +279,7 @@ impl Scan {
             }
             self.receipts.insert(read.group, receipt);
         }
-        Ok(())
+        Ok(round)
     }
 
     /// Tells the merge about the owners of the slots.

@@ -48,9 +48,10 @@ test("the advice marks the present choice, and has the command for a faster one"
   await page.fill("#advice input", "50");
   await eventually(async () => {
     await button("Advise").click();
-    await page.waitForSelector("#advice .inputs");
+    await page.waitForSelector("#advice .verdict");
     assert.deepEqual(await page.locator("#advice .mode.present").allTextContents(), ["sync present"]);
-  });
+    assert.ok(await page.locator("#advice .command").count(), "a busy machine gets no recommendation");
+  }, 120_000);
   await shows(page, "#advice .command", /^fulcrum keyspace alter orders .*--primary-zone a/);
   await shows(page, "#advice .verdict", /50 ?ms/);
   await picture(page.locator("#advice"), "advice");

@@ -58,7 +58,7 @@ test("the page equals fulcrum status, and pages through the keys", async () => {
 test("with little traffic, stale reads are unknown, and the advice predicts nothing", async () => {
   await shows(page, "#fact-stale", /^unknown$/);
   await page.getByRole("button", { name: "Advise" }).click();
-  await shows(page, "#advice .inputs", /zone|traffic|requests/);
+  await shows(page, "#advice .verdict", /zone|traffic|requests/);
   assert.equal(await page.locator("#advice table").count(), 0);
 });
 

@@ -81,8 +81,8 @@ async function openPage(browser, url, prepare = async () => {}) {
 }
 
 /** Repeats a check until it passes. Throws its last error after 30 s. */
-async function eventually(check) {
-  const deadline = Date.now() + TIMEOUT_MS;
+async function eventually(check, timeoutMs = TIMEOUT_MS) {
+  const deadline = Date.now() + timeoutMs;
   for (;;) {
     try {
       return await check();

@@ -149,16 +149,6 @@ impl RequestMetrics {
         series_by_kind.len() > kinds_before
     }
 
-    /// Returns the number of successful commits of each keyspace that has had a transaction.
-    #[must_use]
-    pub fn commits(&self) -> HashMap<KeyspaceId, u64> {
-        let mut commits = HashMap::new();
-        for (key, series) in self.series_by_kind.lock().iter().filter(|(key, _)| key.operation == "commit") {
-            *commits.entry(key.keyspace).or_default() += series.ok.get();
-        }
-        commits
-    }
-
     /// Looks up the series for the kind of request in `sample`.
     fn create_series(&self, sample: &RequestSample<'_>) -> Series {
         let RequestSample { keyspace, level, operation, .. } = *sample;

@@ -70,11 +70,12 @@ function answer(keyspace) {
   if (!asked.report) return el("p.none", null, "The router collects the measurements.");
 
   const { facts, tables, verdict } = asked.report;
-  const finding = ({ text, command }) => el("li", null, text, " ", command && el("code.command", null, command));
+  const finding = ({ text, command }) =>
+    el("li", null, withCode(text), " ", command && el("code.command", null, command));
   return [
-    verdict.length > 0 && el("ul.verdict", null, verdict.map(finding)),
+    el("ul.verdict", null, verdict.map(finding)),
     tables.length > 0 && choices(tables),
-    el("p.inputs", { class: tables.length > 0 && "note" }, withCode(facts.join(" "))),
+    facts.length > 0 && el("p.inputs.note", null, facts.join(" ")),
   ];
 }
 

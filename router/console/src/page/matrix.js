@@ -21,8 +21,9 @@ export function matrix(table, compared = [table]) {
   const section = ({ title, rows }) => el("tbody", null, el("tr", null, heading(title)), rows.map(row));
 
   const corner = el("th.label", { scope: "col" }, el("span.unseen", null, "Measure"));
+  const name = (mode) => (table.merges_paxos && mode === "raft" ? "raft/paxos" : mode);
   const column = (mode) =>
-    el("th.mode", { scope: "col", class: look(mode) }, mode, mode === present && el("small", null, " present"));
+    el("th.mode", { scope: "col", class: look(mode) }, name(mode), mode === present && el("small", null, " present"));
   const head = el("thead", null, el("tr", null, corner, modes.map(column)));
   return [
     el("table.picture", null, head, sections.map(section)),

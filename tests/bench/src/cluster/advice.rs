@@ -5,6 +5,7 @@
 
 mod choices;
 mod metrics;
+mod requests;
 mod staleness;
 
 use super::processes::Processes;
@@ -37,9 +38,10 @@ pub(crate) struct AdviceOptions {
     /// are in milliseconds. Repeat the flag to run more topologies.
     #[arg(long, value_name = "NAME/AB,AC,BC/ZONE:DELAY/ZONES", default_values = TOPOLOGIES)]
     topology: Vec<Topology>,
-    /// What to compare with the clients' measurements, separated by commas.
+    /// What to compare with the clients' measurements, separated by commas. Name `groups` first, because its keyspaces
+    /// get equally placed primaries only in an empty cluster.
     #[arg(long, value_name = "NAMES", value_enum, value_delimiter = ',')]
-    #[arg(default_value = "choices,stale-reads,visibility")]
+    #[arg(default_value = "groups,choices,stale-reads,visibility")]
     compare: Vec<Part>,
     /// Directory for the output of `fulcrum advise`, all compared values, and the logs of the processes.
     #[arg(long, value_name = "DIR", default_value = "target/advice")]
@@ -49,6 +51,7 @@ pub(crate) struct AdviceOptions {
 #[derive(Clone, Copy, ValueEnum)]
 enum Part {
     Choices,
+    Groups,
     StaleReads,
     Visibility,
 }
@@ -111,7 +114,7 @@ pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &AdviceOptions)
 
 /// Comparisons of one kind. Each cell holds an error and its bound.
 struct Measure {
-    name: &'static str,
+    name: String,
     /// The share of the cells that must pass.
     percent_min: f64,
     cells: Vec<Row>,
@@ -177,7 +180,8 @@ impl Site {
         let mut measures = Vec::new();
         for part in parts {
             match part {
-                Part::Choices => measures.extend(choices::compare(self, plan.round).await?),
+                Part::Choices => measures.extend(choices::compare(self, &choices::ONE_GROUP, plan.round).await?),
+                Part::Groups => measures.extend(choices::compare(self, &choices::SEVERAL_GROUPS, plan.round).await?),
                 Part::StaleReads => measures.push(staleness::compare_stale_reads(self, 5 * plan.round).await?),
                 Part::Visibility => measures.push(staleness::compare_visibility(self).await?),
             }

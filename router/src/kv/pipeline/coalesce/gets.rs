@@ -73,7 +73,7 @@ impl GetCoalescer {
             seen: consistency.seen(keyspace, group),
             seen_clock: consistency.seen_clock(group),
             quorum: consistency.quorum,
-            may_be_local: consistency.may_be_local(keyspace, group),
+            may_be_local: consistency.may_be_local(group),
             fallback: consistency.fallback,
             until,
         };

@@ -67,7 +67,7 @@ pub(super) async fn compare_stale_reads(site: &Site, length: Duration) -> Result
     sleep(SETTLE_FOR).await;
     let metrics = Metrics::scrape(site, &ZONES).await?;
     let cells = names.iter().zip(logs).map(|(name, logs)| stale_share(name, &History::merge(logs), &metrics)).collect();
-    Ok(Measure { name: "share of stale reads within a fifth or 1 point", percent_min: 100.0, cells })
+    Ok(Measure { name: "share of stale reads within a fifth or 1 point".to_owned(), percent_min: 100.0, cells })
 }
 
 /// Runs the writer or the reader of a zone.
@@ -113,7 +113,11 @@ pub(super) async fn compare_visibility(site: &Site) -> Result<Measure> {
     let mut zones = ZONES;
     zones.sort_by_key(|zone| site.topology.round_trips.between(site.topology.client_zones[0], *zone));
     let cells = try_join_all(zones[..2].iter().map(|zone| visibility_from(site, &names, *zone))).await?;
-    Ok(Measure { name: "median visibility delay within 20 % or 3 ms", percent_min: 100.0, cells: cells.concat() })
+    Ok(Measure {
+        name: "median visibility delay within 20 % or 3 ms".to_owned(),
+        percent_min: 100.0,
+        cells: cells.concat(),
+    })
 }
 
 /// Writes to the keyspaces in turn, and polls all zones after each write.
