@@ -80,6 +80,7 @@ fn kind_of(bug: &Bug) -> Kind {
         "leaderless" | "leaderless-node" => Kind::Leaderless,
         "participant" | "coordinator" | "limited-locks" => Kind::Transactions,
         "applications" | "increments" => Kind::Applications,
+        "local-reads" => Kind::LocalReads,
         "splits" => Kind::Splits,
         _ => Kind::Default,
     }

@@ -59,7 +59,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run `cargo test`, the slow tests, those with etcd, and 1,300 seeds of the simulation
+    /// Run `cargo test`, the slow tests, those with etcd, and 1,500 seeds of the simulation
     #[command(after_help = "Installs cargo-nextest into target/tools. If etcd is missing, apt-get downloads it into\n\
                             target/etcd. Set FULCRUM_ETCD to the path of another etcd.")]
     Test(test::TestArgs),

@@ -36,7 +36,7 @@ enum Part {
     Slow,
     /// The tests of xtask, the chaos tool and the benchmarks
     Tools,
-    /// The recorded seeds, 1,300 other seeds and the conformance suite, in an optimised build
+    /// The recorded seeds, 1,500 other seeds and the conformance suite, in an optimised build
     Simulation,
 }
 
@@ -85,6 +85,9 @@ pub(crate) fn nightly() -> Result<u8> {
     let mut report = Report::new("nightly");
     report.step("planted bugs", || {
         process::run(built_simulation(&mutants::build_folder(), "mutants").args(["--quick"]))
+    })?;
+    report.step("local reads", || {
+        process::run(built_simulation(&mutants::build_folder(), "sim").args(["--kind=local-reads", "--seeds=20000"]))
     })?;
     for (name, tests) in
         [("searches of the protocols", &SIMULATIONS[..]), ("searches of checkers and placement", &SEARCHING_UNITS)]

@@ -6,6 +6,7 @@
 pub mod disks;
 pub mod history;
 pub mod invariants;
+pub(crate) mod local_reads;
 pub mod recovery;
 
 mod disk_space;

@@ -8,6 +8,8 @@ pub mod limited_disks;
 pub mod scripted;
 pub mod without_store;
 
+pub(crate) mod read_leases;
+
 mod crashes;
 mod injection;
 mod mode_changes;
@@ -61,6 +63,10 @@ pub enum Fault {
     OneWayDelay,
     /// Another program takes the free space of a [limited disk](limited_disks).
     DiskFill,
+    /// A backup with a read lease loses its peers and the metadata store, but not its clients.
+    HolderCutOff,
+    /// A primary restarts within the read leases that it has granted.
+    QuickRestart,
 }
 
 impl Fault {

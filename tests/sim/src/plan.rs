@@ -257,6 +257,11 @@ impl Plan {
         let mode = match options.mode {
             None if features.contains(Feature::Raft) => Some(Mode::Raft),
             None if features.contains(Feature::Paxos) => Some(Mode::Paxos),
+            // Changes of the mode begin in a voting mode.
+            None if features.contains(Feature::LocalReads) && features.contains(Feature::ModeChanges) => {
+                Some(Mode::Raft)
+            }
+            None if features.contains(Feature::LocalReads) => Some(Mode::Sync),
             selected => selected,
         };
         let selection = Selection { mode, profile: options.profile, features };
@@ -313,7 +318,24 @@ impl Plan {
             Feature::ClockSteps => self.faults.extend(vec![Fault::WallJump; self.faults.len().max(1)]),
             Feature::History => self.set_history(feature.rng(self.seed).fork().one_of(&[0, 0, 0, 20_000])),
             Feature::LimitedDisks => self.scale_to_small_disks(),
+            Feature::LocalReads => self.aim_at_read_leases(),
             _ => {}
+        }
+    }
+
+    /// Adds gets, and the faults of read leases. Leases are short, so the run can be short too.
+    fn aim_at_read_leases(&mut self) {
+        if self.profile != Profile::Calm {
+            self.faults.extend([Fault::HolderCutOff, Fault::QuickRestart]);
+        }
+        if let Some(transactions) = &mut self.transactions {
+            transactions.plain = 40;
+        }
+        self.load.reads = self.load.reads.max(60);
+
+        match &mut self.splits {
+            Some(splits) => splits.groups_max = splits.groups_max.min(self.groups.len() + 2),
+            None => self.safety_phase = self.safety_phase.min(3 * SEC + 5 * self.travel()),
         }
     }
 

@@ -99,6 +99,7 @@ fn run_phases(world: &mut World) -> u64 {
     };
     world.check_kept_history();
     world.check_disk_space();
+    world.attack_last_lease();
     lost
 }
 

@@ -3,6 +3,7 @@
 pub mod applications;
 pub mod cuts;
 pub mod leaderless;
+pub mod local_reads;
 pub mod single_keys;
 pub mod splits;
 pub mod transactions;

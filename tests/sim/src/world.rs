@@ -19,6 +19,7 @@ pub use events::{SimulationEvent, Swap};
 pub use scripts::SCRIPT_TIMEOUT;
 
 use crate::checks::invariants::InvariantChecker;
+use crate::checks::local_reads::LocalReads;
 use crate::environment::host::Host;
 use crate::environment::metadata::MetadataStore;
 use crate::environment::network::{Delivery, Endpoint, Network};
@@ -28,6 +29,7 @@ use crate::environment::time::{MS, NodeClock, Time, WALL_ORIGIN_MS};
 use crate::faults::lasting::LastingFault;
 use crate::faults::lasting::waits::WaitCauses;
 use crate::faults::limited_disks::LimitedDisks;
+use crate::faults::read_leases::Holder;
 use crate::faults::scripted::ScriptedFaults;
 use crate::faults::without_store::WithoutStore;
 use crate::plan::Plan;
@@ -132,10 +134,13 @@ pub struct World {
     /// The nodes that have detected their lasting hanging disk, and whether a group depended on them by then.
     pub(crate) detected_hangs: BTreeMap<NodeId, bool>,
     pub(crate) wait_causes: WaitCauses,
+    /// A backup whose primary has just restarted.
+    pub(crate) orphaned_holder: Option<Holder>,
 
     /// The record of the run.
     pub record: RunRecord,
     pub(crate) invariants: InvariantChecker,
+    pub(crate) local_reads: LocalReads,
     /// When each group last got a new primary.
     pub(crate) took_over: BTreeMap<GroupId, Time>,
     /// When each replica last discarded its state, or replaced it by a copy.
@@ -183,8 +188,10 @@ impl World {
             lasting_faults_since: 0,
             detected_hangs: BTreeMap::new(),
             wait_causes: WaitCauses::default(),
+            orphaned_holder: None,
             record,
             invariants: InvariantChecker::default(),
+            local_reads: LocalReads::default(),
             took_over: BTreeMap::new(),
             rebuilt: BTreeMap::new(),
             failure: None,

@@ -19,7 +19,7 @@ struct Arguments {
     /// The kind of run [default: default]
     #[arg(long, value_enum)]
     kind: Option<Kind>,
-    /// Run every kind. Applications get twice as many seeds, and splits five times as many
+    /// Run every kind. Applications and local reads get twice as many seeds, and splits five times as many
     #[arg(long, conflicts_with_all = ["kind", "mode", "seed"])]
     all_kinds: bool,
     /// Run the seeds that found bugs before, with their recorded features. --kind and --seed select among them
@@ -114,7 +114,10 @@ fn main() -> ExitCode {
     for item in &missing {
         println!("FAILED: {item} never occurred");
     }
-    let failed = summary.failed.len() + missing.len();
+    if summary.lacks_local_reads() {
+        println!("FAILED: over a tenth of the seeds with local-reads had no local read");
+    }
+    let failed = summary.failed.len() + missing.len() + usize::from(summary.lacks_local_reads());
     println!("{} passed, {failed} failed", summary.seeds - summary.failed.len() as u64);
     if failed == 0 && summary.seeds > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

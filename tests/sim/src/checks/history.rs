@@ -1,6 +1,7 @@
 //! Checks a finished run. All checkers examine the responses to clients and the data on the disks.
 
 use crate::checks::disks::Inspection;
+use crate::plan::features::Feature;
 use crate::plan::{Plan, Profile};
 use crate::workloads::splits::judge::JoinedLogs;
 use crate::workloads::watches::Watcher;
@@ -11,7 +12,7 @@ use fulcrum_checker::{
     History, ObservedValue, Operation, SurvivingLog, Violation, convergence, durability, epochs, linearizability,
     receipts, sessions, staleness,
 };
-use fulcrum_types::{Epoch, GroupId, LogPosition, NodeId, StalenessBasis};
+use fulcrum_types::{Epoch, GroupId, LogPosition, Mode, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The property that a run reports if the checker cannot decide a history.
@@ -92,7 +93,9 @@ fn check_staleness(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) 
 
 fn check_receipts(history: &History, plan: &Plan) -> Result<(), RunFailure> {
     let min_in_sync = plan.options.min_in_sync;
-    let promise = receipts::Promise { mode: plan.mode, fsync: plan.fsync, min_in_sync, weaker_accepted: false };
+    // The modes of such a run differ only in their read leases, which `local_reads` has compared with the store.
+    let mode = if plan.has(Feature::ModeChanges) { Mode::Sync } else { plan.mode };
+    let promise = receipts::Promise { mode, fsync: plan.fsync, min_in_sync, weaker_accepted: false };
     first_violation(history, "receipts", receipts::check(history, &promise).violations)
 }
 

@@ -44,6 +44,8 @@ pub enum Caller {
     },
     /// The callers of all writes in one coalesced request. The number identifies that request.
     Coalesced(u64),
+    /// A check of local reads, which sees the response as the node sends it.
+    Probe,
     /// A client of a leaderless keyspace.
     Leaderless {
         /// The number of the client.
@@ -191,7 +193,7 @@ impl Host {
         let request = self.callers.iter().find(|(_, caller)| match caller {
             Caller::GroupCall { number, .. } => *number == call,
             Caller::Coalesced(coalesced) => self.coalesced.holds(*coalesced, call),
-            Caller::Session(_) | Caller::Leaderless { .. } => false,
+            Caller::Session(_) | Caller::Probe | Caller::Leaderless { .. } => false,
         });
         request.is_some_and(|(id, _)| !self.has_in_inbox(*id))
     }

@@ -59,6 +59,8 @@ impl World {
             Fault::LostZone => self.lose_zone(node, lasts),
             Fault::OneWayDelay => self.delay_one_way(lasts),
             Fault::DiskFill => self.fill_disk(node, 0, self.now + lasts),
+            Fault::HolderCutOff => self.cut_off_holder(lasts),
+            Fault::QuickRestart => self.restart_grantor(),
         }
     }
 
@@ -120,7 +122,7 @@ impl World {
         primary.filter(|_| self.fault_rng.percent(50)).unwrap_or(any)
     }
 
-    fn draw_group(&mut self) -> GroupId {
+    pub(super) fn draw_group(&mut self) -> GroupId {
         self.plan.groups[self.fault_rng.index(self.plan.groups.len())].group
     }
 

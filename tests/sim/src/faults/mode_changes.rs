@@ -20,8 +20,11 @@ impl World {
         let before = Keyspace::clone(before);
         let mut keyspace = before.clone();
         let groups: Vec<GroupId> = self.plan.map.groups_of(KEYSPACE).collect();
+        // A group must stay in `sync` for a few heartbeats to grant read leases.
+        let awaits_leases = self.plan.has(Feature::LocalReads) && keyspace.options.mode == Mode::Sync;
+        let usual_percent = if awaits_leases { 4 } else { 10 };
         // A request during a change amends or cancels it.
-        let percent = if keyspace.alteration.becoming.is_none() { 10 } else { 1 };
+        let percent = if keyspace.alteration.becoming.is_none() { usual_percent } else { 1 };
         if self.injects_faults && self.fault_rng.percent(percent) {
             self.request_mode(&mut keyspace);
         }

@@ -2,7 +2,7 @@
 //!
 //! The seed and the name of a feature determine whether a run draws it. A new feature therefore changes no other draw.
 
-use super::{PlanOptions, Workload};
+use super::{PlanOptions, Profile, Workload};
 use crate::environment::rng::Rng;
 use fulcrum_types::Mode;
 use std::fmt;
@@ -83,6 +83,8 @@ pub enum Feature {
     SplitOutage,
     /// A run with limited disks waits for the end of all retentions, and checks the bytes of each node.
     Footprint,
+    /// Backups serve [local reads](crate::workloads::local_reads). No seed draws this, but a kind of run forces it.
+    LocalReads,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -90,7 +92,7 @@ pub enum Feature {
 const EXCLUSIVE: &[&[Feature]] = {
     use Feature::*;
     &[
-        &[Raft, Paxos],
+        &[Raft, Paxos, LocalReads],
         &[Counters, Leases, Ranges],
         &[IdleClients, LastingFaults, ModeChanges, Watches, ClockSteps, Scrubs],
         &[Zones, ModeChanges, Watches, ClockSteps, Scrubs],
@@ -143,6 +145,7 @@ impl Feature {
             Self::LimitedDisks => 8,
             Self::SplitOutage => 15,
             Self::Footprint => 25,
+            Self::LocalReads => 0,
         }
     }
 
@@ -157,6 +160,9 @@ impl Feature {
             Self::Raft | Self::Paxos => has_fixed_groups && options.mode.is_none(),
             Self::Zones | Self::LastingFaults => workload != Workload::Applications,
             Self::SplitOutage => workload == Workload::Splits,
+            Self::LocalReads => {
+                options.mode.is_none_or(|mode| mode == Mode::Sync) && options.profile != Profile::BeyondBound
+            }
             Self::TornWrites => !is_ordered,
             Self::LogEviction | Self::IdleClients | Self::Scrubs | Self::CommitNotices => is_ordered,
             Self::Snapshots | Self::History => is_ordered,

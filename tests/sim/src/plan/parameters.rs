@@ -24,11 +24,17 @@ pub(crate) fn draw(seed: u64, selection: Selection) -> Plan {
     let mut rng = Rng::new(seed);
     let has_zones = selection.features.contains(Feature::Zones);
     let profile = if selection.profile == Profile::Mixed { profile(&mut rng) } else { selection.profile };
+    let has_local_reads = selection.features.contains(Feature::LocalReads);
+    // Read leases guarantee nothing beyond the drift limit.
+    let profile = if has_local_reads && profile == Profile::BeyondBound { Profile::Swarm } else { profile };
     let is_beyond_bound = profile == Profile::BeyondBound;
 
     let drawn_mode = if rng.percent(65) { Mode::Sync } else { Mode::Async };
     let mode = selection.mode.unwrap_or(drawn_mode);
-    let (nodes, factor) = nodes_and_factor(&mut rng, mode);
+    // Local reads need a backup. In a large group, a failover can also leave their holder behind.
+    let factor_min = if has_local_reads { rng.one_of(&[2, 2, 2, 2, 3, 3, 3, 5]) } else { 1 };
+    let mut sizes = std::iter::repeat_with(|| nodes_and_factor(&mut rng, mode));
+    let (nodes, factor) = sizes.find(|(_, factor)| *factor >= factor_min).expect("the iterator has no end");
     let options = options(&mut rng, mode, factor);
     let options = if has_zones { zones::with_default_timers(&options) } else { options };
     let heartbeat = options.heartbeat.as_nanos() as Time;

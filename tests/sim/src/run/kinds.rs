@@ -1,7 +1,7 @@
 //! The kinds of runs that the program `sim` offers.
 
 use super::{SeedReport, run};
-use crate::plan::features::Features;
+use crate::plan::features::{Feature, Features};
 use crate::plan::{PlanOptions, Profile, Workload};
 use fulcrum_types::Mode;
 
@@ -27,6 +27,8 @@ pub enum Kind {
     Leaderless,
     /// Leaderless groups that split.
     LeaderlessSplits,
+    /// Local reads in `sync`, with each workload in turn.
+    LocalReads,
 }
 
 impl Kind {
@@ -36,7 +38,7 @@ impl Kind {
         match self {
             // These runs are short, and a rare order of events needs more of them.
             Kind::Splits => 5,
-            Kind::Applications => 2,
+            Kind::Applications | Kind::LocalReads => 2,
             _ => 1,
         }
     }
@@ -54,7 +56,23 @@ impl Kind {
             Kind::Splits => run_cluster(Workload::Splits, options.mode),
             Kind::Leaderless => run_cluster(Workload::SingleKeys, Some(Mode::Leaderless)),
             Kind::LeaderlessSplits => run_cluster(Workload::Splits, Some(Mode::Leaderless)),
+            Kind::LocalReads => run(seed, with_local_reads(seed, options), trace),
         }
+    }
+}
+
+/// Selects the workload of a seed with local reads. Runs with single keys are the cheapest, and have the most gets.
+fn with_local_reads(seed: u64, options: PlanOptions) -> PlanOptions {
+    let options = PlanOptions { workload: Workload::SingleKeys, ..options.with(Feature::LocalReads) };
+    match seed % 8 {
+        0 => PlanOptions { workload: Workload::Transactions, ..options },
+        1 => PlanOptions { workload: Workload::Applications, ..options },
+        2 => PlanOptions { workload: Workload::Splits, ..options },
+        // A feature that the caller has forced could exclude changes of the mode.
+        3 if options.with.iter().count() == 1 && !options.without.contains(Feature::ModeChanges) => {
+            options.with(Feature::ModeChanges)
+        }
+        _ => options,
     }
 }
 

@@ -143,6 +143,36 @@ pub enum Situation {
     /// A rebuilt replica served the whole history of its group.
     HistoryBackfilled,
 
+    // Local reads.
+    /// A backup served a get under a read lease, for a client or a probe.
+    LocalRead,
+    /// The get came from a client, so it is part of a history.
+    LocalReadOfClient,
+    /// It had a session token.
+    LocalReadWithToken,
+    /// It had several keys.
+    LocalReadOfBatch,
+    /// It returned a value with a time to live.
+    LocalReadOfExpiringValue,
+    /// Its position preceded a committed entry.
+    LocalReadBehindCommit,
+    /// Its backup had restarted.
+    LocalReadAfterRestart,
+    /// Its group was a parent or a child.
+    LocalReadAfterSplit,
+    /// Its group had changed to `sync`.
+    LocalReadAfterModeChange,
+    /// Its group had at least five replicas.
+    LocalReadInGroupOfFive,
+    /// A backup with a lease rejected a get.
+    LocalReadOfDirtyKey,
+    /// A backup without a lease rejected a get.
+    LocalReadWithoutLease,
+    /// An operator asked a primary for a forced start while a backup requested leases.
+    ForcedStartDuringReadLease,
+    /// A backup restarted on an undetected older disk, and received an earlier grant.
+    OlderDiskDuringReadLease,
+
     // Transactions.
     /// A coordinator crashed.
     CoordinatorCrashed,

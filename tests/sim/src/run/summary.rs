@@ -2,7 +2,9 @@
 
 use super::SeedReport;
 use super::coverage::Coverage;
+use super::situations::Situation;
 use crate::environment::time::{SEC, Time};
+use crate::plan::features::Feature;
 use std::fmt;
 use std::iter::Sum;
 
@@ -45,6 +47,13 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// Returns whether more than a tenth of the runs that should have local reads had none. It needs 100 such runs.
+    #[must_use]
+    pub fn lacks_local_reads(&self) -> bool {
+        let planned = self.coverage.seeds(Feature::LocalReads);
+        planned >= 100 && self.coverage.seeds(Situation::LocalRead) * 10 < planned * 9
+    }
+
     /// Adds a report.
     pub fn add(&mut self, report: SeedReport) {
         self.seeds += 1;
@@ -65,6 +74,10 @@ impl fmt::Display for Summary {
         write!(f, "{}", self.coverage)?;
         writeln!(f, "{} seeds, {hours:.2} simulated hours", self.seeds)?;
         writeln!(f, "operations: {ok} succeeded, {failed} failed, {unknown} unknown")?;
+        let reads = self.coverage.times(Situation::LocalRead);
+        let seeds = self.coverage.seeds(Situation::LocalRead);
+        let of_clients = self.coverage.times(Situation::LocalReadOfClient);
+        writeln!(f, "local reads: {reads} in {seeds} seeds, {of_clients} of them by clients")?;
         write!(f, "acknowledged writes lost in async keyspaces, all certified: {}", self.lost)
     }
 }

@@ -15,7 +15,7 @@ use fulcrum_cluster::{Keyspace, Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
     Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,
-    RequestError, Sequence, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+    RequestError, Sequence, SessionToken, Version, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -85,6 +85,7 @@ struct InFlightOperation {
     may_be_applied: bool,
     /// Whether the next attempt looks up the outcome instead of repeating the operation.
     looks_up_outcome: bool,
+    attempts: u32,
 }
 
 impl InFlightOperation {
@@ -95,7 +96,16 @@ impl InFlightOperation {
         idempotency_key: Option<IdempotencyKey>,
         until: Time,
     ) -> Self {
-        Self { ticket, group, operation, idempotency_key, until, may_be_applied: false, looks_up_outcome: false }
+        Self {
+            ticket,
+            group,
+            operation,
+            idempotency_key,
+            until,
+            may_be_applied: false,
+            looks_up_outcome: false,
+            attempts: 0,
+        }
     }
 }
 
@@ -168,7 +178,7 @@ struct NameGenerator {
 impl NameGenerator {
     fn next_log_id(&mut self) -> ClientId {
         self.logs += 1;
-        ClientId(self.session * 1_000 + self.logs)
+        ClientId(self.session * 1_000_000 + self.logs)
     }
 
     fn next_value(&mut self, padding: u64) -> Bytes {
@@ -219,6 +229,15 @@ impl Session {
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.in_flight.is_some()
+    }
+
+    /// Returns whether the operation in flight has made exactly one attempt.
+    pub(crate) fn is_first_attempt(&self) -> bool {
+        self.in_flight.as_ref().is_some_and(|in_flight| in_flight.attempts == 1)
+    }
+
+    pub(crate) fn token(&self) -> SessionToken {
+        SessionToken { map_version: self.map_version, groups: self.seen.clone(), ..SessionToken::default() }
     }
 
     /// Returns the group of the operation in flight.
@@ -359,8 +378,9 @@ impl Session {
 
     /// Returns the next attempt of the operation in flight.
     pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Option<Attempt> {
-        let in_flight = self.in_flight.as_ref()?;
         let slot = slot_of(self.key()?, Partitioning::default());
+        let in_flight = self.in_flight.as_mut()?;
+        in_flight.attempts += 1;
         self.attempts += 1;
         self.awaited = Some(self.attempts);
 
@@ -565,8 +585,8 @@ impl Session {
         SessionAction::Done
     }
 
-    /// Starts over with an empty session token, after a failover has lost history that the session had seen.
-    fn restart(&mut self) {
+    /// Starts over with an empty session token, as after a failover has lost history that the session had seen.
+    pub(crate) fn restart(&mut self) {
         let log = ClientLog::new(self.names.next_log_id());
         self.finished_logs.push(std::mem::replace(&mut self.log, log));
         self.seen.clear();

@@ -81,6 +81,7 @@ impl World {
     fn submit_alone(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
         if let Some(host) = self.hosts.get_mut(&to) {
             let id = host.request_id(caller);
+            self.note_get(to, id, caller, &request);
             self.deliver(to, Event::Request { id, request });
         }
     }

@@ -12,7 +12,7 @@ use crate::run::situations::Situation;
 use crate::workloads::cuts;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::event::Event;
-use fulcrum_routing_policy::{Attempts, Next, Primary, StaticView, has_moved, home_slot};
+use fulcrum_routing_policy::{Attempts, Next, Primary, RequestKind, StaticView, has_moved, home_slot};
 use fulcrum_types::{
     Answered, AttemptError, BootId, GroupRequest, NodeId, Operation, Participant, RequestError, TransactionOperation,
 };
@@ -119,9 +119,19 @@ impl GroupCalls {
 
 impl World {
     /// Calls a group. The caller receives exactly one response, unless the caller no longer exists.
-    pub(crate) fn call_group(&mut self, owner: Owner, to: Participant, operation: Operation, timeout: Time) {
+    pub(crate) fn call_group(&mut self, owner: Owner, to: Participant, mut operation: Operation, timeout: Time) {
         let is_resolve = matches!(operation, Operation::Transaction(TransactionOperation::Resolve(_)));
+        let backup = match owner {
+            Owner::Client(..) => self.make_local(owner.endpoint(), to.group, None, &mut operation),
+            _ => None,
+        };
         let number = self.open_call(owner, to, operation, timeout);
+        if let Some(backup) = backup
+            && let Some(call) = self.group_calls.open.get_mut(&number)
+        {
+            call.attempts = Attempts::new(to.group, RequestKind::LocalRead(backup), 0);
+        }
+
         if let Owner::Coordinator(..) = owner
             && let Some(delay) = self.delay_of_call(is_resolve)
         {
@@ -314,6 +324,14 @@ impl World {
     fn fail_attempt(&mut self, number: u64, node: NodeId, error: AttemptError) {
         let Some(call) = self.group_calls.open.get_mut(&number) else { return };
         let next = call.attempts.after(&call.view, node, error, Duration::from_nanos(self.now - call.began));
+
+        // After a failed local read, a router sends an ordinary get.
+        if let (Next::Fail(_), Operation::Read(read)) = (&next, &mut call.operation)
+            && std::mem::take(&mut read.is_local)
+        {
+            call.attempts = Attempts::for_operation(call.to.group, &call.operation, number);
+            return self.select_node(number);
+        }
         self.continue_call(number, next);
     }
 

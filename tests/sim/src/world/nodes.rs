@@ -92,8 +92,13 @@ impl World {
     }
 
     pub(super) fn on_peer_message(&mut self, from: NodeId, to: NodeId, group: GroupId, message: Message) {
-        if self.hosts[&to].node.is_some() {
-            self.deliver(to, Event::Peer { from, group, message });
+        if self.hosts[&to].node.is_none() {
+            return;
+        }
+        let has_outdated_grant = self.plan.has(Feature::LocalReads) && self.note_append(from, to, group, &message);
+        self.deliver(to, Event::Peer { from, group, message });
+        if has_outdated_grant {
+            self.probe_lease(group, to);
         }
     }
 
@@ -163,6 +168,7 @@ impl World {
         if !self.hosts[&node].is_running(boot) {
             return;
         }
+        self.probe_after_stall(node);
         self.handle_late_requests(node);
 
         let now = self.hosts[&node].now(self.now);

@@ -60,6 +60,7 @@ impl World {
     }
 
     fn send_reply(&mut self, node: NodeId, id: RequestId, result: Result<Answered, RequestError>) {
+        self.check_get(node, id, &result);
         match self.host_mut(node).callers.remove(&id) {
             Some(Caller::Coalesced(number)) => self.answer_coalesced(node, number, result),
             Some(caller) => self.send_reply_to(node, caller, result),
@@ -75,13 +76,14 @@ impl World {
                 self.wait_causes.note_write(receipt);
             }
             self.check_lease_use(receipt);
+            self.probe_after_commit(receipt);
         }
 
         let to = match caller {
             Caller::Session(attempt) => Some(Endpoint::Client(attempt.session as u64)),
             Caller::Leaderless { client, .. } => Some(Endpoint::Client(client as u64)),
             Caller::GroupCall { number, .. } => self.group_calls.caller_of(number),
-            Caller::Coalesced(_) => None,
+            Caller::Coalesced(_) | Caller::Probe => None,
         };
         let Some(to) = to else { return };
         let last_hop = self.last_hop(Endpoint::Node(node), to);

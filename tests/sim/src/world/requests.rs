@@ -18,6 +18,7 @@ impl World {
         }
 
         if let Some(request) = self.apply_scripted_fault(to, caller, request) {
+            self.note_written_keys(&request);
             self.submit(to, caller, request);
         }
     }
@@ -30,7 +31,7 @@ impl World {
                 None => self.on_session_reply(from, attempt, &result),
             },
             // The writes of a coalesced request are answered individually.
-            Caller::Coalesced(_) => {}
+            Caller::Coalesced(_) | Caller::Probe => {}
             Caller::Leaderless { number, .. } => self.on_leaderless_response(number, &result),
             Caller::GroupCall { number, attempt } => self.on_call_reply(from, number, attempt, result),
         }
@@ -42,11 +43,12 @@ impl World {
     }
 
     pub(super) fn begin_operation(&mut self, number: usize) {
-        let session = &mut self.sessions[number];
-        if !self.has_load || session.is_busy() {
+        if !self.has_load || self.sessions[number].is_busy() {
             return;
         }
 
+        self.vary_session(number);
+        let session = &mut self.sessions[number];
         let process = &mut self.processes[session.process];
         session.begin(self.now, &self.plan.load, self.plan.mode, self.plan.first_groups(), process);
         self.send_attempt_of(number);
@@ -75,7 +77,9 @@ impl World {
         let routed = self.route_session(number);
         let session = &mut self.sessions[number];
         let replicas = routed.as_deref().unwrap_or(self.plan.map.replicas(session.group()?));
-        session.attempt(self.now, timeout, replicas)
+        let mut attempt = session.attempt(self.now, timeout, replicas)?;
+        self.route_locally(number, &mut attempt);
+        Some(attempt)
     }
 
     fn on_session_reply(&mut self, from: NodeId, attempt: SessionAttempt, result: &Result<Answered, RequestError>) {

@@ -184,7 +184,7 @@ impl World {
     }
 
     /// Returns whether a group was the parent or the child of a split.
-    pub(super) fn has_split(&self, group: GroupId) -> bool {
+    pub(crate) fn has_split(&self, group: GroupId) -> bool {
         self.plan.map.keyspace_of(group).is_some_and(|keyspace| keyspace.scaling.has_split(group))
     }
 }

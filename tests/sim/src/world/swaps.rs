@@ -76,6 +76,8 @@ impl World {
         };
         self.require("configurations", verdict);
         self.record.count(situation_of(change));
+        self.probe_after_change(change);
+        self.hide_next_epoch(change.group);
         self.announce_to(change.after.replicas.clone(), change.group, &change.after);
     }
 

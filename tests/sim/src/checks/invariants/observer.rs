@@ -25,6 +25,7 @@ impl World {
         let Some(status) = self.status(group, node).filter(|_| self.plan.mode_of(group).is_ordered()) else { return };
         let verdict = self.invariants.primaries.check(group, node, self.hosts[&node].boot, &status);
         self.require("primaries", verdict);
+        self.observe_replica(group, &status);
 
         if status.version.is_assigned_by_group() {
             match self.invariants.voting.check(group, node, &status) {

@@ -62,6 +62,8 @@ pub(super) enum Shape {
     Snapshot,
     /// One write without a coordinator.
     Single,
+    /// A linearizable get of this key, without a coordinator.
+    Get(Key),
 }
 
 /// One operation of an application. Its `Debug` text is part of the trace.
@@ -153,6 +155,12 @@ impl Workload {
             Role::LockHolder => self.lock_job(lease),
         };
         Job { pause: job.pause.max(self.think_max), ..job }
+    }
+
+    /// Draws a get of the last written key or of a lock.
+    pub(super) fn get_job(&mut self) -> Job {
+        let key = if self.rng.percent(75) { self.last_written } else { self.rng.one_of(&LOCKS) };
+        Job { shape: Shape::Get(key), pause: 10 * MS, ..Job::default() }
     }
 
     /// Draws a read of `key` alone, or of its whole partition key.

@@ -4,6 +4,7 @@
 use super::jobs::{COUNTER_MIN, Job, KEYS, Lease, Role, Shape, Span, Workload, keyspace_of};
 use crate::environment::network::Endpoint;
 use crate::environment::time::{MS, SEC, Time, WALL_ORIGIN_MS};
+use crate::plan::features::Feature;
 use crate::run::situations::Situation;
 use crate::workloads::transactions::workload::{Call, CoordinatorRequest};
 use crate::world::World;
@@ -13,9 +14,9 @@ use fulcrum_checker::serial_order::{self, Fact, Key, Read, Write};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::{PlannedRead, Reply};
 use fulcrum_types::{
-    AbortCause, Answered, CommitRequest, Condition, Direction, IdempotencyKey, InKeyspace, KeyCondition, KeyRange,
-    KeyWrite, Mutation, Observations, Operation, Participant, Priority, RangeRead, RangeRows, RequestError, Sequence,
-    TransactionId, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+    AbortCause, Answer, Answered, CommitRequest, Condition, Direction, IdempotencyKey, InKeyspace, KeyCondition,
+    KeyRange, KeyWrite, Level, Mutation, Observations, Operation, Participant, Priority, Query, RangeRead, RangeRows,
+    ReadRequest, RequestError, Sequence, TransactionId, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -196,7 +197,9 @@ impl World {
         }
         let Some(active) = &client.active else {
             if self.has_load {
-                let job = self.applications.workload.choose(client.role, &mut client.lease);
+                let workload = &mut self.applications.workload;
+                let is_get = self.plan.has(Feature::LocalReads) && self.applications.rng.percent(40);
+                let job = if is_get { workload.get_job() } else { workload.choose(client.role, &mut client.lease) };
                 self.start_job(number, job);
             }
             return;
@@ -218,6 +221,12 @@ impl World {
         let attempt = client.attempt;
         let Some(active) = &mut client.active else { return };
 
+        if let Shape::Get(key) = active.job.shape {
+            active.read_sent = self.now;
+            let to = owner_of(&map, workload, key);
+            let get = ReadRequest::new(Level::Linearizable, Query::get(vec![workload.name_of(key)]));
+            return self.call_group(Owner::Client(number, attempt), to, Operation::Read(get), ATTEMPT_TIMEOUT);
+        }
         if active.reads.len() < active.job.spans.len() {
             active.read_sent = self.now;
             let read = active.next_read(&map, workload);
@@ -313,8 +322,8 @@ impl World {
         self.resume_application_after(number, pause);
     }
 
-    /// Handles a group's response to a single write.
-    pub(crate) fn on_single_write_response(
+    /// Handles a group's response to a get or a single write.
+    pub(crate) fn on_single_key_response(
         &mut self,
         number: usize,
         attempt: u64,
@@ -325,6 +334,13 @@ impl World {
         }
         let client = &mut self.applications.clients[number];
         let Some(ActiveJob { job, .. }) = &mut client.active else { return };
+        if let (Shape::Get(key), Ok(Answered { answer: Answer::Values(values), .. })) = (job.shape, result) {
+            return match values[0].as_ref().map(parse_value).transpose() {
+                Ok(value) => self.end_job(number, JobOutcome::Done(vec![Fact::is(key, value)])),
+                Err(reason) => self.fail("gets", reason),
+            };
+        }
+
         match result.as_ref().ok().and_then(|answered| answered.answer.written()) {
             Some([WriteOutcome::Applied { version, .. }]) => {
                 if client.role == Role::LockHolder

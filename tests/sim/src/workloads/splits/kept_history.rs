@@ -30,6 +30,10 @@ impl World {
         let due = self.now + self.plan.recovery_limit;
         self.wait("progress (backfills)", due, World::are_backfills_done);
         for (group, node) in self.all_replicas() {
+            // The reads of this check make a group count as watched, so a replica can begin its backfill only now.
+            if self.kept_after(group, node).is_none() {
+                self.wait("progress (backfills)", self.now + self.plan.recovery_limit, World::are_backfills_done);
+            }
             let verdict = self.check_history_at(group, node, &replays[&group]);
             self.require(PROPERTY, verdict.map_err(|why| format!("{group} on {node}: {why}")));
         }

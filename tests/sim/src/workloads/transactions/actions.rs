@@ -121,7 +121,7 @@ impl World {
         result: Result<Answered, RequestError>,
     ) {
         if self.plan.applications {
-            self.on_single_write_response(number, attempt, &result);
+            self.on_single_key_response(number, attempt, &result);
         } else if self.client(number).awaits(attempt) {
             self.step_client(number, |client, now| client.on_group_response(now, result));
         }
