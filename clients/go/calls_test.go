@@ -203,7 +203,7 @@ func TestASessionPassesBetweenClients(t *testing.T) {
 
 	other := plain(connect(t, fulcrum.Config{}))
 	reader := must(other.WithSession(writer.SessionToken()))
-	equal(t, reader.SendsSessionToken(), true)
+	equal(t, reader.SendsPosition(written.Receipt.Group), true)
 	entry := must(reader.Get(ctx, "session"))
 	equal(t, entry.Value, "mine")
 	equal(t, entry.Receipt.Asked.GetSession() != nil, true)
@@ -212,9 +212,9 @@ func TestASessionPassesBetweenClients(t *testing.T) {
 	// A group with an unknown position stays unknown in the text, until its primary has answered.
 	writer.MarkUnknown(written.Receipt.Group)
 	reader = must(other.WithSession(writer.SessionToken()))
-	equal(t, reader.SendsSessionToken(), false)
+	equal(t, reader.SendsPosition(written.Receipt.Group), false)
 	must(reader.Get(ctx, "session"))
-	equal(t, reader.SendsSessionToken(), true)
+	equal(t, reader.SendsPosition(written.Receipt.Group), true)
 }
 
 func TestAWatchContinuesASnapshotAndReportsProgress(t *testing.T) {

@@ -24,5 +24,7 @@ func (l *Lock) Age(by time.Duration) { l.renewedAt.Store(new(l.renewedAt.Load().
 // MarkUnknown acts as if a group had committed a write without a response.
 func (k *Keyspace[V]) MarkUnknown(group uint64) { k.session.markUnknown(group) }
 
-// SendsSessionToken reports whether reads at the level Session can go to backups.
-func (k *Keyspace[V]) SendsSessionToken() bool { return k.session.token() != nil }
+// SendsPosition reports whether reads at the level Session can go to the backups of a group.
+func (k *Keyspace[V]) SendsPosition(group uint64) bool {
+	return k.session.token().GetGroups()[group].GetIndex() > 0
+}

@@ -104,12 +104,6 @@ func parseSession(text string) (*session, error) {
 	if !isToken || len(s.seen.ProtoReflect().GetUnknown()) > 0 {
 		return nil, invalid("the text is no session token; pass the result of SessionToken, or \"\" for a new session")
 	}
-
-	for group, position := range s.seen.Groups {
-		if position.GetEpoch() == 0 && position.GetIndex() == 0 {
-			s.unknownGroups[group] = true
-		}
-	}
 	return s, nil
 }
 
@@ -135,7 +129,7 @@ func (s *session) text() string {
 	return formatToken(token)
 }
 
-// token returns the token for a request. Without one, the primaries serve the session.
+// token returns the token for a request. Without one, the primaries serve reads at the level Session.
 func (s *session) token() *pb.SessionToken {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -155,13 +149,24 @@ func (s *session) observe(receipts ...*Receipt) {
 			delete(s.unknownGroups, group)
 		}
 
-		known, epoch, index := s.seen.Groups[group], receipt.GetEpoch(), receipt.GetIndex()
-		if epoch > known.GetEpoch() || (epoch == known.GetEpoch() && index > known.GetIndex()) {
-			s.seen.Groups[group] = &pb.LogPosition{Epoch: epoch, Index: index}
-		}
+		s.advancePosition(receipt)
 		for _, dot := range receipt.GetQuorum().GetClock() {
 			s.advanceClock(group, dot)
 		}
+	}
+}
+
+func (s *session) advancePosition(receipt *Receipt) {
+	group, epoch, index := receipt.GetGroup(), receipt.GetEpoch(), receipt.GetIndex()
+	known := s.seen.Groups[group]
+	switch {
+	case known == nil && receipt.GetBasis() == pb.StalenessBasis_STALENESS_BASIS_READ_LEASE:
+		// The position of a local read can precede acknowledged writes, so it must not be the first one.
+		s.seen.Groups[group] = &pb.LogPosition{}
+	case known != nil && known.Index == 0 && receipt.GetRole() != pb.Role_ROLE_PRIMARY:
+		// Only the primary replaces the unknown position 0.0.
+	case epoch > known.GetEpoch() || (epoch == known.GetEpoch() && index > known.GetIndex()):
+		s.seen.Groups[group] = &pb.LogPosition{Epoch: epoch, Index: index}
 	}
 }
 

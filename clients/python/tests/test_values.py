@@ -207,7 +207,7 @@ async def test_a_session_token_passes_between_clients(connect: Any, shared: Any,
     unknown = keyspace.with_session(base64.urlsafe_b64encode(token.SerializeToString()).decode().rstrip("="))
     for _ in range(2):
         await done(unknown.get(prefix))
-    assert [bool(token.groups) for token in sent[1:]] == [False, True]
+    assert [token.groups[entry.receipt.message.group].index > 0 for token in sent[1:]] == [False, True]
 
     for wrong in ("not a token", "abc", "A", text + "!", "é"):
         pytest.raises(InvalidError, keyspace.with_session, wrong)

@@ -90,9 +90,7 @@ export class Session {
     session.keyspace = this.keyspace;
     session.mapVersion = safeNumber(token.mapVersion);
     for (const [key, { epoch, index }] of Object.entries(token.groups)) {
-      const position = { epoch: safeNumber(epoch ?? 0), index: safeNumber(index ?? 0) };
-      if (position.epoch === 0 && position.index === 0) session.unknownGroups.add(groupOf(key));
-      else session.groups[groupOf(key)] = position;
+      session.groups[groupOf(key)] = { epoch: safeNumber(epoch ?? 0), index: safeNumber(index ?? 0) };
     }
     for (const [key, { dots }] of Object.entries(token.clocks)) {
       session.clocks[groupOf(key)] = { dots: (dots ?? []).map(({ actor, counter }) => new v1.Dot({ actor, counter })) };
@@ -112,7 +110,7 @@ export class Session {
     return this.mode === v1.Mode.MODE_ASYNC || this.mode === v1.Mode.MODE_LEADERLESS;
   }
 
-  /** Without a token, the primaries serve the session. */
+  /** Without a token, the primaries serve `session` reads. */
   token(): v1.ISessionToken | undefined {
     const { mapVersion, groups, clocks } = this;
     return mapVersion > 0 && this.unknownGroups.size === 0 ? { mapVersion, groups, clocks } : undefined;
@@ -127,9 +125,13 @@ export class Session {
     this.mapVersion = Math.max(this.mapVersion, numberOf(wire.mapVersion));
     if (role === 'primary') this.unknownGroups.delete(group);
 
+    // The position of a local read can precede acknowledged writes, so it must not be the first one. It leaves the
+    // unknown position 0.0, which only the primary replaces.
+    if (receipt.basis === 'read_lease') this.groups[group] ??= { epoch: 0, index: 0 };
+    const staysUnknown = this.groups[group]?.index === 0 && role !== 'primary';
     const known = this.groups[group] ?? { epoch: 0, index: 0 };
     const isNewer = epoch > known.epoch || (epoch === known.epoch && index > known.index);
-    if (isNewer) this.groups[group] = { epoch, index };
+    if (isNewer && !staysUnknown) this.groups[group] = { epoch, index };
     for (const dot of wire.quorum?.clock ?? []) this.advanceClock(group, dot);
 
     options?.onReceipt?.(receipt);

@@ -6,5 +6,6 @@ import './links.test.js';
 import './scenarios.test.js';
 import './calls.test.js';
 import './values.test.js';
+import './session.test.js';
 import './faults.test.js';
 import './programs.test.js';

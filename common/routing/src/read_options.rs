@@ -100,8 +100,17 @@ impl ReadConsistency {
     /// Returns the newest position in a group's history that the session has seen.
     #[must_use]
     pub fn seen(&self, keyspace: &Keyspace, group: GroupId) -> Option<LogPosition> {
-        keyspace.session_position(group, self.session.as_ref())
+        known_position(keyspace, group, self.session.as_ref())
     }
+}
+
+/// Returns the position of a session for a read. The position 0.0 is unknown, so a `session` read needs the primary.
+pub(crate) fn known_position(
+    keyspace: &Keyspace,
+    group: GroupId,
+    session: Option<&SessionToken>,
+) -> Option<LogPosition> {
+    keyspace.session_position(group, session).filter(|seen| *seen != LogPosition::default())
 }
 
 impl Fallback {

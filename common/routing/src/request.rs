@@ -1,5 +1,6 @@
 //! A request to one group: how the calls of the public API create it, and how it adapts to a split.
 
+use crate::read_options::known_position;
 use crate::{Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, has_moved, local_reads, requires_split};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
@@ -195,7 +196,7 @@ impl RoutedRequest {
         self.keyspace = keyspace.clone();
         self.group = group;
 
-        let seen = keyspace.session_position(group, self.session.as_deref());
+        let seen = known_position(keyspace, group, self.session.as_deref());
         match &mut self.operation {
             Operation::Read(read) => {
                 let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));

@@ -87,7 +87,7 @@ class Session:
         self._context_bytes = 0
 
     def token(self) -> pb.SessionToken | None:
-        """Without a token, the primaries serve the session."""
+        """Without a token, the primaries serve `session` reads."""
         return self.seen if self.seen.map_version and not self.unknown_groups else None
 
     def export(self) -> str:
@@ -106,8 +106,6 @@ class Session:
         seen.DiscardUnknownFields()
         if not is_valid or (text and not seen.ByteSize()):
             raise InvalidError("the session token is malformed; pass the result of `session_token`, or None")
-
-        session.unknown_groups = {group for group, position in seen.groups.items() if not position.ByteSize()}
         return session
 
     def observe_error(self, error: FulcrumError) -> None:
@@ -138,7 +136,12 @@ class Session:
                 known.counter = dot.counter
 
     def _advance_position(self, receipt: pb.Receipt) -> None:
+        needs_primary = receipt.group in self.seen.groups or receipt.basis == pb.STALENESS_BASIS_READ_LEASE
         position = self.seen.groups[receipt.group]
+        # The position of a local read can precede acknowledged writes, so it must not be the first one. It leaves the
+        # unknown position 0.0, which only the primary replaces.
+        if not position.index and needs_primary and receipt.role != pb.ROLE_PRIMARY:
+            return
         if (receipt.epoch, receipt.index) > (position.epoch, position.index):
             position.epoch = receipt.epoch
             position.index = receipt.index

@@ -58,7 +58,7 @@ impl RequestOptions {
     }
 
     pub(crate) fn session_token(&self) -> Option<v1::SessionToken> {
-        self.session.as_ref().and_then(Session::to_wire)
+        self.session.as_ref().map(Session::to_wire)
     }
 
     /// Records the mode and the log position that a receipt shows.

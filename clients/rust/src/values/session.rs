@@ -3,7 +3,7 @@
 use crate::values::error::Error;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use fulcrum_api::wire::v1;
-use fulcrum_types::{GroupId, LogPosition, Receipt, Role, SessionToken};
+use fulcrum_types::{GroupId, LogPosition, Receipt, Role, SessionToken, StalenessBasis};
 use parking_lot::Mutex;
 use prost::Message;
 use std::sync::Arc;
@@ -59,6 +59,10 @@ impl Session {
     /// Adds the position or the clock in a receipt.
     pub fn observe(&self, receipt: &Receipt) {
         let mut token = self.token.lock();
+        // The position of a local read can precede acknowledged writes, so it must not be the first one.
+        if receipt.basis == StalenessBasis::ReadLease {
+            token.groups.entry(receipt.group).or_default();
+        }
         // Only a primary certainly has the write whose position is unknown.
         let is_unknown = token.groups.get(&receipt.group) == Some(&LogPosition::default());
         let has_no_position = receipt.quorum.is_none() && receipt.position() == LogPosition::default();
@@ -72,7 +76,7 @@ impl Session {
     /// packages of all languages can import it.
     #[must_use]
     pub fn export(&self) -> String {
-        BASE64_URL_SAFE_NO_PAD.encode(v1::SessionToken::from(&*self.token.lock()).encode_to_vec())
+        BASE64_URL_SAFE_NO_PAD.encode(self.to_wire().encode_to_vec())
     }
 
     /// Imports a session from the text of [`Session::export`]. An empty text starts a new session.
@@ -84,17 +88,13 @@ impl Session {
         decode(text.trim()).map(Self::from_token).ok_or_else(|| Error::invalid(reason))
     }
 
-    /// Returns the token for a request. It is `None` while a position is unknown, so that primaries serve the session.
-    pub(crate) fn to_wire(&self) -> Option<v1::SessionToken> {
-        let token = self.token.lock();
-        if unknown_groups(&token).next().is_some() {
-            return None;
-        }
-        Some(v1::SessionToken::from(&*token))
+    /// Returns the token for a request. The primary serves `session` reads of a group whose position is unknown.
+    pub(crate) fn to_wire(&self) -> v1::SessionToken {
+        v1::SessionToken::from(&*self.token.lock())
     }
 }
 
-/// Returns the groups with position 0.0. Other packages export it after a commit whose position they have not learned.
+/// Returns the groups with position 0.0. A local read or a commit has left their position unknown.
 fn unknown_groups(token: &SessionToken) -> impl Iterator<Item = GroupId> {
     token.groups.iter().filter(|(_, position)| **position == LogPosition::default()).map(|(group, _)| *group)
 }

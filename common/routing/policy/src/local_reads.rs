@@ -53,8 +53,8 @@ pub fn near_backup(
     })
 }
 
-/// Returns whether a backup has rejected a local read although it has a read lease. A key is dirty, or the backup has
-/// not applied the session's position.
+/// Returns whether a backup has rejected a local read although it has a read lease. A key is dirty, or the backup
+/// lacks the entry at the session's position.
 #[must_use]
 pub fn is_dirty(error: &RequestError) -> bool {
     matches!(error, RequestError::CannotServe { level: Level::Linearizable, .. })

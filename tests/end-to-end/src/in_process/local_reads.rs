@@ -9,7 +9,7 @@ use fulcrum_lab::local_cluster::{LocalCluster, Zone};
 use fulcrum_os::SystemClock;
 use fulcrum_router::{Router, RouterConfig};
 use fulcrum_test_support::eventually;
-use fulcrum_types::{NodeId, Role};
+use fulcrum_types::{NodeId, Receipt, Role};
 use futures::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +72,20 @@ async fn a_session_begins_at_the_primary_and_reads_locally_after_its_own_writes(
         assert!(read.index >= written.index);
         read.basis == StalenessBasis::ReadLease
     });
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_local_read_without_a_token_leaves_the_position_of_a_session_unknown() {
+    let (cluster, accounts) = start_with_lease().await;
+    let receipt = accounts.get("k").await.unwrap().receipt;
+    let session = Session::new();
+    session.observe(&Receipt { role: Role::Backup, basis: StalenessBasis::ReadLease, ..receipt });
+
+    let level = v1::Consistency::from(Level::Session).level;
+    let token = v1::SessionToken::from(&session.token());
+    let answers = pipelined(&mut kv(cluster.router_address()), &[Some(get("k", level, Some(&token)))]).await;
+    assert_eq!(got(&answers[&0]).1.role(), v1::Role::Primary);
     cluster.stop().await;
 }
 
