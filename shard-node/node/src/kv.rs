@@ -330,7 +330,9 @@ impl KeyValueService {
 
         // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
         self.reads.begin_iteration();
-        self.read_path().evaluate_due(node)?;
+        if self.reads.has_due(self.replica.applied().index) {
+            self.read_path().evaluate_due(node)?;
+        }
         Ok(self.has_work(node))
     }
 

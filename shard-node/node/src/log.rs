@@ -324,7 +324,14 @@ impl ReplicatedLog {
     }
 
     /// Whether a message of a transfer has waited, and [`ReplicatedLog::next_event`] would send it now.
+    #[inline]
     pub(crate) fn has_due_transfer(&self, io: &NodeIo) -> bool {
+        let has_transfer = !self.transfers.is_empty() || self.delayed_progress.is_some();
+        has_transfer && self.is_transfer_due(io)
+    }
+
+    #[cold]
+    fn is_transfer_due(&self, io: &NodeIo) -> bool {
         self.transfers.is_due(io, &*self.core) || self.has_news_of_tables(io)
     }
 

@@ -59,7 +59,10 @@ impl TransactionTasks {
 
     /// Queues the commands that the tasks have produced in this iteration of the event loop.
     pub(super) fn queue_commands(&mut self, replica: &LocalReplica, writes: &mut Writes, node: &mut NodeContext) {
-        writes.queue_resolutions(node, replica.transactions(), self.in_doubt.take_resolutions());
+        let resolutions = self.in_doubt.take_resolutions();
+        if !resolutions.is_empty() {
+            writes.queue_resolutions(node, replica.transactions(), resolutions);
+        }
 
         let finished = self.unresolved.take_finished();
         if !finished.is_empty() {

@@ -141,11 +141,11 @@ impl Transfers {
 
     /// Whether [`Self::next_input`] has work.
     pub(super) fn is_due(&self, io: &NodeIo, core: &dyn Replica) -> bool {
-        !self.is_empty() && (self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some())
+        self.due_reader(io, core).is_some() || self.due_snapshot(io, core).is_some()
     }
 
     /// Whether no transfer runs. That is the usual case, and each iteration checks it for each active replica.
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.readers.is_empty() && self.snapshots.is_empty()
     }
 
