@@ -23,7 +23,7 @@ use admission::{Admission, Permit};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::levels::ReadHistory;
-use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient, into_answer};
+use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::telemetry::in_trace;
 use fulcrum_types::{Answered, MapVersion, Mode, Mono, RequestError, TraceContext};
@@ -159,13 +159,13 @@ impl Dispatch {
         })
     }
 
-    /// Like [`Self::run`], for a response that the router decodes itself.
+    /// Like [`Self::run`], but unboxes the response.
     pub(crate) async fn ask(
         self: &Arc<Self>,
         request: RoutedRequest,
         trace: Option<TraceContext>,
     ) -> Result<Answered, RequestError> {
-        into_answer(self.run(request, trace).await?)
+        Ok(*self.run(request, trace).await?)
     }
 
     /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.
@@ -238,13 +238,13 @@ impl Dispatch {
         }
 
         if may_log {
-            let (replica, position) = violation.responder.unzip();
+            let (replica, position) = violation.responder;
             tracing::error!(
                 keyspace = request.keyspace.name,
                 group = %request.group,
-                replica = replica.map(|node| node.0),
-                epoch = position.map(|position| position.epoch.0),
-                index = position.map(|position| position.index.0),
+                replica = replica.0,
+                epoch = position.epoch.0,
+                index = position.index.0,
                 operation = request.name,
                 reason = %violation.reason,
                 "withheld a response: its receipt does not prove the requested guarantees; see docs/runbooks/receipt-violated.md"

@@ -6,7 +6,7 @@ use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable, local_reads};
 use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
-use fulcrum_types::{GroupId, Level, LoweredBy, RequestError};
+use fulcrum_types::{Answer, GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +140,7 @@ impl Metrics {
         // Failed operations of a coalesced request are resent individually and counted then. The subtraction saturates,
         // because a malformed response may report more errors than operations.
         let requests = completed.requests as u64;
-        let resent = result.as_ref().map_or(0, |reply| reply.errors().len() as u64);
+        let resent = result.as_ref().map_or(0, |reply| failed_writes(&reply.answer));
         let is_first = self.requests.record(&RequestSample {
             keyspace,
             groups: &[completed.group],
@@ -228,13 +228,18 @@ impl Metrics {
     }
 }
 
+fn failed_writes(answer: &Answer) -> u64 {
+    let Answer::Written(results) = answer else { return 0 };
+    results.iter().filter(|result| result.is_err()).count() as u64
+}
+
 /// A read without a bound counts as infinitely stale. Otherwise, a replica that is cut off would not show.
 fn staleness_seconds(completed: &CompletedRequest<'_>, reply: &Reply) -> f64 {
     // A linearizable read is never stale. The bound in its receipt only covers the duration of the read.
     if completed.kind.read_level() == Some(Level::Linearizable) && !completed.is_lowered {
         return 0.0;
     }
-    reply.staleness().map_or(f64::INFINITY, |bound| bound.as_secs_f64())
+    reply.receipt.staleness.map_or(f64::INFINITY, |bound| bound.as_secs_f64())
 }
 
 /// Creates a series for every reason. If a series appeared with its first event, `rate()` would miss that event.

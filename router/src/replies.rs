@@ -1,7 +1,6 @@
 //! Unpacks the responses of groups. A response that does not match its request becomes an error.
 
 use fulcrum_api::wire::kv::KeyValues;
-use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
 use fulcrum_types::{Answer, Answered, Receipt, RequestError, WriteOutcome};
 
@@ -28,17 +27,7 @@ pub(crate) fn write_outcomes(answered: Answered) -> Result<(Vec<WriteOutcome>, R
     }
 }
 
-/// Creates the error for a response of an unexpected type.
-pub(crate) fn unexpected_reply(reply: &Reply) -> RequestError {
-    match reply {
-        Reply::Answered(answered) => unexpected_answer(&answered.answer),
-        Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => {
-            RequestError::Unknown { reason: "the shard-node's response is not in the requested format".into() }
-        }
-    }
-}
-
-/// Creates the error for a decoded response that does not match its request.
+/// Creates the error for a response that does not match its request.
 pub(crate) fn unexpected_answer(answer: &Answer) -> RequestError {
     let kind = match answer {
         Answer::Values(_) | Answer::Objects(_) => "values",

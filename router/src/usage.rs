@@ -200,8 +200,8 @@ impl KeyspaceUsage {
 
         let count = request.operation.requests() as u64;
         let level = request.kind.read_level();
-        // The parts of batches and scans do not pass through. Their callers record the whole request.
-        if request.passthrough || request.name == "await_lock" {
+        // Batches and scans record the whole request instead of its parts.
+        if request.is_one_key || request.name == "await_lock" {
             self.add_sample(Request::at(level), count, Sample { rounds: vec![vec![call_of(request)]], keys: 1, took });
         }
         match level {

@@ -7,8 +7,6 @@ use std::fmt;
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum ViolationReason {
-    /// The receipt is missing or cannot be decoded.
-    Missing,
     /// The receipt belongs to another group.
     Group,
     /// The achieved level is weaker than the requested level.
@@ -22,8 +20,7 @@ pub(crate) enum ViolationReason {
 }
 
 impl ViolationReason {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Missing, Self::Group, Self::Level, Self::Proof, Self::Session, Self::Acknowledgements];
+    pub(crate) const ALL: [Self; 5] = [Self::Group, Self::Level, Self::Proof, Self::Session, Self::Acknowledgements];
 
     /// Returns the label value for metrics.
     pub(crate) fn name(self) -> &'static str {
@@ -34,7 +31,6 @@ impl ViolationReason {
 impl fmt::Display for ViolationReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ViolationReason::Missing => "the receipt is missing or cannot be decoded",
             ViolationReason::Group => "the receipt belongs to another group",
             ViolationReason::Level => "the achieved level is weaker than the requested one",
             ViolationReason::Proof => "the receipt does not prove the level that it states",

@@ -15,14 +15,12 @@
 //! - [`transactions`] - transaction types that all services share.
 //! - [`transaction_calls`] - the public transaction API.
 //! - [`backup`] - consistent cuts.
-//! - [`claims`] - receipts of encoded responses.
 //! - [`timeout`] - client deadlines.
 //! - [`status`] - conversion of errors to gRPC statuses with typed details, and back.
 
 mod admin;
 pub mod backup;
 pub mod batch;
-pub mod claims;
 mod codec;
 pub mod decoded_size;
 mod group_state;

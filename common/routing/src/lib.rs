@@ -54,6 +54,5 @@ pub(crate) use prober::Prober;
 pub use read_options::{Fallback, ReadConsistency};
 pub use relay::{Relay, RelayService};
 pub use request::{RoutedRequest, find_keyspace, validate_bound};
-pub use retries::into_answer;
 pub use streamed::StreamedGroupClient;
 pub use view::{RoutingTable, RoutingView, other_history};

@@ -9,8 +9,8 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{LimitError, validate_keys, validate_writes};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use fulcrum_types::{
-    GroupId, Level, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot, TraceContext,
-    WriteRequest,
+    Answer, GroupId, Level, NodeId, Operation, Participant, Query, ReadRequest, RequestError, SessionToken, Slot,
+    TraceContext, WriteRequest,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -30,8 +30,8 @@ pub struct RoutedRequest {
     pub name: &'static str,
     /// The deadline.
     pub until: Instant,
-    /// Whether the response is encoded for the client, as a message of the public API, and forwarded unchanged.
-    pub passthrough: bool,
+    /// Whether this is a client's get, put, delete or increment, or several coalesced ones. A part of a batch is not.
+    pub is_one_key: bool,
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub in_doubt: bool,
@@ -49,7 +49,7 @@ pub struct RoutedRequest {
 }
 
 impl RoutedRequest {
-    /// Creates a request whose response this process decodes itself.
+    /// Creates a request without a session or a trace.
     #[must_use]
     pub fn new(
         name: &'static str,
@@ -67,7 +67,7 @@ impl RoutedRequest {
             kind,
             name,
             until,
-            passthrough: false,
+            is_one_key: false,
             in_doubt: false,
             may_be_local: false,
             session: None,
@@ -102,7 +102,7 @@ impl RoutedRequest {
         let group = keyspace.group_of(&write.op.key);
         let (operation, session) = write.into_operation(keyspace, group);
         Self {
-            passthrough: true,
+            is_one_key: true,
             session: session.map(Arc::new),
             ..Self::write(keyspace.clone(), group, operation, until)
         }
@@ -120,7 +120,7 @@ impl RoutedRequest {
         let operation = consistency.request(keyspace, group, Query::get(vec![request.key]));
         let kind = RequestKind::of(&operation);
         Ok(Self {
-            passthrough: true,
+            is_one_key: true,
             may_be_local: consistency.may_be_local(group),
             session: consistency.session.map(Arc::new),
             fallback: consistency.fallback,
@@ -253,6 +253,24 @@ impl RoutedRequest {
     pub fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
         let Err(error) = result else { return false };
         self.is_coalesced() && (requires_split(error) || (self.kind.is_local() && local_reads::is_dirty(error)))
+    }
+
+    /// Fails each one-key write whose outcome stands for an error, such as an overflow. A batch keeps such outcomes.
+    pub(crate) fn outcomes_to_errors(&self, mut reply: Reply) -> Result<Reply, RequestError> {
+        let (true, Answer::Written(results)) = (self.is_one_key, &mut reply.answer) else {
+            return Ok(reply);
+        };
+        for result in results.iter_mut() {
+            if let Ok([outcome]) = result.as_deref()
+                && let Err(error) = outcome.clone().into_result()
+            {
+                *result = Err(error);
+            }
+        }
+        if let [Err(error)] = &results[..] {
+            return Err(error.clone());
+        }
+        Ok(reply)
     }
 
     /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read

@@ -7,7 +7,7 @@ use crate::backends::{Attempt, Outcome};
 use crate::{AttemptError, Attempts, Next, RequestKind, RoutedRequest, RoutingView, StreamedGroupClient};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::pools::{Account, Allowance};
-use fulcrum_types::{Answered, NodeId, RequestError};
+use fulcrum_types::{NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -100,7 +100,7 @@ impl StreamedGroupClient {
                     let allowance = allowance(request, &account, attempts).await?;
                     match self.send(request, attempts, node, allowance).await {
                         Ok(reply) => {
-                            self.table.learn_primary(&reply);
+                            self.table.learn_primary(&reply.receipt);
                             return Ok(reply);
                         }
                         Err(failure) => {
@@ -154,17 +154,4 @@ async fn allowance(
     };
     let reserved = tokio::time::timeout_at(request.until, account.allowance(&request.operation, bytes)).await;
     reserved.unwrap_or(Err(RequestError::Overloaded))
-}
-
-/// Returns the decoded response.
-///
-/// # Errors
-/// The response is encoded for passthrough to a client, so this server cannot use it.
-pub fn into_answer(reply: Reply) -> Result<Answered, RequestError> {
-    match reply {
-        Reply::Answered(answered) => Ok(*answered),
-        Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => Err(RequestError::Unknown {
-            reason: "internal error: the shard-node encoded its response for a client, not for this server".into(),
-        }),
-    }
 }

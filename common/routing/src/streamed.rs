@@ -5,7 +5,7 @@
 
 use crate::{
     Attempts, Backends, GroupCall, GroupClient, Prober, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
-    RoutingTable, home_slot, into_answer,
+    RoutingTable, home_slot,
 };
 use async_trait::async_trait;
 use fulcrum_api::wire::shard::Reply;
@@ -105,12 +105,12 @@ fn route(keyspace: Arc<Keyspace>, call: GroupCall, started: Instant) -> RoutedRe
     RoutedRequest { trace: call.trace, ..request }
 }
 
-/// Decodes the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
+/// Returns the result of a call. `WrongGroup` states that nothing was applied, so it becomes `Unknown` if an earlier
 /// attempt may have been applied.
 fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
     match result {
         Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
-        result => into_answer(result?),
+        result => Ok(*result?),
     }
 }
 

@@ -5,16 +5,13 @@
 
 use crate::node_table::NodeTable;
 use crate::stored_version::StoredVersion;
-use bytes::Bytes;
-use fulcrum_api::wire::claims::{Claims, receipt_of};
-use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::MAX_MAP_WAIT;
 use fulcrum_cluster::map::ClusterMap;
 use fulcrum_routing_policy::{ClusterView, Primary, local_reads};
 use fulcrum_server::metrics::{Metrics, register_release};
 use fulcrum_types::{
-    GroupConfiguration, GroupId, KeyspaceId, Level, LogPosition, MapVersion, NodeId, RequestError, Role,
+    GroupConfiguration, GroupId, KeyspaceId, Level, LogPosition, MapVersion, NodeId, Receipt, RequestError, Role,
 };
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use std::collections::BTreeMap;
@@ -340,19 +337,9 @@ impl RoutingTable {
 
     /// Updates the group's primary from the receipt of a response. Receipts reveal a failover sooner than the metadata
     /// store does. Groups in `raft` and `paxos` can also fail over while the store is down.
-    pub fn learn_primary(&self, reply: &Reply) {
-        let read_claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
-        let claims = match reply {
-            Reply::Answered(answered) => Some(Claims::from(&answered.receipt)),
-            Reply::Passthrough { message, .. } => read_claims(message),
-            Reply::PassthroughMany { messages, .. } => messages.iter().find_map(read_claims),
-        };
-
-        if let Some(claims) = claims
-            && claims.role == Role::Primary
-        {
-            let primary = Primary { node: claims.replica, epoch: claims.position.epoch };
-            self.set_primary(claims.group, primary);
+    pub fn learn_primary(&self, receipt: &Receipt) {
+        if receipt.role == Role::Primary {
+            self.set_primary(receipt.group, Primary { node: receipt.replica, epoch: receipt.epoch });
         }
     }
 
@@ -370,12 +357,13 @@ mod tests {
     use fulcrum_cluster::map::ClusterId;
     use fulcrum_cluster::{KeyspaceOptions, NodeInfo};
     use fulcrum_types::{Epoch, Mode};
-    use prost::Message;
 
     const GROUP: GroupId = GroupId(4);
 
-    fn response(role: v1::Role, replica: u64, epoch: u64) -> Reply {
+    fn receipt(role: v1::Role, replica: u64, epoch: u64) -> Receipt {
         let receipt = v1::Receipt {
+            mode: v1::Mode::Raft.into(),
+            asked: Some(Level::Linearizable.into()),
             achieved: Some(Level::Linearizable.into()),
             group: GROUP.0,
             replica,
@@ -383,9 +371,7 @@ mod tests {
             epoch,
             ..v1::Receipt::default()
         };
-        let response =
-            v1::GetResponse { value: None, receipt: Some(receipt), siblings: Vec::new(), context: Default::default() };
-        Reply::Passthrough { message: response.encode_to_vec().into(), staleness: None }
+        receipt.try_into().unwrap()
     }
 
     #[test]
@@ -418,10 +404,10 @@ mod tests {
         };
         let known = || table.view().primary(GROUP).map(|primary| (primary.node.0, primary.epoch.0));
         table.set_configuration(GROUP, &record(1, 5));
-        table.learn_primary(&response(v1::Role::Backup, 2, 6));
-        table.learn_primary(&response(v1::Role::Primary, 2, 5));
+        table.learn_primary(&receipt(v1::Role::Backup, 2, 6));
+        table.learn_primary(&receipt(v1::Role::Primary, 2, 5));
         assert_eq!(known(), Some((1, 5)));
-        table.learn_primary(&response(v1::Role::Primary, 3, 7));
+        table.learn_primary(&receipt(v1::Role::Primary, 3, 7));
         table.set_configuration(GROUP, &record(2, 6));
         assert_eq!(known(), Some((3, 7)));
         table.set_configuration(GROUP, &record(1, 8));

@@ -32,7 +32,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use cost::{answer_cost, reply_cost};
+pub use cost::answer_cost;
 
 use crate::timers::{LOAD_PERIOD, NODE_TARGET_DELAY};
 use cost::{Class, Work};

@@ -12,16 +12,12 @@
 
 use super::Dispatch;
 use crate::dispatch::RoutedRequest;
-use bytes::Bytes;
 use fulcrum_api::wire::shard::Reply;
-use fulcrum_api::wire::v1;
 use fulcrum_routing::levels::{Candidate, LevelChoice, LevelStep, ReadPath, SILENT_AFTER};
 use fulcrum_routing::{AttemptError, Attempts, Fallback, Next, RequestKind, requires_split};
-use fulcrum_server::pools::Account;
 use fulcrum_types::{Level, LoweredBy, Mono, NodeId, Operation, Query, ReadRequest, RequestError};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use prost::Message;
 use std::iter::once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -102,7 +98,7 @@ impl<'a> LevelReads<'a> {
         let PlainRead { request, candidate, .. } = &self.reads[best.position];
         let requests = request.operation.requests();
         if let Some(reason) = best.lowered {
-            best.result = best.result.and_then(|reply| mark_lowered(reply, asked, reason));
+            best.result = best.result.map(|reply| mark_lowered(reply, asked, reason));
             self.dispatch.metrics.lowered(&request.keyspace, asked, candidate.path.level, reason, requests);
         }
         if self.asked_nodes.len() > 1 {
@@ -310,26 +306,9 @@ impl Dispatch {
     }
 }
 
-/// Writes the client's level and the reason into the receipts. The node knows only the level that it has served.
-fn mark_lowered(mut reply: Reply, asked: Level, reason: LoweredBy) -> Result<Reply, RequestError> {
-    let mark = |message: &mut Bytes| {
-        let mut response = v1::GetResponse::decode(message.clone()).map_err(|error| RequestError::ReceiptViolated {
-            reason: format!("cannot decode the response: {error}"),
-        })?;
-        let receipt = response.receipt.get_or_insert_default();
-        receipt.asked = Some(asked.into());
-        receipt.set_lowered(reason.into());
-        *message = Account::current().charge_response(response.encode_to_vec().into());
-        Ok::<(), RequestError>(())
-    };
-
-    match &mut reply {
-        Reply::Answered(answered) => {
-            answered.receipt.asked = asked;
-            answered.receipt.lowered = Some(reason);
-        }
-        Reply::Passthrough { message, .. } => mark(message)?,
-        Reply::PassthroughMany { messages, .. } => messages.iter_mut().try_for_each(mark)?,
-    }
-    Ok(reply)
+/// Writes the client's level and the reason into the receipt. The node knows only the level that it has served.
+fn mark_lowered(mut reply: Reply, asked: Level, reason: LoweredBy) -> Reply {
+    reply.receipt.asked = asked;
+    reply.receipt.lowered = Some(reason);
+    reply
 }

@@ -19,7 +19,7 @@ use crate::metrics::CompletedRequest;
 use fulcrum_api::trace::{self, Span};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_routing::{AttemptError, Attempts, Fallback, RequestOwner, RoutingView, StreamedGroupClient};
-use fulcrum_server::fair_queue::{Response, reply_cost};
+use fulcrum_server::fair_queue::{Response, answer_cost};
 use fulcrum_server::pools::Account;
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{NodeId, Operation, ReadRequest, RequestError, TraceContext};
@@ -201,7 +201,7 @@ impl<D: RequestCallback> Requester<D> {
 
         // Release the permit first. The callback may resend the operations, which then need permits of their own.
         let node = attempts.last_node();
-        permit.release(result.as_ref().ok().map(|reply| Response { cost: reply_cost(reply), node }));
+        permit.release(result.as_ref().ok().map(|reply| Response { cost: answer_cost(&reply.answer), node }));
 
         request.in_doubt = attempts.is_in_doubt();
         callback(request, result);

@@ -15,7 +15,7 @@ use fulcrum_advice::{Access, Request};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
-use fulcrum_routing::{ReadConsistency, RequestKind, into_answer};
+use fulcrum_routing::{ReadConsistency, RequestKind};
 use fulcrum_server::batch_get::BatchGetCollector;
 use fulcrum_types::{
     Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
@@ -76,7 +76,7 @@ async fn run_parts(
     let mut is_typical = true;
     while let Some((Part { group, positions }, PartResult { result, in_doubt })) = in_flight.next().await {
         let Err(error @ RequestError::WrongGroup { .. }) = result else {
-            let result = result.and_then(into_answer);
+            let result = result.map(|reply| *reply);
             is_typical &= result.as_ref().is_ok_and(|answered| answered.receipt.lowered.is_none());
             on_result(positions, result);
             continue;

@@ -25,7 +25,7 @@ use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::lock_queue::{self, ENTRY_TTL};
-use fulcrum_routing::{RequestKind, into_answer};
+use fulcrum_routing::RequestKind;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
@@ -293,7 +293,7 @@ impl Waiter {
                 () = self.stream_ended() => break,
             };
 
-            match reply.and_then(into_answer).map(|answered| answered.answer) {
+            match reply.map(|answered| answered.answer) {
                 Ok(Answer::Changes { changes, reached, split: None, .. }) if changes.is_empty() => cursor = reached,
                 Ok(_) => break,
                 // The next read reports an error that lasts.

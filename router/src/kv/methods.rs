@@ -5,22 +5,19 @@ use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
 use crate::kv::delete_range::RangeDelete;
 use crate::kv::{KvService, batch, pipeline, scan, snapshot_gets};
-use crate::replies::{unexpected_answer, unexpected_reply};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
-use fulcrum_api::wire::kv::SingleKeyWrite;
-use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::kv::{SingleKeyWrite, get_response, outcome_response, write_response};
 use fulcrum_api::wire::{self, timeout, v1};
-use fulcrum_routing::{RoutingView, into_answer};
+use fulcrum_routing::RoutingView;
 use fulcrum_server::auth::Caller;
 use fulcrum_server::auth::needs::{Needs, permitted};
 use fulcrum_server::call::{begin_for, end};
 use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::pools::Account;
 use fulcrum_server::tls::ConnectionInfo;
-use fulcrum_types::{Answer, MapVersion, RecordedOutcome, RequestError};
+use fulcrum_types::{Answered, MapVersion, RequestError};
 use futures::stream::BoxStream;
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -48,7 +45,7 @@ impl KvService {
         let span = begin_for(name, &request);
         let until = self.unary_deadline(&request);
         let request = permitted(request)?;
-        self.call(seen, until, span, |view| RoutedRequest::single_write(view, request, until), one_key_response).await
+        self.call(seen, until, span, |view| RoutedRequest::single_write(view, request, until), write_response).await
     }
 
     /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response. `seen` is the
@@ -59,13 +56,13 @@ impl KvService {
         until: Instant,
         span: Span,
         route: impl FnOnce(&RoutingView) -> Result<RoutedRequest, RequestError>,
-        answer: fn(Reply) -> Result<T, RequestError>,
+        answer: fn(Answered) -> Result<T, RequestError>,
     ) -> Result<Response<T>, Status> {
         let answered = async {
             self.dispatch.catch_up(seen, until).await?;
             let request = route(&self.dispatch.table.view())?;
             let kind = request.kind;
-            let answered = self.dispatch.run(request, span.context()).await.and_then(answer);
+            let answered = self.dispatch.ask(request, span.context()).await.and_then(answer);
             answered.map_err(|error| kind.final_error(error))
         };
         let result = answered.await;
@@ -94,7 +91,7 @@ impl v1::kv_server::Kv for KvService {
             return end(span, result);
         }
         let seen = read_map_version(request.options.as_ref());
-        self.call(seen, until, span, |view| RoutedRequest::get(view, request, until), one_key_response).await
+        self.call(seen, until, span, |view| RoutedRequest::get(view, request, until), get_response).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
@@ -242,31 +239,4 @@ impl v1::kv_server::Kv for KvService {
         let route = |view: &RoutingView| RoutedRequest::outcome(view, request, until);
         self.call(MapVersion::ZERO, until, span, route, outcome_response).await
     }
-}
-
-/// Decodes the response to a read or write of one key. The shard-node encoded it for the client.
-fn one_key_response<T: Message + Default>(reply: Reply) -> Result<T, RequestError> {
-    let Reply::Passthrough { message, .. } = reply else {
-        return Err(unexpected_reply(&reply));
-    };
-    T::decode(message)
-        .map_err(|error| RequestError::Unknown { reason: format!("cannot decode the shard-node's response: {error}") })
-}
-
-/// Converts a group's answer to the lookup of a write's outcome.
-fn outcome_response(reply: Reply) -> Result<v1::GetOutcomeResponse, RequestError> {
-    use v1::get_outcome_response::State;
-    let answered = into_answer(reply)?;
-    let (state, outcomes) = match answered.answer {
-        Answer::Outcome(RecordedOutcome::Known(outcomes)) => (State::Known, outcomes),
-        Answer::Outcome(RecordedOutcome::NotSeen) => (State::NotSeen, Vec::new()),
-        Answer::Outcome(RecordedOutcome::Expired) => (State::Expired, Vec::new()),
-        other => return Err(unexpected_answer(&other)),
-    };
-
-    Ok(v1::GetOutcomeResponse {
-        state: state.into(),
-        outcomes: outcomes.into_iter().map(Into::into).collect(),
-        receipt: Some(answered.receipt.into()),
-    })
 }

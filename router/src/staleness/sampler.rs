@@ -2,17 +2,14 @@
 
 use super::selection::Selection;
 use bytes::Bytes;
-use fulcrum_api::wire::claims::receipt_of;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::staleness::{key_hash, log_through, written_dot};
-use fulcrum_api::wire::v1;
 use fulcrum_routing::RoutedRequest;
 use fulcrum_types::{
     Answer, Dot, GroupId, KeyspaceId, Level, Mode, NodeId, Operation, Query, ReadRequest, Receipt, Slot,
     StalenessBasis, VersionVector,
 };
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::time::Instant;
 
 /// Samples per round, for each keyspace and level.
@@ -72,14 +69,8 @@ impl Sampler {
     }
 
     fn offer_writes(&self, keyspace: KeyspaceId, writes: usize, reply: &Reply) {
-        let samples = self.pick_writes(keyspace, writes);
-        if samples == 0 {
-            return;
-        }
-
-        let Some(receipt) = decode_receipt(reply) else { return };
-        for _ in 0..samples {
-            self.add_write(&receipt, None);
+        for _ in 0..self.pick_writes(keyspace, writes) {
+            self.add_write(&reply.receipt, None);
         }
     }
 
@@ -91,7 +82,7 @@ impl Sampler {
             return;
         }
 
-        let Some(receipt) = decode_receipt(reply) else { return };
+        let receipt = &reply.receipt;
         let seen = match &receipt.quorum {
             Some(quorum) => quorum.clock.clone(),
             None => log_through(receipt.position()),
@@ -139,20 +130,9 @@ impl Sampler {
 
 /// The response to a large batch can end before the last key.
 fn answered_keys(keys: &[Bytes], reply: &Reply) -> usize {
-    let Reply::Answered(answered) = reply else { return keys.len() };
-    match &answered.answer {
+    match &reply.answer {
         Answer::Values(values) => values.len().min(keys.len()),
         Answer::Objects(objects) => objects.len().min(keys.len()),
         _ => 0,
     }
-}
-
-/// The operations of a coalesced request share one receipt.
-fn decode_receipt(reply: &Reply) -> Option<Receipt> {
-    let message = match reply {
-        Reply::Answered(answered) => return Some(answered.receipt.clone()),
-        Reply::Passthrough { message, .. } => message,
-        Reply::PassthroughMany { messages, .. } => messages.first()?,
-    };
-    v1::Receipt::decode(receipt_of(message).ok()?).ok()?.try_into().ok()
 }

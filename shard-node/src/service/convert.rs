@@ -1,12 +1,10 @@
-//! Converts requests of the public API to group requests, and responses back.
+//! Converts requests of the public API to group requests.
 
-use fulcrum_api::wire::kv::{KeyValues, SingleKeyWrite};
+use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::ReadConsistency;
-use fulcrum_types::{
-    Answer, Answered, GroupId, GroupRequest, MapVersion, Operation, Query, RecordedOutcome, RequestError, SessionToken,
-};
+use fulcrum_types::{GroupId, GroupRequest, MapVersion, Operation, Query, RequestError, SessionToken};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,46 +75,6 @@ impl RequestConverter {
             Operation::Outcome { key: key.try_into()?, slot: keyspace.slot_of(&wire.key) },
         )
     }
-}
-
-/// Error for a response of the wrong type. It indicates a bug in the node, not in the client.
-fn mismatch() -> RequestError {
-    RequestError::Unknown { reason: "internal error: unexpected response type from the node".to_owned() }
-}
-
-pub(super) fn get_response(answered: Answered) -> Result<v1::GetResponse, RequestError> {
-    let found = match answered.answer {
-        Answer::Values(mut values) => KeyValues::from(values.pop().flatten()),
-        Answer::Objects(mut objects) => objects.pop().unwrap_or_default().into(),
-        _ => return Err(mismatch()),
-    };
-    Ok(found.into_response(Some(answered.receipt.into())))
-}
-
-pub(super) fn write_response(answered: Answered) -> Result<v1::WriteResponse, RequestError> {
-    let outcome = answered.answer.written().and_then(<[_]>::last).ok_or_else(mismatch)?;
-    Ok(v1::WriteResponse {
-        outcome: Some(outcome.clone().into_result()?.into()),
-        receipt: Some(answered.receipt.into()),
-    })
-}
-
-pub(super) fn outcome_response(answered: Answered) -> Result<v1::GetOutcomeResponse, RequestError> {
-    use v1::get_outcome_response::State;
-    let Answer::Outcome(recorded) = answered.answer else {
-        return Err(mismatch());
-    };
-
-    let (state, outcomes) = match recorded {
-        RecordedOutcome::Known(outcomes) => (State::Known, outcomes),
-        RecordedOutcome::NotSeen => (State::NotSeen, Vec::new()),
-        RecordedOutcome::Expired => (State::Expired, Vec::new()),
-    };
-    Ok(v1::GetOutcomeResponse {
-        state: state.into(),
-        outcomes: outcomes.into_iter().map(Into::into).collect(),
-        receipt: Some(answered.receipt.into()),
-    })
 }
 
 #[cfg(test)]

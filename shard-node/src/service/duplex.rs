@@ -61,20 +61,15 @@ impl<Out: StreamResponse> Outbox<Out> {
         state.outstanding - 1
     }
 
-    /// Queues a finished response and decrements the outstanding count.
+    /// Queues a finished response and decrements the outstanding count. A response that exceeds a message becomes an
+    /// error, because it would break the stream.
     pub(super) fn deliver(&self, answer: &Out) {
-        self.deliver_with(answer.id(), |batch| batch.push(answer));
-    }
-
-    /// Queues a finished response, which `encode` writes, and decrements the outstanding count. A response that
-    /// exceeds a message becomes an error, because it would break the stream.
-    pub(super) fn deliver_with(&self, id: u64, encode: impl FnOnce(&mut BatchBuilder<Out>)) {
         let mut state = self.state.lock();
         state.outstanding = state.outstanding.saturating_sub(1);
-        encode(&mut state.ready);
+        state.ready.push(answer);
         if let Some(oversized) = state.ready.remove_oversized() {
             let reason = format!("cannot send the response: {}", oversized.0);
-            state.ready.push(&Out::failure(id, RequestError::Unknown { reason }));
+            state.ready.push(&Out::failure(answer.id(), RequestError::Unknown { reason }));
         }
 
         let waker = state.waker.take();
@@ -160,7 +155,7 @@ impl<In: Message + Default, Out: StreamResponse> Stream for Duplex<In, Out> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_api::wire::batch::{PassthroughKind, PipelineResponse};
+    use fulcrum_api::wire::batch::PipelineResponse;
     use fulcrum_api::wire::v1;
     use std::future::poll_fn;
 
@@ -206,9 +201,10 @@ mod tests {
     #[tokio::test]
     async fn a_response_that_exceeds_a_message_becomes_an_error() {
         let outbox = Outbox::new();
-        let oversized = vec![0; fulcrum_cluster::limits::MAX_MESSAGE_BYTES].into();
+        let context = vec![0; fulcrum_cluster::limits::MAX_MESSAGE_BYTES].into();
+        let oversized = v1::pipeline_answer::Answer::Get(v1::GetResponse { context, ..Default::default() });
         outbox.deliver(&answer(1));
-        outbox.deliver_with(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
+        outbox.deliver(&v1::PipelineAnswer { id: 2, answer: Some(oversized) });
         assert!(outbox.unsent_bytes() < 1000);
         for (id, is_error) in [(1, false), (2, true)] {
             let batch = poll_fn(|context| outbox.poll_take(context, true)).await.unwrap();

@@ -1,24 +1,20 @@
 //! The stream of a router. It carries the requests of all the router's clients to all groups on this node.
 //!
-//! Responses return in any order, each with the id of its request. A router can use three options:
+//! Responses return in any order, each with the id of its request. A router can use two options:
 //!
 //! - An *allowance* is the largest read result that the router has memory for. The node *throttles* a larger result: it
 //!   returns only the size, and the router retries.
-//! - A *passthrough* response is already in the client's format, so the router forwards it without decoding it.
 //! - A *coalesced* request combines the gets or writes of several operations. Each has its own result.
 
-use super::convert;
 use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, cap_deadline};
-use fulcrum_api::wire::batch::{PassthroughMetadata, RequestBatch};
+use fulcrum_api::wire::batch::RequestBatch;
 use fulcrum_api::wire::internal;
-use fulcrum_api::wire::kv::KeyValues;
-use fulcrum_api::wire::shard::{operation_errors, request_from_wire, response_to_wire};
+use fulcrum_api::wire::shard::{request_from_wire, response_to_wire};
 use fulcrum_api::wire::trace;
-use fulcrum_api::wire::v1;
 use fulcrum_cluster::limits::LARGE_BYTES;
 use fulcrum_server::listener::StreamMessages;
-use fulcrum_types::{Answer, Answered, GroupRequest, Mono, RequestError, WriteOutcome};
+use fulcrum_types::{Answered, GroupRequest, Mono, RequestError};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Streaming;
@@ -50,7 +46,7 @@ pub(super) fn open(
 /// If the stream has too many outstanding requests, the request fails at once with `Overloaded`. The node does not
 /// pause the stream, because that would also delay the router's requests to other groups.
 fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
-    let internal::Request { id, passthrough, allowance, one_way_us, .. } = wire;
+    let internal::Request { id, allowance, one_way_us, .. } = wire;
     let reject = |error| outbox.deliver(&response_to_wire(id, Err(error)));
     let outstanding = outbox.begin_request();
     if outstanding >= OUTSTANDING_MAX {
@@ -68,7 +64,7 @@ fn submit(context: &ServiceContext, now: Mono, wire: internal::Request, outbox: 
     let outbox = outbox.clone();
     let reply = move |result: Result<Answered, RequestError>| {
         let result = result.and_then(|answered| outbox.throttle_if_too_large(answered, allowance as usize));
-        outbox.answer(id, passthrough, result);
+        outbox.deliver(&response_to_wire(id, result));
     };
     if let Err(error) = context.submit(request, trace, now, Duration::from_micros(one_way_us.into()), reply) {
         reject(error);
@@ -85,11 +81,6 @@ impl StreamResponse for internal::Response {
     }
 }
 
-/// Returns the outcome of a write of one key, or the error that the outcome stands for.
-fn single_outcome(mut outcomes: Vec<WriteOutcome>) -> Result<Option<WriteOutcome>, RequestError> {
-    outcomes.pop().map(WriteOutcome::into_result).transpose()
-}
-
 impl Outbox<internal::Response> {
     /// Drops a read result that the router or this stream has no memory for. An `allowance` of 0 is unlimited.
     fn throttle_if_too_large(&self, answered: Answered, allowance: usize) -> Result<Answered, RequestError> {
@@ -100,60 +91,5 @@ impl Outbox<internal::Response> {
             return Err(RequestError::throttled(bytes));
         }
         Ok(answered)
-    }
-
-    /// Queues the response to a request. A passthrough response is encoded in the client's format, so the router does
-    /// not have to decode it.
-    fn answer(&self, id: u64, passthrough: bool, result: Result<Answered, RequestError>) {
-        match result {
-            Ok(answered) if passthrough => {
-                if let Err(error) = self.answer_passthrough(id, answered) {
-                    self.deliver(&response_to_wire(id, Err(error)));
-                }
-            }
-            result => self.deliver(&response_to_wire(id, result)),
-        }
-    }
-
-    /// Queues a passthrough response. Queues nothing and returns an error if a single write has failed, or if the
-    /// response has the wrong type.
-    fn answer_passthrough(&self, id: u64, answered: Answered) -> Result<(), RequestError> {
-        let metadata = PassthroughMetadata { staleness: answered.receipt.staleness };
-        match answered.answer {
-            // The operations of a coalesced request share one receipt.
-            Answer::Values(values) if values.len() != 1 => {
-                let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
-                let receipt = answered.receipt.into();
-                self.deliver_with(id, |batch| {
-                    batch.push_passthrough_many(id, &values, receipt, &metadata, Default::default())
-                });
-            }
-            Answer::Written(results) if results.len() != 1 => {
-                let results: Vec<_> = results.into_iter().map(|result| result.and_then(single_outcome)).collect();
-                // A failed operation has no outcome. Its error travels in a separate list.
-                let errors = operation_errors(&results);
-                let outcomes: Vec<Option<v1::WriteOutcome>> =
-                    results.into_iter().map(|result| result.unwrap_or(None).map(Into::into)).collect();
-                let receipt = answered.receipt.into();
-                self.deliver_with(id, |batch| batch.push_passthrough_many(id, &outcomes, receipt, &metadata, errors));
-            }
-            Answer::Objects(objects) if objects.len() != 1 => {
-                let responses: Vec<_> =
-                    objects.into_iter().map(|object| KeyValues::from(object).into_response(None)).collect();
-                let receipt = answered.receipt.into();
-                self.deliver_with(id, |batch| batch.push_passthrough_objects(id, &responses, receipt, &metadata));
-            }
-
-            // A single get or write.
-            Answer::Values(_) | Answer::Objects(_) => {
-                let message = convert::get_response(answered)?;
-                self.deliver_with(id, |batch| batch.push_passthrough(id, &message, &metadata));
-            }
-            _ => {
-                let message = convert::write_response(answered)?;
-                self.deliver_with(id, |batch| batch.push_passthrough(id, &message, &metadata));
-            }
-        }
-        Ok(())
     }
 }

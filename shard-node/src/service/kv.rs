@@ -1,10 +1,11 @@
 //! The public API for the groups on this node. It serves unary calls on one key, with which tools and tests examine
 //! one replica. Applications use a router.
 
-use super::convert::{self, RequestConverter};
+use super::convert::RequestConverter;
 use super::{ServiceContext, caller_span, respond};
 use crate::runtime::inquiry::Inquiry;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_api::wire::kv::{get_response, outcome_response, write_response};
 use fulcrum_api::wire::status::error_to_status;
 use fulcrum_api::wire::v1;
 use fulcrum_os::entropy::random_u64;
@@ -63,26 +64,26 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        self.call(request, RequestConverter::get, convert::get_response).await
+        self.call(request, RequestConverter::get, get_response).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, RequestConverter::write, convert::write_response).await
+        self.call(request, RequestConverter::write, write_response).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, RequestConverter::write, convert::write_response).await
+        self.call(request, RequestConverter::write, write_response).await
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, RequestConverter::write, convert::write_response).await
+        self.call(request, RequestConverter::write, write_response).await
     }
 
     async fn get_outcome(
         &self,
         request: Request<v1::GetOutcomeRequest>,
     ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
-        self.call(request, RequestConverter::outcome, convert::outcome_response).await
+        self.call(request, RequestConverter::outcome, outcome_response).await
     }
 
     async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {

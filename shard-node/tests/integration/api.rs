@@ -5,7 +5,7 @@ use bytes::Bytes;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
 use fulcrum_api::wire::internal::{self, CertificatesRequest, HandOverRequest};
-use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
+use fulcrum_api::wire::shard::{push_request, response_from_wire};
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::KeyspaceOptions;
@@ -14,7 +14,6 @@ use fulcrum_types::codec;
 use fulcrum_types::{
     Answer, GroupId, GroupRequest, KeyspaceId, Level, MapVersion, Mode, Operation, Query, ReadRequest, RequestError,
 };
-use prost::Message;
 use std::time::Duration;
 
 fn one(mode: Mode) -> KeyspaceOptions {
@@ -65,7 +64,7 @@ async fn a_router_exchanges_batches() {
     let cluster = Cluster::start(1).await;
     cluster.create("users", one(Mode::Sync)).await;
     let mut batch = BatchBuilder::default();
-    let mut request = |id: u64, group: u64, passthrough: bool, query: Query| {
+    let mut request = |id: u64, group: u64, query: Query| {
         let read = ReadRequest::new(Level::Linearizable, query);
         let request = GroupRequest {
             keyspace: KeyspaceId(1),
@@ -74,15 +73,14 @@ async fn a_router_exchanges_batches() {
             deadline: Duration::from_secs(5),
             operation: Operation::Read(read),
         };
-        push_request(&mut batch, id, &request.as_ref(), passthrough);
+        push_request(&mut batch, id, &request.as_ref());
     };
     let first = || Query::get(vec!["first".into()]);
     let coalesced = |keys: [&'static str; 2]| Query::Get { keys: keys.map(Bytes::from).into(), coalesced: true };
-    request(1, 1, false, first());
-    request(2, 99, true, first());
-    request(4, 1, true, first());
-    request(5, 1, true, coalesced(["none", "first"]));
-    request(6, 1, true, coalesced(["first", ""]));
+    request(1, 1, first());
+    request(2, 99, first());
+    request(5, 1, coalesced(["none", "first"]));
+    request(6, 1, coalesced(["first", ""]));
     let malformed = internal::Request { id: 3, ..Default::default() };
     batch.push(&malformed);
     let unknown_operation = codec::encode_versioned(&(1_u64, 1_u64, 1_u64, Duration::from_secs(5), 99_u8));
@@ -96,23 +94,12 @@ async fn a_router_exchanges_batches() {
             seen.insert(response.id, response_from_wire(response).unwrap());
         }
     }
-    let Ok(Reply::Answered(read)) = &seen[&1] else {
-        panic!("{:?}", seen[&1]);
-    };
-    assert!(matches!(&read.answer, Answer::Values(values) if values[0].as_ref().unwrap().value == "write"));
-    let Ok(Reply::Passthrough { message, staleness }) = &seen[&4] else {
-        panic!("{:?}", seen[&4]);
-    };
-    let passthrough = v1::GetResponse::decode(&message[..]).unwrap();
-    assert_eq!(passthrough.value.unwrap().value, "write");
-    assert_eq!(passthrough.receipt.unwrap().staleness_us.map(Duration::from_micros), *staleness);
-    let Ok(Reply::PassthroughMany { messages, .. }) = &seen[&5] else {
-        panic!("{:?}", seen[&5]);
-    };
-    let many = messages.iter().map(|message| v1::GetResponse::decode(&message[..]).unwrap());
-    let many: Vec<_> = many.map(|got| (got.value.map(|value| value.value), got.receipt.unwrap().index)).collect();
-    let index = read.receipt.index.0;
-    assert_eq!(many, [(None, index), (Some("write".into()), index)]);
+    let read = seen[&1].as_ref().unwrap();
+    let Answer::Values(values) = &read.answer else { panic!("{read:?}") };
+    assert_eq!(values[0].as_ref().unwrap().value, "write");
+    let many = seen[&5].as_ref().unwrap();
+    assert_eq!(many.answer, Answer::Values(vec![None, values[0].clone()]));
+    assert_eq!(many.receipt.index, read.receipt.index);
     assert!(matches!(seen[&6], Err(RequestError::Invalid { .. })), "{:?}", seen[&6]);
     assert!(matches!(seen[&2], Err(RequestError::WrongGroup { .. })));
     assert!(matches!(seen[&3], Err(RequestError::Invalid { .. })));

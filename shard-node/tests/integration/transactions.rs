@@ -5,7 +5,7 @@ use crate::support::{Cluster, channel, scrape};
 use async_trait::async_trait;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::internal::shard_client::ShardClient;
-use fulcrum_api::wire::shard::{Reply, push_request, response_from_wire};
+use fulcrum_api::wire::shard::{push_request, response_from_wire};
 use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_os::{Clock, SystemClock};
 use fulcrum_routing::GroupClient;
@@ -99,17 +99,14 @@ pub(crate) async fn ask(cluster: &Cluster, operation: TransactionOperation) -> R
         operation: Operation::Transaction(operation),
     };
     let mut batch = BatchBuilder::default();
-    push_request(&mut batch, 1, &request.as_ref(), false);
+    push_request(&mut batch, 1, &request.as_ref());
     let node = cluster.store.load_map().await.unwrap().replicas(GROUP)[0];
     let mut shard = ShardClient::new(channel(cluster.nodes[&node.0].local_addr()).await);
     let answers = shard.exchange(futures::stream::iter([batch.take()])).await.unwrap();
     let batch = answers.into_inner().message().await.unwrap().unwrap();
     let response = batch.items().next().unwrap().unwrap();
-    match response_from_wire(response).unwrap()? {
-        Reply::Answered(answered) => match answered.answer {
-            Answer::Transaction(answer) => Ok(answer),
-            other => panic!("{other:?}"),
-        },
+    match response_from_wire(response).unwrap()?.answer {
+        Answer::Transaction(answer) => Ok(answer),
         other => panic!("{other:?}"),
     }
 }

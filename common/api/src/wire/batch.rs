@@ -4,10 +4,10 @@
 //! growing vector of large structs. The wire format is the same as for `message { repeated Item items = 1; }`.
 
 mod builder;
-mod passthrough;
+mod nested;
 
 pub use builder::{BatchBuilder, BatchMeter};
-pub use passthrough::{PassthroughKind, PassthroughMetadata};
+pub use nested::SharedReceipt;
 
 use super::v1::pipeline_op::Op;
 use super::{Malformed, internal, v1};

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use fulcrum_cluster::key::validate_write;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_types::{
-    Answer, GroupId, IdempotencyKey, Mutation, Operation, RequestError, SessionToken, Siblings, VersionedValue,
-    WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, GroupId, IdempotencyKey, Mutation, Operation, RecordedOutcome, RequestError, SessionToken,
+    Siblings, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 
 /// A decoded put, delete or increment.
@@ -154,6 +154,59 @@ impl KeyValues {
     pub fn into_row(self, key: Bytes) -> v1::scan_page::Row {
         v1::scan_page::Row { key, value: self.value, siblings: self.siblings, context: self.context }
     }
+}
+
+/// The error for a response of the wrong type or length. It indicates a bug in the node, not in the client.
+#[must_use]
+pub fn mismatch() -> RequestError {
+    RequestError::Unknown { reason: "internal error: the shard-node's response does not match the request".to_owned() }
+}
+
+/// Converts a group's response to the get of one key.
+///
+/// # Errors
+/// The response has another type, or not exactly one result.
+pub fn get_response(answered: Answered) -> Result<v1::GetResponse, RequestError> {
+    let found = match answered.answer {
+        Answer::Values(mut values) if values.len() == 1 => KeyValues::from(values.swap_remove(0)),
+        Answer::Objects(mut objects) if objects.len() == 1 => KeyValues::from(objects.swap_remove(0)),
+        _ => return Err(mismatch()),
+    };
+    Ok(found.into_response(Some(answered.receipt.into())))
+}
+
+/// Converts a group's response to a put, delete or increment.
+///
+/// # Errors
+/// The response has another type, or its outcome stands for an error.
+pub fn write_response(answered: Answered) -> Result<v1::WriteResponse, RequestError> {
+    let outcome = answered.answer.written().and_then(<[_]>::last).ok_or_else(mismatch)?;
+    Ok(v1::WriteResponse {
+        outcome: Some(outcome.clone().into_result()?.into()),
+        receipt: Some(answered.receipt.into()),
+    })
+}
+
+/// Converts a group's response to the lookup of a write's outcome.
+///
+/// # Errors
+/// The response has another type.
+pub fn outcome_response(answered: Answered) -> Result<v1::GetOutcomeResponse, RequestError> {
+    use v1::get_outcome_response::State;
+    let Answer::Outcome(recorded) = answered.answer else {
+        return Err(mismatch());
+    };
+
+    let (state, outcomes) = match recorded {
+        RecordedOutcome::Known(outcomes) => (State::Known, outcomes),
+        RecordedOutcome::NotSeen => (State::NotSeen, Vec::new()),
+        RecordedOutcome::Expired => (State::Expired, Vec::new()),
+    };
+    Ok(v1::GetOutcomeResponse {
+        state: state.into(),
+        outcomes: outcomes.into_iter().map(Into::into).collect(),
+        receipt: Some(answered.receipt.into()),
+    })
 }
 
 impl From<&RequestError> for v1::batch_get_response::Item {

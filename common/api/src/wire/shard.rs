@@ -1,8 +1,6 @@
 //! Envelopes of the requests and responses between routers and shard-nodes. [`codec`] encodes their contents.
 //!
-//! An envelope is a protobuf message whose id matches a response to its request. A response has one of the three forms
-//! of [`Reply`]. A **passthrough** response is already in the client's format, so the router need not decode it. A
-//! **coalesced** request combines several operations of a client, each of which has its own result.
+//! An envelope is a protobuf message whose id matches a response to its request.
 
 use super::batch::BatchBuilder;
 use super::types::check_idempotency;
@@ -11,15 +9,9 @@ use bytes::Bytes;
 use fulcrum_types::{Answered, GroupRequest, Operation, RequestError, TraceContext, codec};
 use std::time::Duration;
 
-/// Adds a request to a batch under the sender's request id `id`. If `passthrough` is set, the node encodes the response
-/// for the client, and the sender forwards it without decoding.
-pub fn push_request(
-    batch: &mut BatchBuilder<internal::Request>,
-    id: u64,
-    request: &GroupRequest<&Operation>,
-    passthrough: bool,
-) {
-    push_traced_request(batch, id, request, passthrough, None, 0, Duration::ZERO);
+/// Adds a request to a batch under the sender's request id `id`.
+pub fn push_request(batch: &mut BatchBuilder<internal::Request>, id: u64, request: &GroupRequest<&Operation>) {
+    push_traced_request(batch, id, request, None, 0, Duration::ZERO);
 }
 
 /// Like [`push_request`], with a trace. `allowance` is the size of the largest read result for which the sender has
@@ -28,7 +20,6 @@ pub fn push_traced_request(
     batch: &mut BatchBuilder<internal::Request>,
     id: u64,
     request: &GroupRequest<&Operation>,
-    passthrough: bool,
     trace: Option<TraceContext>,
     allowance: usize,
     one_way: Duration,
@@ -37,7 +28,6 @@ pub fn push_traced_request(
     let envelope = internal::Request {
         id,
         encoded: Bytes::new(),
-        passthrough,
         trace: super::trace::to_wire(trace),
         allowance: u32::try_from(allowance).unwrap_or(u32::MAX),
         one_way_us: if is_read { 0 } else { u32::try_from(one_way.as_micros()).unwrap_or(u32::MAX) },
@@ -77,101 +67,19 @@ pub fn response_to_wire(id: u64, mut result: Result<Answered, RequestError>) -> 
         answered.answer.for_each_string(|string| strings.push(std::mem::take(string)));
     }
 
-    let encoded = internal::EncodedResult { result: codec::encode_versioned(&result), strings };
-    internal::Response { id, result: Some(internal::response::Result::Encoded(encoded)) }
+    internal::Response { id, result: codec::encode_versioned(&result), strings }
 }
 
-/// Encodes the failed operations of a coalesced request, with their errors.
-#[must_use]
-pub fn operation_errors<T>(results: &[Result<T, RequestError>]) -> Bytes {
-    let mut errors = Vec::new();
-    for (position, result) in results.iter().enumerate() {
-        if let Err(error) = result {
-            errors.push((position, error));
-        }
-    }
-    if errors.is_empty() { Bytes::new() } else { codec::encode(&errors) }
-}
+/// The response of a shard-node. It is boxed, because many functions pass it on.
+pub type Reply = Box<Answered>;
 
-/// Decodes the errors of a coalesced request with `count` operations.
-fn operation_errors_from_wire(wire: &[u8], count: usize) -> Result<Vec<(usize, RequestError)>, Malformed> {
-    let errors: Vec<(usize, RequestError)> = if wire.is_empty() { Vec::new() } else { codec::decode(wire)? };
-
-    let positions_ascend = errors.is_sorted_by(|(earlier, _), (later, _)| earlier < later);
-    let positions_exist = errors.iter().all(|(position, _)| *position < count);
-    if !positions_ascend || !positions_exist {
-        return Err(Malformed(format!("the positions of failed operations must ascend and be below {count}")));
-    }
-    Ok(errors)
-}
-
-/// Response of a shard-node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// A decoded response with its receipt.
-    Answered(Box<Answered>),
-    /// A response to forward undecoded: an encoded `GetResponse` or `WriteResponse`.
-    Passthrough {
-        /// The encoded message.
-        message: Bytes,
-        /// The staleness bound that its receipt proves.
-        staleness: Option<Duration>,
-    },
-    /// Responses to a coalesced request, to forward undecoded. There is one encoded `GetResponse` or
-    /// `WriteResponse` per operation, in the order of the request.
-    PassthroughMany {
-        /// The encoded messages. The message of a failed operation has no meaning.
-        messages: Vec<Bytes>,
-        /// Positions of the failed operations, starting from 0 and in ascending order, with their errors.
-        errors: Vec<(usize, RequestError)>,
-        /// The staleness bound that their receipt proves.
-        staleness: Option<Duration>,
-    },
-}
-
-impl Reply {
-    /// The staleness bound that the receipt proves.
-    #[must_use]
-    pub fn staleness(&self) -> Option<Duration> {
-        match self {
-            Reply::Answered(answered) => answered.receipt.staleness,
-            Reply::Passthrough { staleness, .. } | Reply::PassthroughMany { staleness, .. } => *staleness,
-        }
-    }
-
-    /// The failed operations of a coalesced request.
-    #[must_use]
-    pub fn errors(&self) -> &[(usize, RequestError)] {
-        match self {
-            Reply::PassthroughMany { errors, .. } => errors,
-            Reply::Passthrough { .. } | Reply::Answered(_) => &[],
-        }
-    }
-}
-
-/// Converts a response from the wire. The inner result is the response or the error that the node returned.
+/// Converts a response from the wire, and puts its keys and values back. The inner result is the response or the error
+/// that the node returned.
 ///
 /// # Errors
 /// The response is malformed, or a newer release encoded it.
 pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, RequestError>, Malformed> {
-    use internal::response::Result as WireResult;
-    Ok(match wire.result.ok_or_else(|| Malformed::missing("response.result"))? {
-        WireResult::Encoded(encoded) => result_from_wire(encoded)?.map(Reply::Answered),
-        WireResult::Passthrough(single) => Ok(Reply::Passthrough {
-            message: single.message,
-            staleness: single.staleness_us.map(Duration::from_micros),
-        }),
-        WireResult::PassthroughMany(many) => Ok(Reply::PassthroughMany {
-            errors: operation_errors_from_wire(&many.errors, many.messages.len())?,
-            messages: many.messages,
-            staleness: many.staleness_us.map(Duration::from_micros),
-        }),
-    })
-}
-
-/// Decodes a result, and puts its keys and values back. See [`response_to_wire`].
-fn result_from_wire(wire: internal::EncodedResult) -> Result<Result<Box<Answered>, RequestError>, Malformed> {
-    let mut result: Result<Box<Answered>, RequestError> = codec::decode_versioned(&wire.result)?;
+    let mut result: Result<Reply, RequestError> = codec::decode_versioned(&wire.result)?;
 
     let found = wire.strings.len();
     let mut expected = 0;
@@ -204,9 +112,9 @@ mod tests {
                 let request =
                     GroupRequest { keyspace, group, map_version, deadline: Duration::from_secs(1), operation };
                 let mut batch = BatchBuilder::default();
-                push_request(&mut batch, 7, &request.as_ref(), true);
+                push_request(&mut batch, 7, &request.as_ref());
                 let wire = batch.take().items().next().unwrap().unwrap();
-                assert_eq!((wire.id, wire.passthrough), (7, true));
+                assert_eq!(wire.id, 7);
                 assert_eq!(request_from_wire(wire).ok(), (low_water <= key.sequence).then_some(request));
             }
         }
@@ -256,24 +164,11 @@ mod tests {
             Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
         ] {
             let answered = Answered { answer, receipt: receipt() };
-            let wire = response_to_wire(7, Ok(answered.clone()));
-            let Some(internal::response::Result::Encoded(mut encoded)) = wire.result.clone() else { panic!() };
-            assert!(!String::from_utf8_lossy(&encoded.result).contains("secret"), "{answered:?}");
-            assert_eq!(response_from_wire(wire), Ok(Ok(Reply::Answered(Box::new(answered)))));
-            encoded.strings.pop();
-            assert!(result_from_wire(encoded).is_err());
-        }
-    }
-
-    #[test]
-    fn an_error_for_an_unknown_or_repeated_operation_is_malformed() {
-        let decode = |numbers: &[usize]| {
-            let errors: Vec<_> = numbers.iter().map(|number| (number, RequestError::Overloaded)).collect();
-            operation_errors_from_wire(&codec::encode(&errors), 2)
-        };
-        assert!(decode(&[0, 1]).is_ok());
-        for numbers in [&[2][..], &[usize::MAX], &[0, 0], &[1, 0], &[0, 1, 1]] {
-            assert!(decode(numbers).is_err(), "{numbers:?}");
+            let mut wire = response_to_wire(7, Ok(answered.clone()));
+            assert!(!String::from_utf8_lossy(&wire.result).contains("secret"), "{answered:?}");
+            assert_eq!(response_from_wire(wire.clone()), Ok(Ok(Box::new(answered))));
+            wire.strings.pop();
+            assert!(response_from_wire(wire).is_err());
         }
     }
 }

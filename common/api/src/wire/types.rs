@@ -195,7 +195,7 @@ fn basis_to_wire(basis: StalenessBasis) -> v1::StalenessBasis {
 }
 
 /// Converts a staleness basis. One that this release does not know proves nothing.
-pub(super) fn basis_from_wire(wire: i32) -> StalenessBasis {
+fn basis_from_wire(wire: i32) -> StalenessBasis {
     match v1::StalenessBasis::try_from(wire) {
         Ok(v1::StalenessBasis::Lease) => StalenessBasis::Lease,
         Ok(v1::StalenessBasis::ConfirmingRound) => StalenessBasis::ConfirmingRound,

@@ -110,8 +110,7 @@ impl SendQueue {
         let id = self.last_id + 1;
         let allowed_bytes = allowance.map_or(0, Allowance::bytes);
         let message = attempt.message(request);
-        let RoutedRequest { passthrough, trace, .. } = *request;
-        shard::push_traced_request(&mut self.unsent, id, &message, passthrough, trace, allowed_bytes, one_way);
+        shard::push_traced_request(&mut self.unsent, id, &message, request.trace, allowed_bytes, one_way);
         if let Some(error) = self.unsent.remove_oversized() {
             return Err(error.into());
         }
@@ -228,15 +227,16 @@ impl Outbox {
             if let Some(allowance) = pending.allowance {
                 encoded = allowance.settle(encoded);
             }
-            pending.handler.answered(self.decode(encoded), now);
+            let outcome = self.decode(pending.handler.request(), encoded);
+            pending.handler.answered(outcome, now);
         }
         Ok(())
     }
 
-    fn decode(&self, encoded: Bytes) -> Outcome {
+    fn decode(&self, request: &RoutedRequest, encoded: Bytes) -> Outcome {
         let response = internal::Response::decode(encoded).map_err(|error| Malformed(error.to_string()));
         match response.and_then(shard::response_from_wire) {
-            Ok(result) => result.map_err(AttemptError::Rejected),
+            Ok(result) => result.and_then(|reply| request.outcomes_to_errors(reply)).map_err(AttemptError::Rejected),
             Err(error) => Err(AttemptError::Lost(format!("cannot decode the response of {}: {error}", self.node.id))),
         }
     }
@@ -472,6 +472,27 @@ mod tests {
         queue.remove(1);
         queue.extract(|_, _| true);
         assert_eq!(queue.pending_writes, 0);
+    }
+
+    #[test]
+    fn an_overflow_fails_only_its_own_one_key_write_and_stays_an_outcome_in_a_batch() {
+        use fulcrum_types::{Answer, Answered, Level, WriteOutcome};
+        let level = Some(Level::Session.into());
+        let receipt =
+            fulcrum_api::wire::v1::Receipt { mode: 1, role: 1, asked: level, achieved: level, ..Default::default() };
+        let keyspace = map().keyspace_by_name("k").unwrap().clone();
+        let write = RoutedRequest::write(keyspace, GroupId(1), Operation::Write(Vec::new()), Instant::now());
+        let convert = |is_one_key, results| {
+            let reply = Answered { answer: Answer::Written(results), receipt: receipt.clone().try_into().unwrap() };
+            RoutedRequest { is_one_key, ..write.clone() }.outcomes_to_errors(Box::new(reply)).map(|reply| reply.answer)
+        };
+
+        let overflow = || Ok(vec![WriteOutcome::NotIncremented { overflow: true }]);
+        let other = || Ok(vec![WriteOutcome::ConditionFailed { current: None }]);
+        let error = RequestError::NotIncremented { overflow: true };
+        assert_eq!(convert(true, vec![overflow()]), Err(error.clone()));
+        assert_eq!(convert(true, vec![other(), overflow()]), Ok(Answer::Written(vec![other(), Err(error)])));
+        assert_eq!(convert(false, vec![overflow()]), Ok(Answer::Written(vec![overflow()])));
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! [`Work::of`] estimates a request before it runs. [`answer_cost`] adds what only the response shows.
 
 use bytes::Bytes;
-use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::window::{WINDOW_MIN, page_cost};
 use fulcrum_types::{
@@ -145,15 +144,4 @@ pub fn answer_cost(answer: &Answer) -> u64 {
         _ => (0, 0),
     };
     rows + (bytes / READ_BYTES) as u64
-}
-
-/// Like [`answer_cost`], for a response that may be encoded.
-#[must_use]
-pub fn reply_cost(reply: &Reply) -> u64 {
-    let bytes = match reply {
-        Reply::Answered(answered) => return answer_cost(&answered.answer),
-        Reply::Passthrough { message, .. } => message.len(),
-        Reply::PassthroughMany { messages, .. } => messages.iter().map(Bytes::len).sum(),
-    };
-    (bytes / READ_BYTES) as u64
 }

@@ -4,10 +4,10 @@ use super::*;
 use crate::dispatch::Dispatch;
 use crate::dispatch::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
-use fulcrum_api::wire::batch::{BatchBuilder, PassthroughMetadata, RequestBatch, ResponseBatch};
+use fulcrum_api::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch};
+use fulcrum_api::wire::internal;
 use fulcrum_api::wire::internal::shard_server::{Shard, ShardServer};
-use fulcrum_api::wire::shard::request_from_wire;
-use fulcrum_api::wire::{internal, v1};
+use fulcrum_api::wire::shard::{Reply, request_from_wire, response_to_wire};
 use fulcrum_cluster::map::{ClusterId, ClusterMap};
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
@@ -110,28 +110,10 @@ fn op(key: &'static str) -> WriteOp {
     WriteOp::new(key, Mutation::Delete)
 }
 
-/// Returns how the receipt violates the request, or `None` if it is valid. Asserts that the check gives the same result
-/// for decoded and encoded responses.
+/// Returns how the receipt violates the request, or `None` if it is valid.
 fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> {
-    let answer = Answer::Values(Vec::new());
-    let decoded = Reply::Answered(Box::new(Answered { answer, receipt: receipt.clone() }));
-    let encoded = Reply::Passthrough { message: message(receipt), staleness: None };
-    let reason =
-        |reply| check(&table(request.keyspace.options.mode), request, &reply).err().map(|violation| violation.reason);
-    let found = reason(decoded);
-    assert_eq!(reason(encoded), found, "{receipt:?}");
-    found
-}
-
-fn message(receipt: &Receipt) -> Bytes {
-    let receipt = Some(receipt.clone().into());
-    prost::Message::encode_to_vec(&v1::GetResponse {
-        value: None,
-        receipt,
-        siblings: Vec::new(),
-        context: Default::default(),
-    })
-    .into()
+    let reply = Answered { answer: Answer::Values(Vec::new()), receipt: receipt.clone() };
+    check(&table(request.keyspace.options.mode), request, &reply).err().map(|violation| violation.reason)
 }
 
 #[test]
@@ -140,7 +122,7 @@ fn a_weaker_write_passes_only_if_the_keyspace_can_have_changed() {
     let reason = |mode_now, map_version| {
         let mut receipt = receipt(request.group, Level::Eventual);
         (receipt.acknowledged_by, receipt.map_version) = (vec![NODE], MapVersion(map_version));
-        check_claims(&table(mode_now), &request, 0, &Claims::from(&receipt)).err().map(|violation| violation.reason)
+        check_receipt(&table(mode_now), &request, 0, &receipt).err().map(|violation| violation.reason)
     };
     assert_eq!(reason(Mode::Sync, 1), Some(ViolationReason::Level));
     assert_eq!(reason(Mode::Async, 1), None);
@@ -304,49 +286,33 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
     }
     // The router also checks that the receipt of a write-outcome lookup comes from the right group.
     let request = request(&keyspace, Operation::Outcome { key, slot: fulcrum_types::Slot(0) });
-    let reply = Reply::Answered(Box::new(Answered {
+    let reply = Answered {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),
         receipt: receipt(GroupId(request.group.0 + 1), Level::Linearizable),
-    }));
+    };
     let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
-    assert_eq!((violation.reason, violation.responder), (ViolationReason::Group, Some((NODE, at(5, 50)))));
-}
-
-fn many(receipts: &[Option<Receipt>]) -> Reply {
-    let messages = receipts.iter().map(|receipt| receipt.as_ref().map_or_else(Bytes::new, message)).collect();
-    let failed = receipts.iter().enumerate().filter(|(_, receipt)| receipt.is_none());
-    Reply::PassthroughMany {
-        messages,
-        errors: failed.map(|(place, _)| (place, RequestError::Overloaded)).collect(),
-        staleness: None,
-    }
+    assert_eq!((violation.reason, violation.responder), (ViolationReason::Group, (NODE, at(5, 50))));
 }
 
 #[test]
-fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_receipt() {
+fn the_receipt_of_coalesced_writes_must_satisfy_each_write_that_was_applied() {
     let keyspace = keyspace(Mode::Sync);
     let write_request = |seen| WriteRequest { idempotency: None, seen, ops: vec![op("k")], quorum: 0 };
-    let good = |group| Receipt { acknowledged_by: vec![NODE, NodeId(2)], ..receipt(group, Level::Linearizable) };
-    let writes = |seen: [Option<LogPosition>; 3]| request(&keyspace, Operation::Write(seen.map(write_request).into()));
-    let reason = |request: &RoutedRequest, reply: &Reply| {
-        check(&table(request.keyspace.options.mode), request, reply).err().map(|violation| violation.reason)
-    };
-
-    let request = writes([None, Some(at(5, 49)), Some(at(5, 50))]);
-    let good = good(request.group);
-    let all = [Some(good.clone()), Some(good.clone()), Some(good.clone())];
-    assert_eq!(reason(&request, &many(&all)), None);
-    assert_eq!(reason(&request, &many(&[None, None, None])), None);
-    assert_eq!(reason(&request, &many(&[None, Some(good.clone()), None])), None);
-
-    let ahead = writes([None, Some(at(5, 51)), None]);
-    assert_eq!(reason(&ahead, &many(&all)), Some(ViolationReason::Session));
-    let one_failed = [Some(good.clone()), None, Some(good.clone())];
-    assert_eq!(reason(&ahead, &many(&one_failed)), None, "an error has no receipt");
-
-    let alone = Receipt { acknowledged_by: vec![NODE], ..good.clone() };
-    let last = [Some(good.clone()), Some(good), Some(alone)];
-    assert_eq!(reason(&request, &many(&last)), Some(ViolationReason::Acknowledgements));
+    for (seen, applied, replicas, expected) in [
+        (at(5, 50), [true; 3], 2, None),
+        (at(5, 50), [false; 3], 0, None),
+        (at(5, 50), [false, false, true], 1, Some(ViolationReason::Acknowledgements)),
+        (at(5, 51), [true; 3], 2, Some(ViolationReason::Session)),
+        (at(5, 51), [true, false, true], 2, None),
+    ] {
+        let request = request(&keyspace, Operation::Write([None, Some(seen), None].map(write_request).into()));
+        let results = applied.map(|is_applied| is_applied.then(Vec::new).ok_or(RequestError::Overloaded));
+        let acknowledged_by = (1..=replicas).map(NodeId).collect();
+        let receipt = Receipt { acknowledged_by, ..receipt(request.group, Level::Linearizable) };
+        let checked =
+            check(&table(Mode::Sync), &request, &Answered { answer: Answer::Written(results.into()), receipt });
+        assert_eq!(checked.err().map(|violation| violation.reason), expected, "{seen} {applied:?}");
+    }
 }
 
 #[test]
@@ -385,38 +351,16 @@ fn a_leaderless_receipt_must_name_the_quorum_and_prove_its_level() {
     }
 }
 
-#[test]
-fn a_response_without_a_valid_receipt_is_a_violation() {
-    let keyspace = keyspace(Mode::Sync);
-    let request = request(&keyspace, read(Level::Eventual, None));
-    for message in [Bytes::new(), Bytes::from_static(&[0xff; 9])] {
-        let one = Reply::Passthrough { message: message.clone(), staleness: None };
-        let coalesced = Reply::PassthroughMany { messages: vec![message], errors: Vec::new(), staleness: None };
-        for reply in [one, coalesced] {
-            let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
-            assert_eq!((violation.reason, violation.responder), (ViolationReason::Missing, None));
-        }
-    }
-}
-
 /// A fake shard-node that answers every request immediately with this receipt.
 struct FixedReceiptShard(Receipt);
 
 impl FixedReceiptShard {
     fn answer(receipt: &Receipt, request: &internal::Request, answers: &mut BatchBuilder<internal::Response>) {
-        let (id, receipt) = (request.id, v1::Receipt::from(receipt.clone()));
-        let about = PassthroughMetadata::default();
-        match request_from_wire(request.clone()).unwrap().operation {
-            Operation::Write(requests) if requests.len() > 1 => {
-                let outcomes = vec![Some(v1::WriteOutcome::default()); requests.len()];
-                answers.push_passthrough_many(id, &outcomes, receipt, &about, Default::default());
-            }
-            // Also serves gets: a `GetResponse` without a value has the same encoding as this `WriteResponse`.
-            _ => {
-                let response = v1::WriteResponse { outcome: None, receipt: Some(receipt) };
-                answers.push_passthrough(id, &response, &about);
-            }
-        }
+        let answer = match request_from_wire(request.clone()).unwrap().operation {
+            Operation::Write(requests) => Answer::Written(vec![Ok(Vec::new()); requests.len()]),
+            _ => Answer::Values(vec![None]),
+        };
+        answers.push(&response_to_wire(request.id, Ok(Answered { answer, receipt: receipt.clone() })));
     }
 }
 
@@ -507,7 +451,6 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
     let (map, keyspace) = map(Mode::Sync, &listener.local_addr().unwrap().to_string());
     let mut request = request(&keyspace, operation);
     request.until += Duration::from_secs(30);
-    request.passthrough = true;
     let node = ShardServer::new(FixedReceiptShard(make(request.group)));
     let server = tonic::transport::Server::builder().add_service(node);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -534,7 +477,7 @@ fn counts(text: &str, reason: ViolationReason, count: u64) -> bool {
 async fn a_response_with_an_invalid_receipt_is_withheld() {
     let honest = |group| receipt(group, Level::Linearizable);
     let (answer, counted) = reported(honest, read(Level::Linearizable, Some(at(5, 50)))).await;
-    assert!(matches!(answer, Ok(Reply::Passthrough { .. })), "{answer:?}");
+    assert!(answer.is_ok(), "{answer:?}");
     assert!(ViolationReason::ALL.into_iter().all(|reason| counts(&counted, reason, 0)));
 
     let (answer, counted) = reported(honest, read(Level::Session, Some(at(5, 51)))).await;

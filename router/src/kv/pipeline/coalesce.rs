@@ -57,7 +57,7 @@ pub(super) struct CoalescedRequest {
 
 impl CoalescedRequest {
     fn new(request: RoutedRequest, recipients: Vec<Recipient>) -> Self {
-        let request = RoutedRequest { passthrough: true, ..request };
+        let request = RoutedRequest { is_one_key: true, ..request };
         Self { request, recipients, key_guards: Vec::new(), written_bytes: 0, written_slots: SlotSet::EMPTY }
     }
 }

@@ -1,15 +1,12 @@
 //! Collects the responses of a pipeline until its task sends them.
-//!
-//! Shard-nodes encode the responses to gets and writes for the client, so the outbox only copies their bytes.
 
 use super::coalesce::Recipient;
-use crate::replies::unexpected_reply;
-use bytes::Bytes;
-use fulcrum_api::wire::batch::{BatchBuilder, PassthroughKind, PipelineResponse};
+use fulcrum_api::wire::batch::{BatchBuilder, PipelineResponse, SharedReceipt};
+use fulcrum_api::wire::kv::{KeyValues, mismatch};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::{status, v1};
-use fulcrum_types::{ErrorAction, RequestError};
+use fulcrum_types::{Answer as GroupAnswer, Answered, ErrorAction, RequestError, WriteOutcome};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -56,12 +53,9 @@ impl Outbox {
     }
 
     /// Adds the result of one get or write.
-    pub(super) fn deliver(&self, id: u64, kind: PassthroughKind, result: Result<Reply, RequestError>) {
-        match result {
-            Ok(Reply::Passthrough { message, .. }) => self.fill(1, |batch| batch.push_encoded(id, kind, &message)),
-            Ok(other) => self.reject(id, &unexpected_reply(&other)),
-            Err(error) => self.reject(id, &error),
-        }
+    pub(super) fn deliver(&self, id: u64, result: Result<Reply, RequestError>) {
+        let to_resend = self.deliver_coalesced(&[Recipient { id, session: None }], result);
+        debug_assert!(to_resend.is_empty(), "the error of a single write fails its request");
     }
 
     /// Adds the result of a coalesced request. Returns the positions of the operations that the caller must resend, in
@@ -69,43 +63,54 @@ impl Outbox {
     pub(super) fn deliver_coalesced(
         &self,
         recipients: &[Recipient],
-        kind: PassthroughKind,
         result: Result<Reply, RequestError>,
     ) -> Vec<usize> {
-        let error = match result {
-            Ok(Reply::PassthroughMany { messages, errors, .. }) if messages.len() == recipients.len() => {
-                return self.deliver_each(recipients, kind, &messages, &errors);
-            }
-            Ok(other) => unexpected_reply(&other),
-            Err(error) => error,
-        };
-
-        self.fill(recipients.len(), |batch| {
-            for recipient in recipients {
-                batch.push(&error_answer(recipient.id, &error));
-            }
-        });
-        Vec::new()
+        result.and_then(|reply| self.deliver_each(recipients, *reply)).unwrap_or_else(|error| {
+            recipients.iter().for_each(|recipient| self.reject(recipient.id, &error));
+            Vec::new()
+        })
     }
 
-    /// Like [`Self::deliver_coalesced`], for one result per operation. `errors` is ordered by position.
-    fn deliver_each(
+    /// Like [`Self::deliver_coalesced`]. Adds nothing unless the response has one result per operation.
+    fn deliver_each(&self, recipients: &[Recipient], reply: Answered) -> Result<Vec<usize>, RequestError> {
+        let receipt = SharedReceipt::from(reply.receipt);
+        let count = recipients.len();
+        match reply.answer {
+            GroupAnswer::Values(found) if found.len() == count => self.deliver_gets(recipients, found, &receipt),
+            GroupAnswer::Objects(found) if found.len() == count => self.deliver_gets(recipients, found, &receipt),
+            GroupAnswer::Written(results) if results.len() == count => {
+                return Ok(self.deliver_writes(recipients, results, &receipt));
+            }
+            _ => return Err(mismatch()),
+        }
+        Ok(Vec::new())
+    }
+
+    fn deliver_gets(&self, recipients: &[Recipient], found: Vec<impl Into<KeyValues>>, receipt: &SharedReceipt) {
+        self.fill(recipients.len(), |batch| {
+            for (recipient, values) in recipients.iter().zip(found) {
+                batch.push_get(recipient.id, values.into(), receipt);
+            }
+        });
+    }
+
+    /// Returns the positions of the writes to resend.
+    fn deliver_writes(
         &self,
         recipients: &[Recipient],
-        kind: PassthroughKind,
-        messages: &[Bytes],
-        errors: &[(usize, RequestError)],
+        results: Vec<Result<Vec<WriteOutcome>, RequestError>>,
+        receipt: &SharedReceipt,
     ) -> Vec<usize> {
         let to_resend: Vec<usize> =
-            errors.iter().filter(|(_, error)| may_resend(error)).map(|(position, _)| *position).collect();
+            (0..results.len()).filter(|position| results[*position].as_ref().is_err_and(may_resend)).collect();
 
-        let mut errors = errors.iter().peekable();
         self.fill(recipients.len() - to_resend.len(), |batch| {
-            for (position, recipient) in recipients.iter().enumerate() {
-                match errors.next_if(|(failed, _)| *failed == position) {
-                    None => batch.push_encoded(recipient.id, kind, &messages[position]),
-                    Some((_, error)) if may_resend(error) => {}
-                    Some((_, error)) => batch.push(&error_answer(recipient.id, error)),
+            for (recipient, result) in recipients.iter().zip(results) {
+                match result.map(|mut outcomes| outcomes.pop()) {
+                    Ok(Some(outcome)) => batch.push_write(recipient.id, outcome.into(), receipt),
+                    Ok(None) => batch.push(&error_answer(recipient.id, &mismatch())),
+                    Err(error) if may_resend(&error) => {}
+                    Err(error) => batch.push(&error_answer(recipient.id, &error)),
                 }
             }
         });

@@ -16,7 +16,6 @@ use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::scan::Scan;
 use crate::kv::{batch, snapshot_gets};
 use fulcrum_api::trace::Span;
-use fulcrum_api::wire::batch::PassthroughKind;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
@@ -131,7 +130,7 @@ impl<'a> Submission<'a> {
             let to_resend = if request.must_split(&result) {
                 (0..recipients.len()).collect()
             } else {
-                pipeline.outbox.deliver_coalesced(&recipients, response_kind(&request), result)
+                pipeline.outbox.deliver_coalesced(&recipients, result)
             };
 
             if !to_resend.is_empty() {
@@ -165,7 +164,7 @@ impl<'a> Submission<'a> {
                 write.request.session = recipient.session.map(Arc::new);
                 write.request.follow_slot(&dispatch.table.view());
                 let result = dispatch.run(write.request, None).await;
-                pipeline.outbox.deliver(recipient.id, PassthroughKind::Write, result);
+                pipeline.outbox.deliver(recipient.id, result);
             }
         });
     }
@@ -212,10 +211,10 @@ impl<'a> Submission<'a> {
     /// flight until the request has completed. It is `()` if there are none yet.
     fn send_request(&self, id: u64, request: RoutedRequest, span: Span, key_guards: impl Send + 'static) {
         let pipeline = self.pipeline.clone();
-        self.pipeline.dispatch.submit(self.view, self.now, request, span.context(), move |request, result| {
+        self.pipeline.dispatch.submit(self.view, self.now, request, span.context(), move |_, result| {
             drop(key_guards);
             span.end(result.as_ref().err());
-            pipeline.outbox.deliver(id, response_kind(&request), result);
+            pipeline.outbox.deliver(id, result);
         });
     }
 
@@ -262,17 +261,13 @@ impl<'a> Submission<'a> {
     }
 }
 
-/// Ends the span of an operation, and responds with a result that no shard-node has encoded.
+/// Ends the span of an operation, and responds with its result.
 fn respond(pipeline: &Pipeline, id: u64, span: Span, result: Result<Answer, RequestError>) {
     span.end(result.as_ref().err());
     match result {
         Ok(answer) => pipeline.outbox.answer(id, answer),
         Err(error) => pipeline.outbox.reject(id, &error),
     }
-}
-
-fn response_kind(request: &RoutedRequest) -> PassthroughKind {
-    if request.kind.read_level().is_some() { PassthroughKind::Get } else { PassthroughKind::Write }
 }
 
 /// Rounds a deadline down by less than 1/32 of its value, so that more operations can be coalesced. Only operations

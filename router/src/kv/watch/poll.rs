@@ -13,7 +13,7 @@ use crate::replies::unexpected_answer;
 use crate::timers::{WATCH_GROUP_TIMEOUT, WATCH_REPLICA_TIMEOUT, WATCH_ROUND_TIMEOUT, WATCH_STALENESS_MAX};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{ReplicaWait, into_answer};
+use fulcrum_routing::ReplicaWait;
 use fulcrum_types::{
     Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, MapVersion, NodeId,
     Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split,
@@ -115,8 +115,8 @@ impl GroupReader<'_> {
                 request.replica_wait = ReplicaWait::UNTIL_DEADLINE;
             }
             let reply = self.dispatch.run_uncounted(&request, started).await;
-            let error = match reply.and_then(into_answer) {
-                Ok(answered) => return Ok(answered),
+            let error = match reply {
+                Ok(answered) => return Ok(*answered),
                 Err(error) => error,
             };
 

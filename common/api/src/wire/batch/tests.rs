@@ -1,7 +1,8 @@
 //! Batches must have the same encoding as ordinary protobuf messages.
 
 use super::*;
-use std::time::Duration;
+use crate::wire::kv::KeyValues;
+use fulcrum_types::{Level, Receipt, WriteOutcome};
 
 fn op(id: u64, key: &'static str) -> v1::PipelineOp {
     let get = v1::GetRequest { keyspace: "orders".into(), key: key.into(), options: None };
@@ -35,14 +36,24 @@ fn a_batch_is_encoded_like_a_message_with_a_repeated_field() {
 }
 
 #[test]
-fn encoded_responses_decode_like_ordinary_ones() {
-    let message = v1::WriteResponse { outcome: None, receipt: Some(v1::Receipt { index: 7, ..Default::default() }) };
+fn responses_that_share_a_receipt_decode_like_ordinary_ones() {
+    let level = Some(Level::Session.into());
+    let receipt = v1::Receipt { mode: 1, role: 1, asked: level, achieved: level, ..Default::default() };
+    let receipt = Receipt::try_from(receipt).unwrap();
+    let value = v1::Value { value: vec![7; 300].into(), ..Default::default() };
+    let found = KeyValues { value: Some(value), siblings: Vec::new(), context: "context".into() };
+    let outcome = v1::WriteOutcome::from(WriteOutcome::ConditionFailed { current: None });
+
+    let shared = SharedReceipt::from(receipt.clone());
     let mut builder = BatchBuilder::<v1::PipelineAnswer>::default();
-    builder.push_encoded(300, PassthroughKind::Write, &message.encode_to_vec().into());
-    builder.push_encoded(0, PassthroughKind::Get, &Bytes::new());
+    builder.push_write(300, outcome.clone(), &shared);
+    builder.push_get(0, found.clone(), &shared);
+
+    let receipt = Some(v1::Receipt::from(receipt));
+    let written = v1::WriteResponse { outcome: Some(outcome), receipt: receipt.clone() };
     let expected = [
-        (300, v1::pipeline_answer::Answer::Write(message)),
-        (0, v1::pipeline_answer::Answer::Get(v1::GetResponse::default())),
+        (300, v1::pipeline_answer::Answer::Write(written)),
+        (0, v1::pipeline_answer::Answer::Get(found.into_response(receipt))),
     ];
     let expected = expected.map(|(id, answer)| v1::PipelineAnswer { id, answer: Some(answer) });
     let batch = builder.take();
@@ -51,77 +62,6 @@ fn encoded_responses_decode_like_ordinary_ones() {
         encoded.iter().map(|answer| v1::PipelineAnswer::decode(&answer.encode_to_vec()[..]).unwrap()).collect();
     assert_eq!(again.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
     assert_eq!(batch.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
-}
-
-#[test]
-fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
-    let message = v1::GetResponse {
-        value: Some(v1::Value { value: vec![7; 300].into(), ..Default::default() }),
-        receipt: None,
-        siblings: Vec::new(),
-        context: Default::default(),
-    };
-    let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = PassthroughMetadata { staleness: Some(Duration::from_micros(5)) };
-    builder.push_passthrough(300, &message, &about);
-    builder.push_passthrough(0, &v1::WriteResponse::default(), &PassthroughMetadata::default());
-    let expected = [(300, Bytes::from(message.encode_to_vec()), Some(5)), (0, Bytes::new(), None)];
-    let expected = expected.map(|(id, message, staleness_us)| internal::Response {
-        id,
-        result: Some(internal::response::Result::Passthrough(internal::Passthrough { message, staleness_us })),
-    });
-    assert_eq!(builder.take().items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
-}
-
-#[test]
-fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
-    let receipt = v1::Receipt { index: 7, staleness_us: Some(5), ..Default::default() };
-    let values = [
-        Some(v1::Value { value: vec![7; 300].into(), version: 3, expires_at_ms: 9, written_at_ms: 0 }),
-        None,
-        Some(v1::Value::default()),
-    ];
-    let mut builder = BatchBuilder::<internal::Response>::default();
-    let about = PassthroughMetadata { staleness: Some(Duration::from_micros(5)) };
-    builder.push_passthrough_many(300, &values, receipt.clone(), &about, Bytes::new());
-    builder.push_passthrough_many::<v1::Value>(1, &[], receipt.clone(), &PassthroughMetadata::default(), Bytes::new());
-    let message = |value| v1::GetResponse {
-        value,
-        receipt: Some(receipt.clone()),
-        siblings: Vec::new(),
-        context: Default::default(),
-    };
-    let messages = values.map(|value| message(value).encode_to_vec().into()).to_vec();
-    let expected = [(300, messages, Some(5)), (1, Vec::new(), None)];
-    let expected = expected.map(|(id, messages, staleness_us)| internal::Response {
-        id,
-        result: Some(internal::response::Result::PassthroughMany(internal::PassthroughMany {
-            messages,
-            staleness_us,
-            errors: Bytes::new(),
-        })),
-    });
-    let answers: ResponseBatch = expected.iter().cloned().collect();
-    let built = builder.take();
-    assert_eq!(built, answers, "the encodings must be identical");
-    assert_eq!(built.items().collect::<Result<Vec<_>, _>>(), Ok(expected.to_vec()));
-}
-
-#[test]
-fn coalesced_writes_return_one_response_each_and_the_positions_of_failed_ones() {
-    let receipt = v1::Receipt { index: 7, ..Default::default() };
-    let applied = v1::write_outcome::Outcome::Applied(v1::write_outcome::Applied { version: 7, existed: true });
-    let outcome = v1::WriteOutcome { outcome: Some(applied) };
-    let errors = Bytes::from("encoded errors");
-    let mut builder = BatchBuilder::<internal::Response>::default();
-    let outcomes = [Some(outcome.clone()), None];
-    builder.push_passthrough_many(300, &outcomes, receipt.clone(), &PassthroughMetadata::default(), errors.clone());
-    let response = builder.take().items().next().unwrap().unwrap();
-    let Some(internal::response::Result::PassthroughMany(many)) = response.result else { panic!("{response:?}") };
-    assert_eq!((response.id, many.messages.len()), (300, 2));
-    let first = v1::WriteResponse { outcome: Some(outcome), receipt: Some(receipt) };
-    assert_eq!(v1::WriteResponse::decode(many.messages[0].clone()), Ok(first));
-    assert_eq!(many.errors, errors);
 }
 
 #[test]
