@@ -32,6 +32,8 @@ pub enum Command {
     },
     /// Prepares a transaction.
     Prepare {
+        /// The group that prepares the transaction.
+        at: Participant,
         /// The transaction's part in this group.
         request: Box<PrepareRequest>,
         /// An older transaction that is waiting for a lock that this prepare needs. If this field is set, the group

@@ -2,7 +2,7 @@
 //!
 //! **Guarantees.** The same entries produce the same state and the same outcomes on every replica. Restarts and
 //! snapshots make no difference. The state machine never reads a clock. The current time is the replicated time of the
-//! entry.
+//! entry. No record takes a group id from the replica, because a late fork applies the entries of its ancestor.
 //!
 //! **Protocol.** [`StateMachine::apply`] takes the next entry. It defers the changes and the applied position to the
 //! same checkpoint, so a crash cannot separate them.
@@ -291,7 +291,9 @@ impl StateMachine {
             None => ApplyOutcome::Noop,
             Some(Command::Write(requests)) => coalesced::apply(writer, retries, transactions, requests)?,
             Some(Command::Transact { at, request }) => transactions.transact(writer, pauses, *at, request)?,
-            Some(Command::Prepare { request, give_way }) => transactions.prepare(writer, pauses, request, *give_way)?,
+            Some(Command::Prepare { at, request, give_way }) => {
+                transactions.prepare(writer, pauses, *at, request, *give_way)?
+            }
             Some(Command::Decide(decide)) => transactions.decide(writer, decide)?,
             Some(Command::Resolve(resolutions)) => transactions.resolve(writer, resolutions)?,
             Some(Command::Forget(ids)) => transactions.mark_resolved(writer, ids),

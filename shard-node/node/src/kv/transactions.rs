@@ -62,7 +62,8 @@ impl<'a> TransactionAdmission<'a> {
                     return Err(RequestError::Overloaded);
                 }
                 self.hot_slots.meter(self.replica, now).count_part(&request.part);
-                Command::Prepare { give_way: self.lock_waits().gives_way_to(now, &request), request }
+                let give_way = self.lock_waits().gives_way_to(now, &request);
+                Command::Prepare { at: self.replica.as_participant(), request, give_way }
             }
             TransactionOperation::Decide(decide) => Command::Decide(decide),
             TransactionOperation::Resolve(resolutions) => self.admit_resolve(node, resolutions)?,

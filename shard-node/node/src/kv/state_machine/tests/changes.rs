@@ -245,8 +245,11 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
     use fulcrum_types::{AbortCause, Resolution, Verdict};
     const T: u64 = 1_000_000;
     let mut logged = Logged::new(MemoryDisk::new());
-    let prepare =
-        |id, home, wanted| Command::Prepare { request: Box::new(prepare_at(id, home, wanted)), give_way: None };
+    let prepare = |id, home, wanted| Command::Prepare {
+        at: here(),
+        request: Box::new(prepare_at(id, home, wanted)),
+        give_way: None,
+    };
     let resolve = |id, verdict| Command::Resolve(vec![Resolution { id, verdict }]);
     let mut command = |time: u64, command: Command| {
         let index = logged.apply(time, Payload::Command(command.encode()));
@@ -291,14 +294,14 @@ fn the_writes_of_a_transaction_are_reported_when_they_take_effect() {
 /// A watch that begins at a snapshot omits an included transaction, and must then also omit the expiry before it.
 #[test]
 fn the_expiry_under_an_intent_belongs_to_its_transaction() {
-    use super::transactions::{elsewhere, fingerprint, id, part, prepare_at};
+    use super::transactions::{elsewhere, fingerprint, here, id, part, prepare_at};
     use crate::kv::state_machine::Command;
     use fulcrum_types::{Resolution, Verdict};
     const T: u64 = 1_000_000;
     let mut logged = Logged::new(MemoryDisk::new());
     logged.write(T, None, &[put_for("x", "old", 50), put_for("other", "old", 150)]);
     let request = Box::new(prepare_at(id(1), elsewhere(), part().put("x", "new")));
-    logged.command(T, Command::Prepare { request, give_way: None }.encode());
+    logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode());
     assert!(logged.pass(T + 100).is_empty());
 
     let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict: Verdict::Commit(fingerprint(id(1))) }]);

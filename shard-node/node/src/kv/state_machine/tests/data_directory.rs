@@ -1,6 +1,6 @@
 //! Guards the files of a data directory, a snapshot, and the state that a few entries produce.
 
-use super::transactions::{elsewhere, id, part, prepare_at};
+use super::transactions::{elsewhere, here, id, part, prepare_at};
 use super::*;
 use fulcrum_replication::contract::{HardState, LogChange};
 use fulcrum_storage::{DataDirectoryOwner, DiskBackend, DiskOptions, Durability, SnapshotSource, put_disk_version};
@@ -39,7 +39,7 @@ fn entries() -> Vec<Entry> {
         Payload::Noop,
         writes(request(1, 1_000_000, 0), vec![put("a", "1"), put_for("b", "2", 500), increment("c", 3)]),
         writes(None, vec![delete("a"), put_if("c", "4", Condition::Absent), large]),
-        Payload::Command(Command::Prepare { request: prepare, give_way: None }.encode()),
+        Payload::Command(Command::Prepare { at: here(), request: prepare, give_way: None }.encode()),
     ];
     let time = ReplicatedTime(1_000_000);
     (1_u64..)

@@ -149,7 +149,7 @@ fn a_paused_group_does_not_seal() {
 fn a_child_inherits_decisions_but_no_open_transaction() {
     let mut parent = Bench::new(Limits::default());
     let request = Box::new(prepare_at(id(1), here(), part().put("given", "1")));
-    parent.command(T, Command::Prepare { request, give_way: None });
+    parent.command(T, Command::Prepare { at: here(), request, give_way: None });
     parent.prepare(id(2), part().put("kept", "2"));
     let mut child = parent.fork();
 

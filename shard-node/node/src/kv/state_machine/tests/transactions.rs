@@ -108,9 +108,14 @@ impl Bench {
         self.apply(time, Payload::Command(command.encode())).unwrap()
     }
 
-    fn prepare_with(&mut self, time: u64, request: PrepareRequest, give_way: Option<TransactionId>) -> ApplyOutcome {
+    pub(super) fn prepare_with(
+        &mut self,
+        time: u64,
+        request: PrepareRequest,
+        give_way: Option<TransactionId>,
+    ) -> ApplyOutcome {
         let request = Box::new(request);
-        self.command(time, Command::Prepare { request, give_way })
+        self.command(time, Command::Prepare { at: here(), request, give_way })
     }
 
     /// Prepares a part of a transaction whose home group is another group.
@@ -123,7 +128,7 @@ impl Bench {
         self.prepare_with(T, prepare_at(id, here(), wanted), None)
     }
 
-    fn transact(&mut self, time: u64, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
+    pub(super) fn transact(&mut self, time: u64, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
         let request =
             Box::new(Transact { id, priority: Priority(id), fingerprint: fingerprint(id), seen: None, part: wanted.0 });
         self.command(time, Command::Transact { at: here(), request })
@@ -174,7 +179,7 @@ impl Bench {
         self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 0).unwrap();
     }
 
-    fn checksum(&self) -> u64 {
+    pub(super) fn checksum(&self) -> u64 {
         self.machine.checksum(&self.store).unwrap()
     }
 

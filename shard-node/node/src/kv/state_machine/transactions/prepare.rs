@@ -24,7 +24,7 @@ use bytes::Bytes;
 use fulcrum_storage::StorageError;
 use fulcrum_types::command::writes_of;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, KeyWrite, Mutation, Part, Participant, PrepareRequest, Transact,
+    AbortCause, CommittedPart, Decision, GroupId, KeyWrite, Mutation, Part, Participant, PrepareRequest, Transact,
     TransactionId, Vote, WriteOutcome,
 };
 
@@ -57,7 +57,7 @@ impl Transactions {
         }
 
         // From here on, the decision is final.
-        if let Some(cause) = self.validate(writer, &request.part)? {
+        if let Some(cause) = self.validate(writer, here.group, &request.part)? {
             self.record_abort(writer, id, cause);
             return Ok(decided(Decision::Aborted(cause)));
         }
@@ -71,12 +71,13 @@ impl Transactions {
         self.commit(writer, id, &request.part, commit)
     }
 
-    /// Prepares a transaction. If `give_way` is set, it names an older transaction to which this prepare must yield,
-    /// and the prepare is rejected.
+    /// Prepares a transaction in the group `here`. If `give_way` is set, it names an older transaction to which this
+    /// prepare must yield, and the prepare is rejected.
     pub(crate) fn prepare(
         &mut self,
         writer: &mut EntryWriter<'_>,
         pauses: &Pauses,
+        here: Participant,
         request: &PrepareRequest,
         give_way: Option<TransactionId>,
     ) -> Result<ApplyOutcome, StorageError> {
@@ -102,12 +103,12 @@ impl Transactions {
         // Vote no after a lost conflict or a failed validation. That vote is final.
         let is_superseded = self.is_client_attempt_decided(writer, request)?;
         let abort_cause = match (self.lock_conflict(&keys, request), give_way) {
-            _ if is_superseded => Some(AbortCause::NotPrepared { group: self.place.group }),
+            _ if is_superseded => Some(AbortCause::NotPrepared { group: here.group }),
             (Some(LockConflict::Wait(by)), None) => return Ok(ApplyOutcome::Blocked { by }),
             (Some(LockConflict::Wait(with) | LockConflict::Die(with)), _) => Some(AbortCause::Conflict { with }),
             (None, Some(with)) => Some(AbortCause::Conflict { with }),
             (None, None) if request.only_locks() => None,
-            (None, None) => self.validate(writer, &request.part)?,
+            (None, None) => self.validate(writer, here.group, &request.part)?,
         };
         if let Some(cause) = abort_cause {
             self.record_refusal(writer, id, cause);
@@ -157,8 +158,12 @@ impl Transactions {
     }
 
     /// Checks the reads, conditions and increments of a part. Returns the abort cause for the first one that fails.
-    fn validate(&self, writer: &mut EntryWriter<'_>, part: &Part) -> Result<Option<AbortCause>, StorageError> {
-        let group = self.place.group;
+    fn validate(
+        &self,
+        writer: &mut EntryWriter<'_>,
+        group: GroupId,
+        part: &Part,
+    ) -> Result<Option<AbortCause>, StorageError> {
         let now = writer.moment.expiry_time;
 
         // An abort names the failed read by its number. Keys are numbered first, then ranges.
@@ -179,13 +184,14 @@ impl Transactions {
                 return Ok(Some(AbortCause::ConditionFailed { group, condition, current: found.live_version(now) }));
             }
         }
-        self.validate_increments(writer, part)
+        self.validate_increments(writer, group, part)
     }
 
     /// Returns the abort cause for the first increment of a part that cannot take effect.
     fn validate_increments(
         &self,
         writer: &mut EntryWriter<'_>,
+        group: GroupId,
         part: &Part,
     ) -> Result<Option<AbortCause>, StorageError> {
         // Each lower bound counts as one more condition.
@@ -195,7 +201,7 @@ impl Transactions {
                 Ok(_) if write.mutation.at_least().is_some() => condition += 1,
                 Ok(_) => {}
                 Err(WriteOutcome::ConditionFailed { current }) => {
-                    return Ok(Some(AbortCause::ConditionFailed { group: self.place.group, condition, current }));
+                    return Ok(Some(AbortCause::ConditionFailed { group, condition, current }));
                 }
                 Err(outcome) => {
                     let overflow = outcome == WriteOutcome::NotIncremented { overflow: true };

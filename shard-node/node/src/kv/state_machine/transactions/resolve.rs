@@ -58,8 +58,8 @@ impl Transactions {
             let marker = TransactionRecord::Resolved { version: prepared.version, fingerprint, home: prepared.home };
             self.put_until_too_old(writer, id, &marker);
         } else {
-            // Another transaction with the same id has committed, so the one that is prepared here never will.
-            self.abort_prepared(writer, id, AbortCause::NotPrepared { group: self.place.group })?;
+            // The home group has committed another transaction with the same id, so it never prepares this one.
+            self.abort_prepared(writer, id, AbortCause::NotPrepared { group: prepared.home.group })?;
         }
         Ok(Resolved::Now)
     }

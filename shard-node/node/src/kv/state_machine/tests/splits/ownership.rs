@@ -4,7 +4,7 @@ use super::super::changes::Logged;
 use super::super::transactions::elsewhere;
 use super::*;
 use fulcrum_cluster::{Partitioning, slot_of};
-use fulcrum_types::{Split, Vote};
+use fulcrum_types::{KeyWrite, Priority, Split, Vote};
 
 const LATER_CHILD: GroupId = GroupId(6);
 
@@ -48,7 +48,7 @@ fn a_waiting_seal_prevents_locks_only_on_its_slots_and_for_500_ms() {
     parent.restart();
     let mut prepare = |time, number, wanted| {
         let request = Box::new(prepare_at(id(number), elsewhere(), wanted));
-        parent.command(time, Command::Prepare { request, give_way: None })
+        parent.command(time, Command::Prepare { at: here(), request, give_way: None })
     };
     assert!(is_prepared(prepare(T, 2, part().put("kept", "2"))));
     assert_eq!(prepare(T + 500, 3, part().put("given", "3").put("other", "3")), MOVING);
@@ -141,6 +141,50 @@ fn a_late_fork_takes_the_slots_that_were_sealed_for_its_ancestor() {
     grandchild.restart();
     assert_eq!(grandchild.machine.served_slots(), Some(given()));
     assert_eq!((grandchild.get("given"), grandchild.count(StateKind::Value)), (Some(("1".into(), 1)), 1));
+}
+
+/// Checks that a late fork reaches the state of an ordinary fork, if it applies the entries before the seal itself.
+#[track_caller]
+fn assert_forks_agree(apply: impl Fn(&mut Bench) -> ApplyOutcome) {
+    let mut parent = Bench::new(Limits::default());
+    parent.write(T, None, put("given", "1"));
+    let mut late = parent.copy_to(CHILD, Limits { ancestors: vec![GROUP], ..Limits::default() });
+    let outcomes = [&mut parent, &mut late].map(apply);
+
+    assert_eq!(late.step(seal()), SEALED);
+    late.apply(T, Payload::Noop).unwrap();
+    assert_eq!(late.checksum(), parent.fork().checksum(), "{outcomes:?}");
+}
+
+#[test]
+fn a_late_fork_records_a_failed_validation_like_its_parent() {
+    let mut overdraws = part();
+    overdraws.0.writes.push(KeyWrite::new("counter", Mutation::Increment { by: -1, ttl: None, at_least: Some(0) }));
+    for wanted in [part().read("given", 0), part().only_if("given", Condition::Absent), overdraws] {
+        let wanted = wanted.put("kept", "2");
+        assert_forks_agree(|bench| bench.transact(T, id(1), wanted.clone()));
+        assert_forks_agree(|bench| bench.prepare(id(1), wanted.clone()));
+    }
+}
+
+#[test]
+fn a_late_fork_records_a_superseded_attempt_like_its_parent() {
+    assert_forks_agree(|bench| {
+        bench.transact(T, id(1), part().put("given", "2"));
+        let mut request = prepare_at(id(1).internal_attempt(7), here(), part().put("given", "2"));
+        request.priority = Priority(id(1));
+        assert_eq!(request.client_attempt(), Some(id(1)));
+        bench.prepare_with(T, request, None)
+    });
+}
+
+#[test]
+fn a_late_fork_records_a_reused_id_like_its_parent() {
+    assert_forks_agree(|bench| {
+        bench.prepare(id(1), part().put("given", "2"));
+        let verdict = Verdict::Commit(fingerprint(id(2)));
+        bench.command(T, Command::Resolve(vec![Resolution { id: id(1), verdict }]))
+    });
 }
 
 #[test]

@@ -228,7 +228,10 @@ fn a_commit_of_another_transaction_with_the_same_id_drops_the_prepared_one() {
     assert_eq!(bench.get("a"), None);
     assert_eq!(bench.commit(id(1)), Resolved::Before, "the marker must remain");
     assert_eq!(bench.get("a"), None);
-    assert_eq!(bench.prepare(id(1), part().put("a", "1")), refused(AbortCause::NotPrepared { group: GROUP }));
+    assert_eq!(
+        bench.prepare(id(1), part().put("a", "1")),
+        refused(AbortCause::NotPrepared { group: elsewhere().group })
+    );
 }
 
 #[test]

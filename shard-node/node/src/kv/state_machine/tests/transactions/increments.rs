@@ -67,7 +67,7 @@ fn watches_see_a_prepared_increment_before_the_expiry_that_it_found() {
         let mut logged = Logged::new(MemoryDisk::new());
         logged.write(T - 1, None, &[put_for("ended", "5", 1), put_for("old", "5", 101)]);
         let request = Box::new(prepare_at(id(1), elsewhere(), part().add("ended", 1, None).add("old", 1, None)));
-        assert!(logged.command(T, Command::Prepare { request, give_way: None }.encode()).is_empty());
+        assert!(logged.command(T, Command::Prepare { at: here(), request, give_way: None }.encode()).is_empty());
         assert!(logged.pass(T + 100).is_empty());
         let resolve = Command::Resolve(vec![Resolution { id: id(1), verdict }]);
         assert_eq!(logged.command(T + 200, resolve.encode()), at_resolve);

@@ -209,7 +209,7 @@ fn any_command(random: &mut Rng, time: u64) -> Command {
                 part: wanted.0,
             }),
         },
-        1 | 2 => Command::Prepare { request: Box::new(prepare_at(id, home, wanted)), give_way: None },
+        1 | 2 => Command::Prepare { at: here(), request: Box::new(prepare_at(id, home, wanted)), give_way: None },
         3 => Command::Decide(Decide {
             id,
             fingerprint: any_fingerprint(random, id),
