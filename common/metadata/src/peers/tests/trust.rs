@@ -57,6 +57,30 @@ async fn nodes_with_newer_copies_do_not_vouch_for_a_restored_store_of_any_size()
     }
 }
 
+/// Starts a router on a restored store while all nodes are down. Returns whether it trusts that store.
+async fn lone_router_trusts_restored_store() -> bool {
+    let [folder] = folders();
+    let machines = machines();
+    let (store, _) = restored_store(&folder, &machines, 3).await;
+    let router = Process::start(&store, None, false).await;
+    until(|| router.guarded.has_read_store()).await;
+
+    let peers = peers_of(Vec::new());
+    timeout(Duration::from_millis(300), router.guarded.establish_trust(&peers)).await.is_ok()
+}
+
+#[tokio::test]
+async fn a_router_does_not_trust_a_store_without_vouchers() {
+    assert!(!lone_router_trusts_restored_store().await);
+}
+
+#[cfg(planted)]
+#[tokio::test]
+async fn the_planted_trust_without_vouchers_is_found() {
+    let _active = fulcrum_types::planted::activate("TrustWithoutVouchers");
+    assert!(lone_router_trusts_restored_store().await);
+}
+
 #[tokio::test]
 async fn a_router_and_an_outdated_node_wait_for_a_second_node_and_then_trust_its_tokens() {
     let ([folder], machines) = (folders(), machines());
