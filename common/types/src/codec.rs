@@ -20,10 +20,18 @@ pub const FORMAT: u8 = 8;
 
 /// A shorter [`shared`] field is copied, because a slice keeps its whole input in memory.
 const SHARED_MIN: usize = 256 * 1024;
+/// Within [`borrowing`], a [`shared`] field below this size is a slice too.
+pub const BORROWED_BELOW: usize = 16 * 1024;
+
+/// The input of a running decoder.
+struct Input {
+    bytes: Bytes,
+    lends_short_fields: bool,
+}
 
 thread_local! {
-    /// The input of the running call of [`sharing`]. `serde` has no argument that could carry it to a field.
-    static INPUT: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
+    /// `serde` has no argument that could carry the input to a field.
+    static INPUT: RefCell<Option<Input>> = const { RefCell::new(None) };
 }
 
 /// Why bytes cannot be decoded.
@@ -112,7 +120,7 @@ pub fn encode_versioned(value: &impl Serialize) -> Bytes {
 }
 
 /// Decodes the value at the start of `bytes`. Also returns the number of bytes after it.
-fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), Malformed> {
+pub fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, usize), Malformed> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, rest)) => Ok((value, rest.len())),
         Err(postcard::Error::DeserializeUnexpectedEnd) => Err(Malformed::TooShort),
@@ -140,22 +148,29 @@ pub fn sharing<T>(input: &Bytes, decode: impl FnOnce(&[u8]) -> T) -> T {
     if input.len() < SHARED_MIN {
         return decode(input);
     }
-    let outer = INPUT.replace(input.clone());
+    with_input(input, false, decode)
+}
+
+/// Like [`sharing`], but fields below [`BORROWED_BELOW`] become slices too. The caller must copy those that it keeps.
+pub fn borrowing<T>(input: &Bytes, decode: impl FnOnce(&[u8]) -> T) -> T {
+    with_input(input, true, decode)
+}
+
+fn with_input<T>(input: &Bytes, lends_short_fields: bool, decode: impl FnOnce(&[u8]) -> T) -> T {
+    let outer = INPUT.replace(Some(Input { bytes: input.clone(), lends_short_fields }));
     let value = decode(input);
     INPUT.set(outer);
     value
 }
 
-/// For `#[serde(deserialize_with)]`: decodes a byte string that can be large. Within [`sharing`], it needs no copy.
+/// For `#[serde(deserialize_with)]`: decodes a byte string that [`sharing`] and [`borrowing`] need not copy.
 pub fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let bytes = <&[u8]>::deserialize(from)?;
-    if bytes.len() < SHARED_MIN {
-        return Ok(Bytes::copy_from_slice(bytes));
-    }
-
     Ok(INPUT.with_borrow(|input| {
-        let is_within_input = input.as_ptr_range().contains(&bytes.as_ptr());
-        if is_within_input { input.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
+        let Some(input) = input else { return Bytes::copy_from_slice(bytes) };
+        let may_share = bytes.len() >= SHARED_MIN || (input.lends_short_fields && bytes.len() < BORROWED_BELOW);
+        let is_within_input = input.bytes.as_ptr_range().contains(&bytes.as_ptr());
+        if may_share && is_within_input { input.bytes.slice_ref(bytes) } else { Bytes::copy_from_slice(bytes) }
     }))
 }
 
@@ -178,7 +193,7 @@ pub(crate) fn packed<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Bytes>, D
 
 /// Removes a value from the start of `rest`.
 pub fn take<T: DeserializeOwned>(rest: &mut Bytes) -> Result<T, Malformed> {
-    let (value, left) = sharing(rest, decode_prefix)?;
+    let (value, left) = sharing(rest, |bytes| decode_prefix::<T>(bytes))?;
     rest.advance(rest.len() - left);
     Ok(value)
 }
@@ -263,6 +278,18 @@ mod tests {
             let decoded = Command::decode(&encoded).unwrap().into_writes();
             assert_eq!(encoded.as_ptr_range().contains(&decoded[0].mutation.value().unwrap().as_ptr()), is_shared);
             assert_eq!(decoded, [op]);
+        }
+    }
+
+    #[test]
+    fn a_borrowed_write_copies_only_a_value_of_medium_size() {
+        for (length, is_shared) in [(BORROWED_BELOW - 1, true), (BORROWED_BELOW, false), (SHARED_MIN, true)] {
+            let op = WriteOp::new("key", Mutation::put(vec![1; length]));
+            let encoded = encode(&op);
+            let decoded = borrowing(&encoded, decode::<WriteOp>).unwrap();
+            assert!(encoded.as_ptr_range().contains(&decoded.key.as_ptr()));
+            assert_eq!(encoded.as_ptr_range().contains(&decoded.mutation.value().unwrap().as_ptr()), is_shared);
+            assert_eq!(decoded, op);
         }
     }
 

@@ -10,12 +10,16 @@ use crate::{
     SplitStep, Transact, TransactionId, WriteOp, WriteRequest,
 };
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Positions of [`Command::Write`], [`Command::Split`] and [`Command::Sweep`] among the variants.
 const WRITE: u8 = 0;
 const SPLIT: u8 = 7;
 const SWEEP: u8 = 9;
+
+/// The stated length of a list reserves memory for at most this many items, because it can be damaged.
+const RESERVED_MAX: usize = 1024;
 
 /// A command of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,10 +140,72 @@ pub fn encode_writes(requests: &[WriteRequest]) -> Bytes {
     codec::encode_versioned(&(WRITE, requests))
 }
 
+/// Decodes a [`Command::Write`] into the memory of earlier requests. Keys and values are [borrowed](codec::borrowing).
+///
+/// # Errors
+/// The command is damaged, or of another kind.
+pub fn decode_writes(bytes: &Bytes, requests: &mut Vec<WriteRequest>) -> Result<(), Malformed> {
+    codec::borrowing(bytes, |mut rest| {
+        let (FORMAT, WRITE, count @ 1..) = next::<(u8, u8, usize)>(&mut rest)? else { return Err(Malformed::Invalid) };
+        requests.truncate(count);
+        requests.reserve_exact((count - requests.len()).min(RESERVED_MAX));
+        for position in 0..count {
+            if position == requests.len() {
+                requests.push(WriteRequest::new(None, Vec::new()));
+            }
+            decode_request(&mut rest, &mut requests[position])?;
+        }
+        if rest.is_empty() { Ok(()) } else { Err(Malformed::TooLong) }
+    })
+}
+
+/// Overwrites a request. The fields follow in the order of their declaration.
+fn decode_request(rest: &mut &[u8], request: &mut WriteRequest) -> Result<(), Malformed> {
+    let WriteRequest { idempotency, seen, ops, quorum } = request;
+    (*idempotency, *seen) = next::<(_, _)>(rest)?;
+    let count: usize = next(rest)?;
+    ops.clear();
+    ops.reserve_exact(count.min(RESERVED_MAX));
+    for _ in 0..count {
+        ops.push(next(rest)?);
+    }
+    *quorum = next(rest)?;
+    Ok(())
+}
+
+/// Removes a value from the start of `rest`.
+fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, Malformed> {
+    let bytes = *rest;
+    let (value, left) = codec::decode_prefix(bytes)?;
+    *rest = &bytes[bytes.len() - left..];
+    Ok(value)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapVersion, SlotSet};
+    use crate::{LogPosition, MapVersion, Mutation, SlotSet};
+
+    #[test]
+    fn decoded_writes_replace_the_earlier_ones_and_reject_wrong_lengths() {
+        let request = |number: u32| WriteRequest {
+            idempotency: number.is_multiple_of(2).then(IdempotencyKey::default),
+            seen: (number > 2).then(LogPosition::default),
+            ops: (0..number).map(|key| WriteOp::new(key.to_string(), Mutation::put("value"))).collect(),
+            quorum: number,
+        };
+        let mut decoded = Vec::new();
+        for numbers in [2..5, 1..2, 0..6] {
+            let requests = Vec::from_iter(numbers.map(request));
+            let encoded = encode_writes(&requests);
+            assert_eq!(decode_writes(&encoded, &mut decoded), Ok(()));
+            assert_eq!(decoded, requests);
+            assert!((0..encoded.len()).all(|end| decode_writes(&encoded.slice(..end), &mut Vec::new()).is_err()));
+        }
+        assert_eq!(decode_writes(&encode_writes(&[]), &mut decoded), Err(Malformed::Invalid));
+        let huge = codec::encode_versioned(&(WRITE, usize::MAX));
+        assert_eq!(decode_writes(&huge, &mut decoded), Err(Malformed::TooShort));
+    }
 
     #[test]
     fn the_kind_of_a_command_is_known_without_decoding() {

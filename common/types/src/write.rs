@@ -162,6 +162,7 @@ const RESTORE_TAG: &[u8] = b"restore:";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteOp {
     /// The key.
+    #[serde(deserialize_with = "crate::codec::shared")]
     pub key: Bytes,
     /// Condition for the write to take effect.
     pub condition: Condition,

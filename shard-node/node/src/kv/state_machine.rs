@@ -71,11 +71,13 @@ pub use transactions::{
 pub(crate) use transactions::{Rank, Transactions};
 pub use versions::VersionBases;
 
+use bytes::Bytes;
 use cut::Pauses;
 use expiry_clock::ExpiryClock;
 use fulcrum_storage::{Fetch, Generation, Reader, Space, StorageError, Store};
 use fulcrum_types::codec::{self, Malformed};
-use fulcrum_types::{ClusterVersion, Entry, GroupId, LogPosition, Payload, ReplicatedTime};
+use fulcrum_types::command::decode_writes;
+use fulcrum_types::{ClusterVersion, Condition, Entry, GroupId, LogPosition, Payload, ReplicatedTime, WriteRequest};
 use ownership::Ownership;
 use place::Place;
 use retry::RetryTable;
@@ -123,6 +125,10 @@ pub struct StateMachine {
     retries: RetryTable,
     transactions: Transactions,
     pauses: Pauses,
+    /// The last applied requests. The next entry reuses their memory, until [`StateMachine::stage_applied`] frees it.
+    spare_requests: Vec<WriteRequest>,
+    /// See [`StateMachine::is_restoring`]. It is not stored, and changes no outcome.
+    restoring_until: ReplicatedTime,
 }
 
 impl StateMachine {
@@ -153,6 +159,7 @@ impl StateMachine {
             pauses: Pauses::load(store, place)?,
             ownership: Ownership::load(store, place, &limits)?,
             limits,
+            spare_requests: Vec::new(),
         })
     }
 
@@ -231,7 +238,7 @@ impl StateMachine {
         let command = match &entry.payload {
             Payload::Noop => None,
             Payload::Command(bytes) => {
-                Some(Command::decode(bytes).map_err(|error| ApplyError::Command { index, error })?)
+                Some(self.decode_command(bytes).map_err(|error| ApplyError::Command { index, error })?)
             }
         };
 
@@ -248,7 +255,21 @@ impl StateMachine {
         if has_met_damage && store.changes() > changes_before {
             interruption::record(store, self.place);
         }
+        if let Some(Command::Write(requests)) = command {
+            self.spare_requests = requests;
+        }
         Ok(Some(outcome?))
+    }
+
+    /// Decodes the command of an entry. Plain writes borrow their keys and small values, which the store copies.
+    fn decode_command(&mut self, bytes: &Bytes) -> Result<Command, Malformed> {
+        const { assert!(codec::BORROWED_BELOW <= value::LARGE_VALUE_BYTES) };
+        if Command::is_transactional(bytes) {
+            return Command::decode(bytes);
+        }
+        let mut requests = std::mem::take(&mut self.spare_requests);
+        decode_writes(bytes, &mut requests)?;
+        Ok(Command::Write(requests))
     }
 
     /// Loads the records of an entry, and continues the checks of its ranges. Returns whether both are complete.
@@ -324,6 +345,7 @@ impl StateMachine {
     /// Stages the applied position, the sizes and the changed client records. Calling it once for many entries
     /// saves writes.
     pub fn stage_applied(&mut self, store: &mut Store) {
+        self.spare_requests = Vec::new();
         store.deferring(|store| {
             self.retries.stage(store);
             self.values.stage_sizes(store);

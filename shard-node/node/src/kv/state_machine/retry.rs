@@ -47,7 +47,7 @@ use fulcrum_storage::{Reader, Space, StateKind, StorageError, Store};
 use fulcrum_types::{ClientId, IdempotencyKey, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOutcome, codec};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 /// After this many writes of a client, the table deletes up to [`TRIM_MAX`] outcomes below the client's mark. Most
 /// outcomes of a busy client library thus never reach the disk.
@@ -110,6 +110,10 @@ impl RetryClock {
 impl Place {
     fn client(self, client: ClientId) -> Bytes {
         self.key(StateKind::Client, &client.0.to_be_bytes())
+    }
+
+    fn read_client(self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
+        read_decoded(store, &self.client(id), "client")
     }
 
     fn outcome(self, client: ClientId, sequence: u64) -> Bytes {
@@ -190,6 +194,11 @@ impl RetryTable {
         self.clock(time).saturating_add(self.unconfirmed_ms)
     }
 
+    /// When the retention of an outcome ends that an entry with this time records.
+    fn retained_until(&self, time: ReplicatedTime) -> u64 {
+        self.latest_clock(time).saturating_add(self.limits.retry_window_ms())
+    }
+
     /// Converts the replicated time of the current entry to the table's clock.
     fn clock(&self, time: ReplicatedTime) -> u64 {
         time.0.saturating_sub(self.skipped_ms)
@@ -266,12 +275,12 @@ impl RetryTable {
     ) -> Result<(), StorageError> {
         // Renew the client's record, and take over the mark from its request.
         let id = key.client;
-        let mut client = match self.unstaged_clients.remove(&id) {
-            Some(client) => client,
-            None => self.stored_client(writer.store, id)?.unwrap_or_default(),
+        let retained_until = self.retained_until(writer.moment.time);
+        let client = match self.unstaged_clients.entry(id) {
+            Entry::Occupied(loaded) => loaded.into_mut(),
+            Entry::Vacant(missing) => missing.insert(self.place.read_client(writer.store, id)?.unwrap_or_default()),
         };
-        let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
-        client.keep_until(self.latest_clock(writer.moment.time).saturating_add(life_ms));
+        client.keep_until(retained_until.saturating_add(self.limits.idle_client_ms()));
         client.raise_mark(key.low_water.0);
 
         // Prefer the client's record, which costs no further write.
@@ -287,22 +296,18 @@ impl RetryTable {
 
         // Delete old outcomes in batches, so that most writes cause no scan.
         client.since_trim = (client.since_trim + 1) % TRIM_EVERY;
-        let trimmed = if client.since_trim == 0 { self.trim(writer, id, &mut client, TRIM_MAX) } else { Ok(0) };
-
-        // Keep the client even after an error, because it holds the outcomes of earlier entries.
-        self.save_client(writer, id, client);
-        trimmed.map(drop)
+        if client.since_trim == 0 {
+            client.trim(writer.store, self.place, id, TRIM_MAX)?;
+        }
+        client.schedule_visit(writer.store, &mut self.visits, id, retained_until);
+        Ok(())
     }
 
     fn client(&self, store: &Store, id: ClientId) -> Result<Option<Cow<'_, Client>>, StorageError> {
         match self.unstaged_clients.get(&id) {
             Some(client) => Ok(Some(Cow::Borrowed(client))),
-            None => Ok(self.stored_client(store, id)?.map(Cow::Owned)),
+            None => Ok(self.place.read_client(store, id)?.map(Cow::Owned)),
         }
-    }
-
-    fn stored_client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
-        read_decoded(store, &self.place.client(id), "client")
     }
 
     /// Reads the outcomes of a request.

@@ -15,7 +15,7 @@
 
 use super::damaged;
 use super::place::Place;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use fulcrum_storage::{Reader, Space, StateKind, StorageError};
 use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{DataSize, ReplicatedTime, Version, VersionedValue};
@@ -69,14 +69,25 @@ impl ValueRecord {
         due_ms
     }
 
+    /// The value, even if it has expired.
+    pub(super) fn value(&self) -> Option<&Bytes> {
+        match &self.content {
+            Content::Value { value, .. } => Some(value),
+            Content::Tombstone { .. } => None,
+        }
+    }
+
+    /// Returns the summary without any value.
+    pub(super) fn header(&self) -> Summary {
+        let length = self.value().map(Bytes::len);
+        Summary { version: Some(self.version), length, due_ms: self.due_ms(), small_value: None }
+    }
+
     /// Encodes the stored record. It ends with the value, so that reads need not copy the value.
     pub(super) fn encode(&self) -> Bytes {
-        let (value, due_ms) = match &self.content {
-            Content::Value { value, expires_at_ms } => (Some(&value[..]), *expires_at_ms),
-            Content::Tombstone { until_ms } => (None, *until_ms),
-        };
+        let value = self.value().map(|value| &value[..]);
         let mut buffer = Vec::with_capacity(value.map_or(0, <[u8]>::len) + HEADER_BYTES_MAX);
-        put_record(&mut buffer, self.version, due_ms, value);
+        put_record(&mut buffer, self.version, self.due_ms(), value);
         buffer.into()
     }
 
@@ -118,23 +129,8 @@ pub(super) struct Summary {
     pub(super) length: Option<usize>,
     /// When the value expires (0 means never), or until when the group keeps the tombstone.
     pub(super) due_ms: u64,
-    /// The value, unless it is large.
+    /// The value, unless it is large. A *header* is a summary that omits a small value too.
     pub(super) small_value: Option<Bytes>,
-}
-
-impl From<ValueRecord> for Summary {
-    fn from(record: ValueRecord) -> Self {
-        let (value, due_ms) = match record.content {
-            Content::Value { value, expires_at_ms } => (Some(value), expires_at_ms),
-            Content::Tombstone { until_ms } => (None, until_ms),
-        };
-        Self {
-            version: Some(record.version),
-            length: value.as_ref().map(Bytes::len),
-            due_ms,
-            small_value: value.filter(|value| value.len() < LARGE_VALUE_BYTES),
-        }
-    }
 }
 
 impl Summary {
@@ -144,20 +140,28 @@ impl Summary {
     }
 
     /// Decodes a record of the kind `Value`.
-    pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
-        if let Some((&LARGE, rest)) = stored.split_first() {
-            let (version, length, due_ms) = codec::decode(rest).map_err(|e| damaged("value", e))?;
-            return Ok(Self { version: Some(version), length: Some(length), due_ms, small_value: None });
+    pub(super) fn decode(mut stored: Bytes) -> Result<Self, StorageError> {
+        let header = Self::decode_header(&stored)?;
+        match header.length {
+            Some(length) if !header.is_large() => stored.advance(stored.len() - length),
+            _ => return Ok(header),
         }
-        ValueRecord::decode(stored).map(Self::from).map_err(|e| damaged("value", e))
+        Ok(Self { small_value: Some(stored), ..header })
     }
 
-    /// Appends a record of the kind `Value`.
-    pub(super) fn encode(&self, buffer: &mut Vec<u8>) {
+    /// Like [`Summary::decode`], but omits the value.
+    pub(super) fn decode_header(stored: &[u8]) -> Result<Self, StorageError> {
+        let (version, length, due_ms) = header_fields(stored).map_err(|e| damaged("value", e))?;
+        Ok(Self { version: Some(version), length, due_ms, small_value: None })
+    }
+
+    /// Appends a record of the kind `Value`. It contains `value` unless that is large.
+    pub(super) fn encode(&self, value: Option<&[u8]>, buffer: &mut Vec<u8>) {
+        debug_assert!(self.is_large() || value.map(<[u8]>::len) == self.length, "a small record needs its value");
         let version = self.version.unwrap_or_default();
         match self.length {
             Some(length) if self.is_large() => codec::put(buffer, &(LARGE, version, length, self.due_ms)),
-            _ => put_record(buffer, version, self.due_ms, self.small_value.as_deref()),
+            _ => put_record(buffer, version, self.due_ms, value),
         }
     }
 
@@ -171,7 +175,7 @@ impl Summary {
     }
 
     pub(super) fn is_large(&self) -> bool {
-        self.length.is_some() && self.small_value.is_none()
+        self.length.is_some_and(|length| length >= LARGE_VALUE_BYTES)
     }
 
     /// Returns the version of the value, unless the key is deleted or the value has expired by `now`.
@@ -194,6 +198,21 @@ impl Summary {
             Some(length) => DataSize { keys: 1, bytes: (key.len() + length) as u64 },
             None => DataSize::default(),
         }
+    }
+}
+
+/// Returns the version, the length of the value and the due time of a record of the kind `Value`.
+fn header_fields(stored: &[u8]) -> Result<(Version, Option<usize>, u64), Malformed> {
+    let (tag, rest) = stored.split_first().ok_or(Malformed::TooShort)?;
+    match *tag {
+        VALUE => codec::decode_prefix(rest).map(|(version, length)| (version, Some(length), NO_EXPIRY)),
+        EXPIRING => codec::decode_prefix(rest).map(|((version, due_ms), length)| (version, Some(length), due_ms)),
+        TOMBSTONE => codec::decode(rest).map(|(version, until_ms)| (version, None, until_ms)),
+        LARGE => match codec::decode::<(Version, usize, u64)>(rest)? {
+            (version, length @ LARGE_VALUE_BYTES.., due_ms) => Ok((version, Some(length), due_ms)),
+            _ => Err(Malformed::Invalid),
+        },
+        _ => Err(Malformed::Invalid),
     }
 }
 

@@ -95,6 +95,13 @@ impl Values {
         }
     }
 
+    /// Like [`Values::read_summary`], but may omit a small value too. That saves the copy of a cached record.
+    pub(super) fn read_header(&mut self, store: &Store, key: &[u8]) -> Result<Summary, StorageError> {
+        let decode =
+            |cached: &[u8]| if cached.is_empty() { Ok(Summary::default()) } else { Summary::decode_header(cached) };
+        self.cache.get(key, decode).unwrap_or_else(|| self.read_summary(store, key))
+    }
+
     pub(super) fn read_record(&mut self, store: &Store, key: &[u8]) -> Result<Option<ValueRecord>, StorageError> {
         let stored = self.read_stored(store, key)?;
         stored.map(|stored| self.place.record(store, key, stored)).transpose()
@@ -147,7 +154,7 @@ impl Values {
         read: &ReadCheck,
         now: ReplicatedTime,
     ) -> Result<bool, StorageError> {
-        let found = self.read_summary(store, &read.key)?;
+        let found = self.read_header(store, &read.key)?;
         let exists = found.live_version(now).is_some();
         Ok(found.version.unwrap_or_default() == read.version && exists == read.exists)
     }
@@ -162,7 +169,7 @@ impl Values {
         applied_time: ReplicatedTime,
     ) -> RecordIter<'a> {
         let hidden_version = move |stored: &Bytes| {
-            let found = Summary::decode(stored.clone()).ok()?;
+            let found = Summary::decode_header(stored).ok()?;
             if found.live_version(applied_time).is_some() { None } else { found.version }
         };
         let end = if range.end.is_empty() { self.place.end(StateKind::Value) } else { self.value_key(&range.end) };
@@ -248,7 +255,8 @@ impl Values {
     /// Postpones the expiry of the value `found`. It writes only the summary of a large value. The key's entry in the
     /// due index stays, and the sweep moves it to the new expiry.
     pub(super) fn renew(&mut self, store: &mut Store, key: &[u8], found: Summary, due_ms: u64) {
-        self.write_stored(store, key, &Summary { due_ms, ..found });
+        let renewed = Summary { due_ms, ..found };
+        self.write_stored(store, key, &renewed, renewed.small_value.as_deref());
     }
 
     /// Deletes the record of a key without leaving a tombstone.
@@ -278,12 +286,12 @@ impl Values {
 
     /// Writes the summary of a record and its large value.
     fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) {
-        let summary = Summary::from(record.clone());
+        let summary = record.header();
         self.resize(key, replaced.size(key), summary.size(key));
-        self.write_stored(store, key, &summary);
+        self.write_stored(store, key, &summary, record.value().map(|value| &value[..]));
 
         // A large value has a record of its own, which must go when a small value replaces it.
-        if let Content::Value { value, .. } = &record.content
+        if let Some(value) = record.value()
             && summary.is_large()
         {
             store.put(Space::State, self.place.key(StateKind::LargeValue, key), value.clone());
@@ -293,8 +301,8 @@ impl Values {
     }
 
     /// Writes a record of the kind `Value`.
-    fn write_stored(&mut self, store: &mut Store, key: &[u8], summary: &Summary) {
-        let stored = store.put_encoded(self.place.prefix(StateKind::Value), key, |to| summary.encode(to));
+    fn write_stored(&mut self, store: &mut Store, key: &[u8], summary: &Summary, value: Option<&[u8]>) {
+        let stored = store.put_encoded(self.place.prefix(StateKind::Value), key, |to| summary.encode(value, to));
         self.cache.update(key, stored);
     }
 }

@@ -86,7 +86,9 @@ impl<'a> EntryWriter<'a> {
         }
 
         // Decide whether the write takes effect.
-        let found = self.read_summary(&op.key)?;
+        let needs_value = op.is_increment() || op.is_renewal();
+        let found =
+            if needs_value { self.read_summary(&op.key)? } else { self.values.read_header(self.store, &op.key)? };
         let current = found.live_version(now);
         if !self.values.holds(self.store, &op.key, &found, &op.condition, now)? {
             self.annotation.unchanged.push(number);
@@ -143,7 +145,7 @@ impl<'a> EntryWriter<'a> {
         record: ValueRecord,
     ) -> Result<(), StorageError> {
         let now = self.moment.expiry_time;
-        let replaced = self.read_summary(key)?;
+        let replaced = self.values.read_header(self.store, key)?;
         self.replace(key, &replaced, &record);
 
         // An increment keeps the expiry time of the old counter. If that time has passed, watches must see only the

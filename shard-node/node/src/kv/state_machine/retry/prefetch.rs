@@ -9,7 +9,7 @@ use super::{Client, RetryTable, TRIM_EVERY, TRIM_MAX, may_use_client_record};
 use crate::kv::state_machine::key_numbers;
 use fulcrum_storage::{Reader, Space, Store};
 use fulcrum_types::{ClientId, ReplicatedTime, WriteRequest};
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 impl RetryTable {
     /// Reads the records that the requests of an entry with replicated time `now` need.
@@ -31,11 +31,10 @@ impl RetryTable {
 
     /// Keeps a client's record in memory until the table is staged. Returns `None` if it is missing or unreadable.
     fn load_client(&mut self, store: &Store, id: ClientId) -> Option<&Client> {
-        if !self.unstaged_clients.contains_key(&id) {
-            let client = self.stored_client(store, id).ok()??;
-            self.unstaged_clients.insert(id, client);
-        }
-        self.unstaged_clients.get(&id)
+        Some(match self.unstaged_clients.entry(id) {
+            Entry::Occupied(loaded) => loaded.into_mut(),
+            Entry::Vacant(missing) => missing.insert(self.place.read_client(store, id).ok()??),
+        })
     }
 
     fn prefetch_stored_outcomes(&self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) {
@@ -71,7 +70,7 @@ impl RetryTable {
         }
     }
 
-    /// Reads the outcomes that [`RetryTable::trim`] deletes once the mark has reached `low_water`. Returns their
+    /// Reads the outcomes that [`Client::trim`] deletes once the mark has reached `low_water`. Returns their
     /// number.
     fn prefetch_outcomes(&self, store: &Store, id: ClientId, client: &Client, low_water: u64, limit: usize) -> usize {
         let end = client.low_water.max(low_water).min(client.stored.end);

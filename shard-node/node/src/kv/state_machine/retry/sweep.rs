@@ -10,7 +10,8 @@
 
 use super::RetryTable;
 use super::record::{Client, NO_VISIT};
-use crate::kv::state_machine::due::NEVER;
+use crate::kv::state_machine::due::{DueIndex, NEVER};
+use crate::kv::state_machine::place::Place;
 use crate::kv::state_machine::writer::EntryWriter;
 use crate::kv::state_machine::{damaged, key_numbers};
 use fulcrum_storage::{Reader, STATE_PREFIX, Space, StorageError, Store};
@@ -25,29 +26,6 @@ enum Visit {
 }
 
 impl RetryTable {
-    /// Keeps a changed client record until the table is staged. Schedules a visit if the client lacks one: after the
-    /// retention if it has outcomes, and otherwise when its record may be deleted.
-    pub(super) fn save_client(&mut self, writer: &mut EntryWriter<'_>, id: ClientId, mut client: Client) {
-        if client.next_low_water.is_none() {
-            client.next_low_water = client.outcomes_end();
-            if client.next_low_water.is_some() {
-                let retained_until =
-                    self.latest_clock(writer.moment.time).saturating_add(self.limits.retry_window_ms());
-                client.due_ms = self.schedule_visit(writer.store, id, retained_until);
-            } else if !client.has_scheduled_visit() {
-                client.due_ms = self.schedule_visit(writer.store, id, client.forget_ms);
-            }
-        }
-        self.unstaged_clients.insert(id, client);
-    }
-
-    /// Schedules a visit, and returns its time. That is never [`NO_VISIT`] or [`NEVER`], which both mean "no visit".
-    fn schedule_visit(&mut self, store: &mut Store, id: ClientId, at_ms: u64) -> u64 {
-        let due_ms = at_ms.clamp(1, NEVER - 1);
-        self.visits.schedule(store, due_ms, &id.0.to_be_bytes());
-        due_ms
-    }
-
     /// Visits the clients that are due. Each visit and each deleted outcome counts towards `limit`.
     pub(crate) fn sweep(&mut self, writer: &mut EntryWriter<'_>, limit: usize) -> Result<(), StorageError> {
         let now_ms = self.clock(writer.moment.time);
@@ -87,7 +65,7 @@ impl RetryTable {
         // The outcomes that the previous visit saw are now older than the retention.
         let low_water = client.next_low_water.unwrap_or(0);
         client.raise_mark(low_water);
-        *budget -= self.trim(writer, id, &mut client, *budget)?;
+        *budget -= client.trim(writer.store, self.place, id, *budget)?;
         let has_old_outcomes = !client.stored.is_empty() && client.stored.start < low_water;
         if has_old_outcomes {
             self.unstaged_clients.insert(id, client);
@@ -101,38 +79,66 @@ impl RetryTable {
         } else {
             client.next_low_water = None;
             client.due_ms = NO_VISIT;
-            self.save_client(writer, id, client);
+            let retained_until = self.retained_until(writer.moment.time);
+            client.schedule_visit(writer.store, &mut self.visits, id, retained_until);
+            self.unstaged_clients.insert(id, client);
         }
         Ok(Visit::Finished)
     }
+}
 
-    /// Deletes up to `limit` outcomes below the client's mark. Returns their number.
-    pub(super) fn trim(
-        &self,
-        writer: &mut EntryWriter<'_>,
+impl Client {
+    /// Schedules a visit if the client lacks one: at `retained_until` if it has outcomes, and otherwise when its record
+    /// may be deleted.
+    pub(super) fn schedule_visit(
+        &mut self,
+        store: &mut Store,
+        visits: &mut DueIndex,
         id: ClientId,
-        client: &mut Client,
+        retained_until: u64,
+    ) {
+        if self.next_low_water.is_some() {
+            return;
+        }
+        self.next_low_water = self.outcomes_end();
+        let at_ms = match self.next_low_water {
+            Some(_) => retained_until,
+            None if self.has_scheduled_visit() => return,
+            None => self.forget_ms,
+        };
+
+        // `NO_VISIT` and `NEVER` both mean that there is no visit.
+        self.due_ms = at_ms.clamp(1, NEVER - 1);
+        visits.schedule(store, self.due_ms, &id.0.to_be_bytes());
+    }
+
+    /// Deletes up to `limit` outcomes below the mark. Returns their number.
+    pub(super) fn trim(
+        &mut self,
+        store: &mut Store,
+        place: Place,
+        id: ClientId,
         limit: usize,
     ) -> Result<usize, StorageError> {
-        let end = client.low_water.min(client.stored.end);
-        if client.stored.start >= end {
+        let end = self.low_water.min(self.stored.end);
+        if self.stored.start >= end {
             return Ok(0);
         }
 
         // Delete the records in order.
-        let first = self.place.outcome(id, client.stored.start);
-        let last = self.place.outcome(id, end);
-        let records: Vec<_> = writer.store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;
+        let first = place.outcome(id, self.stored.start);
+        let last = place.outcome(id, end);
+        let records: Vec<_> = store.range(Space::State, &first, &last).take(limit).collect::<Result<_, _>>()?;
         let deleted = records.len();
         for (key, _) in records {
             let [_, sequence] = key_numbers(&key[STATE_PREFIX..]).map_err(|e| damaged("outcome", e))?;
-            writer.store.delete(Space::State, key);
-            client.stored.start = sequence + 1;
+            store.delete(Space::State, key);
+            self.stored.start = sequence + 1;
         }
 
         // If the scan has ended early, the rest of the range has no records.
         if deleted < limit {
-            client.stored.start = end;
+            self.stored.start = end;
         }
         Ok(deleted)
     }
