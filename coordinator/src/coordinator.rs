@@ -11,6 +11,7 @@ use crate::counter_queues::CounterQueues;
 use crate::effects::Effects;
 use crate::event::{ClientOperation, ClientRequest, Event};
 use crate::event_loop::EventLoop;
+use crate::key_queues::{QueuedRequest, SharedKeyQueues};
 use crate::load::Load;
 use crate::lock_rights::{LockRights, is_limited, limited_priority};
 use crate::metrics::Metrics;
@@ -22,7 +23,9 @@ use fulcrum_os::entropy::random_u64;
 use fulcrum_routing::{GroupClient, RoutingTable};
 use fulcrum_server::pools::Account;
 use fulcrum_server::threads::PerThread;
-use fulcrum_two_phase::{InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, TwoPhase, plan};
+use fulcrum_two_phase::{
+    HashedKey, InternalAttempts, Options, Plan, PlannedRead, Reply, RequestId, Ticket, TwoPhase, WrittenKeys, plan,
+};
 use fulcrum_types::{
     AbortCause, CommitOutcome, CommitRequest, Committed, CommittedPart, GroupId, Locking, MapVersion, Participant,
     Priority, Receipt, RequestError, SessionToken, TraceContext, TransactionId, TransactionRead, TransactionValues,
@@ -68,6 +71,7 @@ struct Inner {
     /// Limits the calls for read locks, which bypass the event loops.
     lock_calls: Arc<Semaphore>,
     counters: CounterQueues,
+    key_queues: Arc<SharedKeyQueues>,
     next_request: AtomicU64,
     /// Starts the event loop of a thread, at its first request.
     start_loop: Box<dyn Fn() -> RunningLoop + Send + Sync>,
@@ -112,16 +116,19 @@ impl Coordinator {
         let calls_max = transactions_max.saturating_mul(CALLS_PER_TRANSACTION);
         let load = Arc::<Load>::default();
         let metrics = Arc::new(metrics);
+        let key_queues = Arc::new(SharedKeyQueues::new(clock.clone()));
 
         // Each serving thread starts a loop with a core of its own. The loops share the load, and thus its limits.
         let start_loop = {
             let groups = groups.clone();
             let load = load.clone();
             let clock = clock.clone();
+            let key_queues = key_queues.clone();
             move || {
                 let (events, inbox) = mpsc::channel(INBOX_EVENTS);
                 let effects = Effects::new(groups.clone(), metrics.clone(), load.clone(), calls_max);
-                let event_loop = EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone());
+                let event_loop =
+                    EventLoop::new(TwoPhase::new(options), effects, inbox, clock.clone(), key_queues.clone());
                 RunningLoop { events, _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())) }
             }
         };
@@ -140,6 +147,7 @@ impl Coordinator {
             lists: Semaphore::new(CONCURRENT_LISTS),
             lock_calls: Arc::new(Semaphore::new(calls_max.clamp(MAX_PARTICIPANTS, Semaphore::MAX_PERMITS))),
             counters: CounterQueues::default(),
+            key_queues,
             next_request: AtomicU64::new(0),
             start_loop: Box::new(start_loop),
         }))
@@ -177,8 +185,10 @@ impl Coordinator {
         let mut starvation = None;
 
         loop {
-            // Lock the keys if the client asks for that, or if the read starves.
             let (parts, positions) = split_read(&map, &read)?;
+            let _queued = self.reserve_keys(&map, &read, &parts, rights, until).await;
+
+            // Lock the keys if the client asks for that, or if the read starves.
             let lock_id = match read.locking {
                 Locking::Acquire | Locking::Release => Some(read.id),
                 Locking::None if starvation.is_some() => Some(await_turn_to_lock(read.id, began, until).await),
@@ -215,6 +225,23 @@ impl Coordinator {
                 (Err(error), _) => return Err(error),
             }
         }
+    }
+
+    /// Waits for the earlier transactions on the contended keys of a read, if a write of these keys can follow it.
+    async fn reserve_keys(
+        &self,
+        map: &ClusterMap,
+        read: &TransactionRead,
+        parts: &[PlannedRead],
+        rights: &dyn LockRights,
+        until: Instant,
+    ) -> Option<QueuedRequest<'_>> {
+        if read.consistent || read.locking == Locking::Release {
+            return None;
+        }
+        let ticket = Ticket { priority: Priority(read.first_attempt.unwrap_or(read.id)), request: self.next_request() };
+        let keys = HashedKey::of_read(parts, |group| !is_limited(rights, map, group));
+        Some(self.0.key_queues.begin_read(ticket, &keys, read.locking == Locking::Acquire, until).await)
     }
 
     /// Commits all writes of a transaction, or none.
@@ -254,6 +281,9 @@ impl Coordinator {
                 planned.is_limited = is_limited(rights, &map, planned.participant);
             }
             reserve_prepares(&plan, until).await?;
+            let written = WrittenKeys::of(&plan);
+            let queued =
+                self.0.key_queues.begin_commit(Ticket { priority: plan.priority, request: self.next_request() });
 
             // Commits on the same counter start in sequence.
             let _permits = self.0.counters.enter(&plan, until).await;
@@ -262,6 +292,7 @@ impl Coordinator {
             } else {
                 self.ask(ClientOperation::Commit(plan), until, trace).await
             };
+            queued.end_commit(&written, &reply);
             match reply {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break reply?,
@@ -392,6 +423,10 @@ impl Coordinator {
         self.map()
     }
 
+    fn next_request(&self) -> RequestId {
+        RequestId(self.0.next_request.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Sends a request to the event loop and waits for the response.
     pub(crate) async fn ask(
         &self,
@@ -400,7 +435,7 @@ impl Coordinator {
         trace: Option<TraceContext>,
     ) -> Result<Reply, RequestError> {
         let time_left = until.saturating_duration_since(Instant::now());
-        let request = RequestId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
+        let request = self.next_request();
         let (reply, answer) = oneshot::channel();
         let client_request = ClientRequest {
             request,

@@ -2,6 +2,7 @@
 
 use crate::effects::Effects;
 use crate::event::Event;
+use crate::key_queues::SharedKeyQueues;
 use crate::timers::TICK;
 use fulcrum_os::Clock;
 use fulcrum_two_phase::{Coordinate, Effect, Input, TwoPhase};
@@ -15,13 +16,20 @@ pub(crate) struct EventLoop {
     effects: Effects,
     inbox: mpsc::Receiver<Event>,
     clock: Arc<dyn Clock>,
+    key_queues: Arc<SharedKeyQueues>,
     /// Reused buffer for the effects of one step.
     step_effects: Vec<Effect>,
 }
 
 impl EventLoop {
-    pub(crate) fn new(core: TwoPhase, effects: Effects, inbox: mpsc::Receiver<Event>, clock: Arc<dyn Clock>) -> Self {
-        Self { core, effects, inbox, clock, step_effects: Vec::new() }
+    pub(crate) fn new(
+        core: TwoPhase,
+        effects: Effects,
+        inbox: mpsc::Receiver<Event>,
+        clock: Arc<dyn Clock>,
+        key_queues: Arc<SharedKeyQueues>,
+    ) -> Self {
+        Self { core, effects, inbox, clock, key_queues, step_effects: Vec::new() }
     }
 
     /// Runs until the last [`Coordinator`](crate::Coordinator) is dropped. The groups then finish the transactions in
@@ -53,6 +61,7 @@ impl EventLoop {
             self.effects.run(now, effect);
         }
         if is_tick {
+            self.key_queues.tick();
             self.effects.report(now, self.core.status());
         }
     }

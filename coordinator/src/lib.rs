@@ -27,6 +27,7 @@ mod event;
 mod event_loop;
 mod in_doubt;
 mod internal_attempts;
+mod key_queues;
 mod load;
 mod lock_rights;
 mod look_up;

@@ -1,5 +1,6 @@
 //! Tests of the coordinator with stubbed groups.
 
+mod key_queues;
 mod read_locks;
 mod splits;
 
@@ -19,6 +20,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 const SOON: Duration = Duration::from_secs(5);
+/// The fake groups abort a one-group transaction that has read this version.
+const STALE: Version = Version(13);
 static ANYONE: &Caller = &Caller::anyone();
 
 /// Fake groups that accept every operation. They withhold their responses until `open` is true.
@@ -92,6 +95,10 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
             TransactionAnswer::Vote(Vote::Decided(Decision::Committed { fingerprint: prepare.fingerprint, parts }))
         }
         TransactionOperation::Prepare(_) => TransactionAnswer::Vote(Vote::Prepared { version: version(to.group) }),
+        TransactionOperation::Transact(transact) if transact.part.reads.iter().any(|read| read.version == STALE) => {
+            let cause = AbortCause::ReadInvalidated { group: to.group, read: 0 };
+            TransactionAnswer::Vote(Vote::Decided(Decision::Aborted(cause)))
+        }
         TransactionOperation::Transact(transact) => match transact.part.conditions.len() {
             0 => TransactionAnswer::Vote(Vote::Decided(Decision::Committed {
                 fingerprint: transact.fingerprint,

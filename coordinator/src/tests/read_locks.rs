@@ -17,7 +17,7 @@ impl Clock for StoppedWallClock {
 const NOW_MS: u64 = 60_000;
 
 /// A caller that may write in these keyspaces.
-struct WriterOf<'a>(&'a [&'a str]);
+pub(super) struct WriterOf<'a>(pub(super) &'a [&'a str]);
 
 impl LockRights for WriterOf<'_> {
     fn may_write(&self, keyspace: &str) -> bool {

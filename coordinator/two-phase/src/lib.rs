@@ -23,6 +23,7 @@
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts, and `outbox` tracks the calls. `cut`
 //! makes the consistent cuts. `internal_attempts` repeats commits of increments. `invariants` checks the
 //! state after every step. `planning` has [`plan()`], which splits a client's request by group.
+//! `key_queues` orders the transactions on contended keys before their reads reach the core.
 //!
 //! **Out of scope.** The plan names the group of each key, and the caller's routing finds the group's primary. The core
 //! has no durable state. It does not commit across groups in one round.
@@ -33,6 +34,7 @@ pub mod cut;
 mod home;
 mod internal_attempts;
 mod invariants;
+mod key_queues;
 mod look_up;
 mod outbox;
 mod planning;
@@ -45,4 +47,5 @@ mod votes;
 pub use contract::*;
 pub use core::{TwoPhase, is_final};
 pub use internal_attempts::{AfterAttempt, InternalAttempts, unknown_outcome};
+pub use key_queues::{HashedKey, KeyQueues, Ticket, WrittenKeys};
 pub use planning::{plan, session_position};

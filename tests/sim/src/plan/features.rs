@@ -85,6 +85,8 @@ pub enum Feature {
     Footprint,
     /// Backups serve [local reads](crate::workloads::local_reads). No seed draws this, but a kind of run forces it.
     LocalReads,
+    /// The coordinators queue the reads of contended keys.
+    KeyQueues,
 }
 
 /// A run draws at most one feature of each set. They contradict each other, or the checks of one do not allow for the
@@ -146,6 +148,7 @@ impl Feature {
             Self::SplitOutage => 15,
             Self::Footprint => 25,
             Self::LocalReads => 0,
+            Self::KeyQueues => 25,
         }
     }
 
@@ -174,7 +177,7 @@ impl Feature {
             Self::LongRun | Self::Relocation => is_ordered && workload == Workload::Splits,
             Self::Backups | Self::CompetingCuts => matches!(workload, Workload::Transactions | Workload::Splits),
             Self::PartialCuts => workload == Workload::Transactions,
-            Self::ReadLocks | Self::LimitedLocks => workload != Workload::SingleKeys,
+            Self::ReadLocks | Self::LimitedLocks | Self::KeyQueues => workload != Workload::SingleKeys,
             Self::FixedSlots | Self::Counters | Self::Leases | Self::Ranges => workload == Workload::Applications,
         }
     }

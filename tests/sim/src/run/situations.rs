@@ -190,6 +190,8 @@ pub enum Situation {
     DisconnectDuringCommit,
     /// A coordinator answered a commit that its client already knew as committed.
     CommitRepeatedAfterResponse,
+    /// A read waited at a coordinator until its contended keys were free.
+    QueuedReadAdmitted,
     /// A coordinator repeated increments after a lock conflict.
     InternalAttemptRepeated,
     /// The internal attempts ended with an abort of the client's id.

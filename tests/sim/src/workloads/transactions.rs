@@ -1,8 +1,8 @@
 //! Simulation of transactions: coordinators and their clients.
 //!
-//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_two_phase::plan()`])
-//! and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`]) and the
-//! [`clients`]. All messages use the simulated network.
+//! **Real code:** the coordinators' core (`fulcrum_two_phase::TwoPhase`), its plans ([`fulcrum_two_phase::plan()`]),
+//! key queues and internal attempts, and the participants. **Simulated:** the processes around them ([`coordinators`])
+//! and the [`clients`]. All messages use the simulated network.
 //!
 //! **Faults:** all faults of nodes. In addition, a coordinator can crash before any effect, and several coordinators
 //! can work on one transaction. Clients resend commits to other coordinators, ask them to settle transactions, or
@@ -23,6 +23,7 @@ pub mod workload;
 
 mod actions;
 mod internal_attempts;
+mod key_queues;
 mod scripts;
 
 pub use scripts::ScriptCall;
@@ -50,6 +51,8 @@ pub enum TransactionEvent {
     Call(usize, Box<Call>),
     /// A coordinator continues the internal attempts of this request.
     InternalAttempt(usize, RequestId),
+    /// A read stops waiting for its contended keys.
+    StartRead(usize, RequestId),
     /// A coordinator's response reaches a client.
     Response(Box<CoordinatorResponse>),
     /// A client starts its next job.
@@ -119,6 +122,7 @@ impl World {
             TransactionEvent::Tick(number, incarnation) => self.tick_coordinator(number, incarnation),
             TransactionEvent::Call(number, call) => self.on_client_call(number, *call),
             TransactionEvent::InternalAttempt(number, request) => self.continue_internal_attempts(number, request),
+            TransactionEvent::StartRead(number, request) => self.start_read(number, request),
             TransactionEvent::Response(response) => self.on_coordinator_response(*response),
             TransactionEvent::NextJob(number) => self.begin_random_job(number),
             TransactionEvent::Retry(number) => self.retry_client_call(number),

@@ -8,6 +8,7 @@ mod damage;
 mod determinism;
 mod distance;
 mod increments;
+mod key_queues;
 mod leaderless;
 mod limited_disks;
 mod liveness;

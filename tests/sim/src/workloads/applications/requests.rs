@@ -117,7 +117,7 @@ impl ActiveJob {
 
         let (parts, numbers) = groups.into_values().unzip();
         self.parts = numbers;
-        CoordinatorRequest::Read { id: self.commit.id, parts, consistent }
+        CoordinatorRequest::Read { id: self.commit.id, priority: self.commit.priority, parts, consistent }
     }
 
     /// Adds the checks of a read to the commit. Returns what the read has shown.

@@ -275,7 +275,7 @@ impl Client {
                     Job::Lists { touched, consistent, .. } => *consistent && touched.iter().all(|(_, append)| !append),
                     job => *job == Job::Statement,
                 };
-                let request = CoordinatorRequest::Read { id: open.id, parts, consistent };
+                let request = CoordinatorRequest::Read { id: open.id, priority: open.priority, parts, consistent };
                 ClientAction::Call { request, timeout, is_doubled: false }
             }
             Phase::Committing => self.send(now, timeout),

@@ -4,6 +4,7 @@
 use super::TransactionEvent;
 use super::crash_points::{CommitProgress, name_of_effect};
 use super::internal_attempts::RepeatedCommit;
+use super::key_queues::QueuedCall;
 use super::plan::TransactionPlan;
 use super::workload::{Call, CoordinatorRequest};
 use crate::environment::network::Endpoint;
@@ -14,7 +15,8 @@ use crate::world::group_calls::Owner;
 use crate::world::{SimulationEvent, World};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_two_phase::{
-    Coordinate, Effect, Input, InternalAttempts, Observation, Options, Reply, RequestId, Status, TwoPhase, plan,
+    Coordinate, Effect, HashedKey, Input, InternalAttempts, KeyQueues, Observation, Options, Reply, RequestId, Status,
+    Ticket, TwoPhase, plan,
 };
 use fulcrum_types::{CommitRequest, Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
@@ -37,18 +39,20 @@ pub struct CoordinatorResponse {
 
 /// A client's call that a coordinator has not answered yet.
 pub(super) struct OpenCall {
-    call: Call,
+    pub(super) call: Call,
     /// When the call times out.
     pub(super) until: Time,
     planned_by: Option<Arc<ClusterMap>>,
     pub(super) repeated: Option<RepeatedCommit>,
+    pub(super) queued: Option<QueuedCall>,
 }
 
 /// A coordinator.
 pub struct Coordinator {
-    clock: NodeClock,
+    pub(super) clock: NodeClock,
     pub(super) incarnation: u64,
     core: Option<TwoPhase>,
+    pub(super) key_queues: KeyQueues,
     options: Options,
     crash_ppm: u32,
     downtime_max: Time,
@@ -68,6 +72,7 @@ impl Coordinator {
             clock: NodeClock::random(&mut rng, rate_ppm),
             incarnation: 0,
             core: None,
+            key_queues: KeyQueues::default(),
             options: settings.options,
             crash_ppm: settings.crash_ppm,
             downtime_max: settings.downtime_max,
@@ -151,6 +156,7 @@ impl World {
 
         let interval = coordinator.clock.true_span(coordinator.options.heartbeat.as_nanos() as Time / 4);
         self.schedule_transaction_event(self.now + interval, TransactionEvent::Tick(number, incarnation));
+        self.update_key_queues(number, KeyQueues::tick);
         self.step_coordinator(number, Input::Tick);
     }
 
@@ -170,11 +176,10 @@ impl World {
         let until = self.now + call.timeout;
         let deadline = coordinator.deadline(self.now, until);
         let content = call.request.clone();
-        let request = coordinator.register(OpenCall { call, until, planned_by: None, repeated: None });
+        let request = coordinator.register(OpenCall { call, until, planned_by: None, repeated: None, queued: None });
         match content {
-            CoordinatorRequest::Read { id, parts, consistent } => {
-                self.lock_some_reads(id, &parts);
-                self.step_coordinator(number, Input::Read { request, id, parts, consistent, deadline });
+            CoordinatorRequest::Read { priority, parts, consistent, .. } => {
+                self.queue_read(number, Ticket { priority, request }, &HashedKey::of_read(&parts, |_| !consistent));
             }
             CoordinatorRequest::Commit(commit) => self.begin_commit(number, request, *commit, deadline),
             CoordinatorRequest::LookUp { id, places, home_slot, settle } => {
@@ -191,7 +196,9 @@ impl World {
         let is_same = |call: &Call| (call.client, call.attempt) == (notice.call.client, notice.call.attempt);
         let Some((&request, _)) = requests.iter().find(|(_, open)| is_same(&open.call)) else { return };
 
-        requests.remove(&request);
+        if let Some(open) = requests.remove(&request) {
+            self.end_queued_call(number, &open, None);
+        }
         self.step_coordinator(number, Input::Cancelled { request });
     }
 
@@ -203,6 +210,7 @@ impl World {
             Err(error) => return self.answer_client(number, request, Err(error)),
         };
         self.limit_some_commits(&mut plan);
+        self.begin_queued_commit(number, request, &plan);
 
         if self.plan.splits.is_some() {
             let requests = &mut self.transactions.coordinators[number].requests;
@@ -264,6 +272,7 @@ impl World {
     /// Sends a response to its client. Plans a commit again instead if a group has split.
     fn answer_client(&mut self, number: usize, request: RequestId, result: Result<Reply, RequestError>) {
         let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else { return };
+        self.end_queued_call(number, &open, Some(&result));
         let OpenCall { call, until, planned_by, .. } = open;
 
         let replan_at = self.now + REPLAN_AFTER;
@@ -288,6 +297,7 @@ impl World {
 
         let coordinator = &mut self.transactions.coordinators[number];
         coordinator.core = None;
+        coordinator.key_queues = KeyQueues::default();
         coordinator.requests.clear();
         coordinator.commits.clear();
         let downtime = coordinator.rng.skewed(5 * MS, coordinator.downtime_max);

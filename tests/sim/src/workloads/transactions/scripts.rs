@@ -7,7 +7,7 @@ use crate::environment::time::{MS, Time};
 use crate::world::{SCRIPT_TIMEOUT, World};
 use bytes::Bytes;
 use fulcrum_two_phase::{PlannedRead, Reply};
-use fulcrum_types::{Participant, RangeRead, RangeRows, RequestError, TransactionId};
+use fulcrum_types::{Participant, Priority, RangeRead, RangeRows, RequestError, TransactionId};
 
 /// How long a script waits beyond its deadline, so that a response sent right at the deadline still arrives.
 const LINGER: Time = 100 * MS;
@@ -45,7 +45,8 @@ impl World {
     ) -> Result<RangeRows, String> {
         let ranges = vec![RangeRead { prefix, ..RangeRead::default() }.query()];
         let parts = vec![PlannedRead { participant, seen: None, keys: Vec::new(), ranges }];
-        match self.call_from_script(coordinator, CoordinatorRequest::Read { id, parts, consistent: false }) {
+        let read = CoordinatorRequest::Read { id, priority: Priority(id), parts, consistent: false };
+        match self.call_from_script(coordinator, read) {
             Some(Ok(Reply::Values { mut parts, .. })) => Ok(parts.remove(0).ranges.remove(0).into()),
             other => Err(format!("no rows: {other:?}")),
         }

@@ -7,7 +7,8 @@ use fulcrum_checker::bank::Account;
 use fulcrum_checker::{Element, TransactionKey};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
-    AbortCause, CommitRequest, InKeyspace, Observations, Observed, Participant, SessionToken, Slot, TransactionId,
+    AbortCause, CommitRequest, InKeyspace, Observations, Observed, Participant, Priority, SessionToken, Slot,
+    TransactionId,
 };
 use std::collections::BTreeMap;
 
@@ -34,6 +35,8 @@ pub enum CoordinatorRequest {
     Read {
         /// The transaction.
         id: TransactionId,
+        /// The id of its first attempt.
+        priority: Priority,
         /// The keys by group.
         parts: Vec<PlannedRead>,
         /// Whether all values must come from one consistent snapshot.

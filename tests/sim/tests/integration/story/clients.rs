@@ -34,7 +34,8 @@ impl Story {
         let items = keys.iter().map(|key| self.item(key)).collect::<Result<Vec<_>, _>>()?;
         let id = self.transaction(name)?.id;
         let (parts, places) = reads_of(&items, &SessionToken::default());
-        let request = CoordinatorRequest::Read { id, parts, consistent };
+        let priority = self.transaction(name)?.priority;
+        let request = CoordinatorRequest::Read { id, priority, parts, consistent };
         let values = match self.world.call_from_script(self.coordinator, request) {
             Some(Ok(Reply::Values { parts, .. })) => parts,
             other => return Err(format!("no values: {other:?}")),

@@ -1,0 +1,328 @@
+//! Runs the transactions of one coordinator on a contended key in sequence, so that they do not abort each other.
+//!
+//! A key becomes **contended** when a commit that has read and written it loses a conflict. A read then **reserves**
+//! the key for its transaction until the commit ends, and the reads of other transactions wait. A read reserves all its
+//! contended keys at once, and the oldest transaction goes first.
+//!
+//! A read does not tell whether a write will follow. Only clients that have lately updated a contended key therefore
+//! wait and reserve.
+//!
+//! Reservations only avoid conflicts. The groups know nothing of them and still validate each commit, so a read may
+//! stop waiting at any time. A client need not commit, so reservations expire.
+
+mod key;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+pub use key::{HashedKey, WrittenKeys};
+
+use crate::contract::{Reply, RequestId};
+use fulcrum_types::{AbortCause, ClientId, Mono, Priority, RequestError};
+use queue::Queue;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Reservations expire when their transaction has had no request in flight for this time.
+const IDLE_MAX: Duration = Duration::from_millis(20);
+/// Longest reservation. An unavailable group must not stop the transactions on keys of other groups.
+const RESERVATION_MAX: Duration = Duration::from_millis(500);
+/// Longest wait of a read.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Younger reads may take the free keys of a waiting read this often. A strict order would leave many keys idle.
+const OVERTAKES_MAX: u32 = 4;
+/// Maximum number of contended keys.
+const QUEUES_MAX: usize = 4_096;
+/// How long the reads of a client are queued after its last update of a contended key.
+const WRITER_FOR: Duration = Duration::from_secs(10);
+/// Maximum number of such clients.
+const WRITERS_MAX: usize = 4_096;
+/// Maximum number of waiting reads. Further reads start without reservations.
+const WAITING_MAX: usize = 1_024;
+/// Maximum number of waiting reads of one transaction.
+const WAITING_PER_TRANSACTION_MAX: usize = 16;
+/// The search for a deadlock assumes one after this many steps.
+const DEADLOCK_STEPS_MAX: usize = 64;
+
+/// Names a read or a commit. Those of older transactions are smaller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket {
+    /// Identifies the transaction in all its attempts.
+    pub priority: Priority,
+    /// Unique among the requests of the coordinator.
+    pub request: RequestId,
+}
+
+/// The queues of the contended keys. Each request that begins here must end with [`Self::end_request`].
+#[derive(Debug, Default)]
+pub struct KeyQueues {
+    queues: BTreeMap<HashedKey, Queue>,
+    /// When each client has last tried to update a contended key.
+    writers: BTreeMap<ClientId, Mono>,
+    contenders: BTreeMap<Priority, Contender>,
+    waiting: BTreeMap<Ticket, WaitingRead>,
+    admitted: Vec<RequestId>,
+}
+
+/// A transaction that has read a contended key, or waits for one.
+#[derive(Debug, Default)]
+struct Contender {
+    /// Its keys, with the start of each reservation.
+    reserved: BTreeMap<HashedKey, Mono>,
+    in_flight: BTreeSet<RequestId>,
+    last_response: Mono,
+}
+
+impl Contender {
+    fn has_expired(&self, now: Mono) -> bool {
+        let is_idle = self.in_flight.is_empty() && now.since(self.last_response) >= IDLE_MAX;
+        is_idle || self.reserved.values().any(|since| now.since(*since) >= RESERVATION_MAX)
+    }
+}
+
+#[derive(Debug)]
+struct WaitingRead {
+    keys: BTreeSet<HashedKey>,
+    overtakes: u32,
+}
+
+impl KeyQueues {
+    /// Returns how long a read may wait before its caller must call [`Self::stop_waiting`].
+    #[must_use]
+    pub fn wait_limit(time_left: Duration) -> Duration {
+        WAIT_MAX.min(time_left / 4)
+    }
+
+    /// Begins a read, and returns whether it may start now. Otherwise [`Self::take_admitted`] names it later.
+    ///
+    /// A read that `takes_locks` shares the reservations at once, because their holders may be waiting for its locks.
+    pub fn begin_read(&mut self, now: Mono, ticket: Ticket, keys: &[HashedKey], takes_locks: bool) -> bool {
+        let is_contended = |key: &HashedKey| self.queues.get(key).is_some_and(|queue| queue.is_contended(now));
+        let keys: BTreeSet<_> = keys.iter().copied().filter(is_contended).collect();
+        let is_writer = self.writers.contains_key(&ticket.priority.0.client);
+        if keys.is_empty() || !is_writer || !self.has_room_for(ticket.priority) {
+            self.begin_request(ticket);
+            return true;
+        }
+
+        self.contenders.entry(ticket.priority).or_default().in_flight.insert(ticket.request);
+        if takes_locks || !self.is_blocked(now, ticket, &keys) || self.would_deadlock(ticket.priority, &keys) {
+            self.reserve(now, ticket, &keys);
+            self.admit_reads_of(now, ticket.priority);
+            return true;
+        }
+
+        for key in &keys {
+            self.queue_mut(*key).waiting.insert(ticket);
+        }
+        self.waiting.insert(ticket, WaitingRead { keys, overtakes: 0 });
+        false
+    }
+
+    /// Begins a request that reserves nothing, such as a commit. Its transaction is not idle until it ends.
+    pub fn begin_request(&mut self, ticket: Ticket) {
+        if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
+            contender.in_flight.insert(ticket.request);
+        }
+    }
+
+    /// Removes a read from its queues, if it still waits. It gets no reservations.
+    pub fn stop_waiting(&mut self, now: Mono, ticket: Ticket) {
+        let keys = self.dequeue(ticket);
+        self.admit_reads_on(now, keys);
+    }
+
+    /// Passes the keys of a transaction to the next reads after its commit. A lost conflict makes keys contended.
+    pub fn on_commit_result(
+        &mut self,
+        now: Mono,
+        priority: Priority,
+        written: &WrittenKeys,
+        result: &Result<Reply, RequestError>,
+    ) {
+        if is_lost_conflict(result) {
+            for key in written.also_read() {
+                if self.queues.len() < QUEUES_MAX || self.queues.contains_key(&key) {
+                    self.queues.entry(key).or_default().note_contention(now);
+                }
+            }
+        }
+
+        let client = priority.0.client;
+        let has_room = self.writers.len() < WRITERS_MAX || self.writers.contains_key(&client);
+        if has_room && written.also_read().any(|key| self.queues.contains_key(&key)) {
+            self.writers.insert(client, now);
+        }
+        self.release(now, priority, written);
+    }
+
+    /// Ends a request that was answered or cancelled.
+    pub fn end_request(&mut self, now: Mono, ticket: Ticket) {
+        self.stop_waiting(now, ticket);
+        if let Some(contender) = self.contenders.get_mut(&ticket.priority) {
+            contender.in_flight.remove(&ticket.request);
+            contender.last_response = now;
+        }
+    }
+
+    /// Ends the expired reservations, and forgets the keys that are no longer contended.
+    pub fn tick(&mut self, now: Mono) {
+        let expired = self.contenders.iter().filter(|(_, contender)| contender.has_expired(now));
+        let expired: Vec<_> = expired.map(|(priority, _)| *priority).collect();
+        for priority in expired {
+            self.release(now, priority, &WrittenKeys::default());
+        }
+
+        self.contenders.retain(|_, contender| !contender.reserved.is_empty() || !contender.in_flight.is_empty());
+        self.queues.retain(|_, queue| queue.is_needed(now));
+        self.writers.retain(|_, updated| now.since(*updated) < WRITER_FOR);
+    }
+
+    /// Returns the reads that have waited and may start now. Call it after each other method.
+    pub fn take_admitted(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.admitted)
+    }
+
+    /// Checks that no wake-up was lost, and that each reservation can expire.
+    ///
+    /// # Errors
+    /// The description of the broken invariant.
+    pub fn check_invariants(&self, now: Mono) -> Result<(), String> {
+        for (ticket, read) in &self.waiting {
+            if !self.is_blocked(now, *ticket, &read.keys) {
+                return Err(format!("{ticket:?} waits for free keys"));
+            }
+        }
+        for (key, queue) in &self.queues {
+            let is_known = |holder| self.contenders.get(holder).is_some_and(|known| known.reserved.contains_key(key));
+            if !queue.holders.iter().all(is_known) {
+                return Err(format!("{key:?} is reserved for a transaction that has ended"));
+            }
+        }
+        Ok(())
+    }
+
+    fn queue_mut(&mut self, key: HashedKey) -> &mut Queue {
+        self.queues.get_mut(&key).expect("a queue outlives its holders and waiting reads")
+    }
+
+    fn waiting_reads_of(&self, priority: Priority) -> impl Iterator<Item = (&Ticket, &WaitingRead)> {
+        let ticket = |request| Ticket { priority, request: RequestId(request) };
+        self.waiting.range(ticket(0)..=ticket(u64::MAX))
+    }
+
+    fn has_room_for(&self, priority: Priority) -> bool {
+        self.waiting.len() < WAITING_MAX && self.waiting_reads_of(priority).count() < WAITING_PER_TRANSACTION_MAX
+    }
+
+    fn has_reservations(&self, priority: Priority) -> bool {
+        self.contenders.get(&priority).is_some_and(|contender| !contender.reserved.is_empty())
+    }
+
+    /// Whether a read must wait for a reservation, or for an older read that was overtaken too often.
+    fn is_blocked(&self, now: Mono, ticket: Ticket, keys: &BTreeSet<HashedKey>) -> bool {
+        let queues = || keys.iter().map(|key| &self.queues[key]).filter(|queue| !queue.is_suspended(now));
+        if queues().any(|queue| queue.blocks(ticket.priority)) {
+            return true;
+        }
+
+        // An older read may be waiting for the reservations of this transaction.
+        if self.has_reservations(ticket.priority) {
+            return false;
+        }
+        let mut older = queues().flat_map(|queue| queue.waiting.range(..ticket));
+        older.any(|older| self.waiting[older].overtakes >= OVERTAKES_MAX)
+    }
+
+    /// Whether a holder of these keys waits for the transaction `priority`, directly or through others.
+    fn would_deadlock(&self, priority: Priority, keys: &BTreeSet<HashedKey>) -> bool {
+        if !self.has_reservations(priority) {
+            return false;
+        }
+
+        let mut reads = vec![(priority, keys)];
+        let mut steps = 0;
+        while let Some((reader, keys)) = reads.pop() {
+            let blocking = keys.iter().map(|key| &self.queues[key]).filter(|queue| queue.blocks(reader));
+            for &holder in blocking.flat_map(|queue| &queue.holders) {
+                steps += 1;
+                if holder == priority || steps > DEADLOCK_STEPS_MAX {
+                    return true;
+                }
+                reads.extend(self.waiting_reads_of(holder).map(|(_, read)| (holder, &read.keys)));
+            }
+        }
+        false
+    }
+
+    fn reserve(&mut self, now: Mono, ticket: Ticket, keys: &BTreeSet<HashedKey>) {
+        for key in keys {
+            let queue = self.queue_mut(*key);
+            if queue.is_suspended(now) || !queue.holders.insert(ticket.priority) {
+                continue;
+            }
+
+            self.contenders.entry(ticket.priority).or_default().reserved.insert(*key, now);
+            for older in self.queues[key].waiting.range(..ticket) {
+                self.waiting.entry(*older).and_modify(|read| read.overtakes += 1);
+            }
+        }
+    }
+
+    fn release(&mut self, now: Mono, priority: Priority, written: &WrittenKeys) {
+        let Some(contender) = self.contenders.get_mut(&priority) else { return };
+        let reserved = std::mem::take(&mut contender.reserved);
+        for (&key, &since) in &reserved {
+            let queue = self.queue_mut(key);
+            queue.holders.remove(&priority);
+            if !written.contains(key) {
+                queue.note_unused(now, since);
+            } else if !queue.waiting.is_empty() {
+                queue.note_contention(now);
+            }
+        }
+        self.admit_reads_on(now, reserved.into_keys());
+    }
+
+    /// Removes a read from its queues, and returns the keys for which it waited.
+    fn dequeue(&mut self, ticket: Ticket) -> BTreeSet<HashedKey> {
+        let keys = self.waiting.remove(&ticket).map(|read| read.keys).unwrap_or_default();
+        for key in &keys {
+            self.queue_mut(*key).waiting.remove(&ticket);
+        }
+        keys
+    }
+
+    /// Admits the reads in the queues of these keys that are no longer blocked, oldest first.
+    fn admit_reads_on(&mut self, now: Mono, keys: impl IntoIterator<Item = HashedKey>) {
+        let tickets: BTreeSet<_> = keys.into_iter().flat_map(|key| &self.queues[&key].waiting).copied().collect();
+        for ticket in tickets {
+            if self.waiting.get(&ticket).is_some_and(|read| !self.is_blocked(now, ticket, &read.keys)) {
+                self.admit(now, ticket);
+                self.admit_reads_of(now, ticket.priority);
+            }
+        }
+    }
+
+    /// Checks the other reads of a transaction with new reservations. These can unblock them, or close a cycle.
+    fn admit_reads_of(&mut self, now: Mono, priority: Priority) {
+        loop {
+            let ready = self.waiting_reads_of(priority).find(|(ticket, read)| {
+                !self.is_blocked(now, **ticket, &read.keys) || self.would_deadlock(priority, &read.keys)
+            });
+            let Some((&ticket, _)) = ready else { return };
+            self.admit(now, ticket);
+        }
+    }
+
+    fn admit(&mut self, now: Mono, ticket: Ticket) {
+        let keys = self.dequeue(ticket);
+        self.reserve(now, ticket, &keys);
+        self.admitted.push(ticket.request);
+    }
+}
+
+fn is_lost_conflict(result: &Result<Reply, RequestError>) -> bool {
+    let Err(RequestError::Aborted { cause, .. }) = result else { return false };
+    matches!(cause, AbortCause::Conflict { .. } | AbortCause::ReadInvalidated { .. })
+}

@@ -1,0 +1,194 @@
+//! Tests of the queues. A number names a transaction, and each letter of a string is a key.
+
+use super::*;
+use crate::contract::{Plan, PlannedPart, PlannedRead};
+use bytes::Bytes;
+use fulcrum_types::{Fingerprint, KeyWrite, Mutation, Observed, Part, Participant, TransactionId};
+use xxhash_rust::xxh3::xxh3_64;
+
+const NONE: [u64; 0] = [];
+
+#[derive(Default)]
+struct Driver {
+    queues: KeyQueues,
+    now: Mono,
+    /// All reads, by the number of their request.
+    reads: Vec<Ticket>,
+}
+
+fn priority(number: u64) -> Priority {
+    Priority(TransactionId::new(number, 1, 1))
+}
+
+fn keys(letters: &str) -> impl Iterator<Item = Bytes> {
+    letters.bytes().map(|letter| Bytes::from(vec![letter]))
+}
+
+fn written(letters: &str) -> WrittenKeys {
+    let part = Part {
+        reads: keys(letters).map(|key| Observed::default().check(key)).collect(),
+        writes: keys(letters).map(|key| KeyWrite::new(key, Mutation::Delete)).collect(),
+        ..Part::default()
+    };
+    WrittenKeys::of(&Plan {
+        id: TransactionId::default(),
+        priority: Priority::default(),
+        fingerprint: Fingerprint::default(),
+        home: Participant::default(),
+        home_slot: None,
+        parts: vec![PlannedPart { participant: Participant::default(), seen: None, part, is_limited: false }],
+    })
+}
+
+impl Driver {
+    fn with_contended(letters: &str) -> Self {
+        let mut driver = Self::default();
+        driver.lose_conflict(letters);
+        driver
+    }
+
+    fn lose_conflict(&mut self, letters: &str) {
+        let id = priority(0).0;
+        let abort = Err(RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } });
+        self.queues.on_commit_result(self.now, Priority(id), &written(letters), &abort);
+    }
+
+    /// Begins a read that stays in flight. Returns whether it starts at once.
+    fn begin(&mut self, number: u64, letters: &str, takes_locks: bool) -> bool {
+        let ticket = Ticket { priority: priority(number), request: RequestId(self.reads.len() as u64) };
+        self.reads.push(ticket);
+        let keys = keys(letters).collect();
+        let part = PlannedRead { participant: Participant::default(), seen: None, keys, ranges: Vec::new() };
+        self.queues.begin_read(self.now, ticket, &HashedKey::of_read(&[part], |_| true), takes_locks)
+    }
+
+    /// Begins a read, and answers it if it starts at once.
+    fn read(&mut self, number: u64, letters: &str) -> bool {
+        let has_started = self.begin(number, letters, false);
+        if has_started {
+            self.queues.end_request(self.now, *self.reads.last().unwrap());
+        }
+        has_started
+    }
+
+    /// Answers the admitted reads, and returns their transactions.
+    fn admitted(&mut self) -> Vec<u64> {
+        self.queues.check_invariants(self.now).unwrap();
+        let mut numbers = Vec::new();
+        for request in self.queues.take_admitted() {
+            let ticket = self.reads[request.0 as usize];
+            self.queues.end_request(self.now, ticket);
+            numbers.push(ticket.priority.0.begun_at_ms);
+        }
+        numbers
+    }
+
+    fn commit(&mut self, number: u64, letters: &str) -> Vec<u64> {
+        let committed = Ok(Reply::Committed { parts: Vec::new(), receipts: Vec::new(), rounds: 1 });
+        self.queues.on_commit_result(self.now, priority(number), &written(letters), &committed);
+        self.admitted()
+    }
+
+    fn pass(&mut self, time: Duration) -> Vec<u64> {
+        self.now = self.now + time;
+        self.queues.tick(self.now);
+        self.admitted()
+    }
+}
+
+#[test]
+fn only_small_reads_of_contended_keys_wait_and_the_oldest_goes_first() {
+    let mut driver = Driver::with_contended("a");
+    assert!(driver.read(1, "ab"));
+    assert!(driver.read(2, "b"));
+    assert!(!driver.read(4, "a"));
+    assert!(!driver.read(3, "a"));
+    assert!(driver.read(5, "abcdefghijklmnopq"));
+    assert_eq!(driver.commit(1, "ab"), [3]);
+    assert_eq!(driver.commit(3, "a"), [4]);
+}
+
+#[test]
+fn a_waiting_read_is_overtaken_only_four_times() {
+    let mut driver = Driver::with_contended("ab");
+    assert!(driver.read(1, "a"));
+    assert!(!driver.read(2, "ab"));
+    for number in 3..7 {
+        assert!(driver.read(number, "b"));
+        assert_eq!(driver.commit(number, "b"), NONE);
+    }
+    assert!(!driver.read(7, "b"));
+
+    assert!(driver.read(1, "b"));
+    assert_eq!(driver.commit(1, "ab"), [2]);
+    assert_eq!(driver.commit(2, "ab"), [7]);
+}
+
+#[test]
+fn a_read_does_not_wait_in_a_cycle() {
+    let mut driver = Driver::with_contended("abc");
+    assert!(driver.read(1, "a") && driver.read(2, "b") && driver.read(3, "c"));
+    assert!(!driver.read(1, "b"));
+    assert!(!driver.read(2, "c"));
+    assert!(driver.read(3, "a"));
+    assert_eq!(driver.commit(3, "ac"), [2]);
+}
+
+#[test]
+fn a_read_with_locks_never_waits_and_others_wait_for_it() {
+    let mut driver = Driver::with_contended("a");
+    assert!(driver.read(2, "a"));
+    assert!(driver.begin(1, "a", true));
+    assert!(!driver.read(3, "a"));
+    assert_eq!(driver.commit(2, "a"), NONE);
+    assert_eq!(driver.commit(1, "a"), [3]);
+}
+
+#[test]
+fn the_reservations_of_idle_and_of_stalled_transactions_expire() {
+    let mut driver = Driver::with_contended("ab");
+    assert!(driver.read(1, "a") && driver.begin(2, "b", false));
+    assert!(!driver.read(3, "a") && !driver.read(4, "b"));
+    assert_eq!(driver.pass(IDLE_MAX), [3]);
+    assert_eq!(driver.pass(RESERVATION_MAX), [4]);
+}
+
+#[test]
+fn transactions_without_commits_block_a_key_for_a_tenth_of_the_time() {
+    let mut driver = Driver::default();
+    let mut blocked_ms = 0;
+    for number in 1..=10_000 {
+        driver.lose_conflict("a");
+        blocked_ms += u32::from(!driver.read(number, "a"));
+        driver.pass(Duration::from_millis(1));
+    }
+    assert!((900..=1_100).contains(&blocked_ms), "{blocked_ms}");
+}
+
+#[test]
+fn random_requests_lose_no_wake_up_and_leave_nothing_behind() {
+    let mut driver = Driver::default();
+    for step in 0..20_000_u64 {
+        let [action, number, choice, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
+        let number = u64::from(number % 12);
+        let letters = ["a", "b", "c", "d", "ab", "bc", "cd", "ad", "abc"][usize::from(choice % 9)];
+        match action % 16 {
+            0 => driver.lose_conflict(letters),
+            1 => drop(driver.pass(Duration::from_millis(number))),
+            2 => drop(driver.commit(number, letters)),
+            3..=8 => drop(driver.commit(number, "abcd")),
+            9 => {
+                let Some(&ticket) = driver.queues.waiting.keys().next() else { continue };
+                driver.queues.end_request(driver.now, ticket);
+            }
+            _ => _ = driver.read(number, letters),
+        }
+        driver.admitted();
+    }
+
+    for _ in 0..100 {
+        driver.pass(WAIT_MAX);
+    }
+    let KeyQueues { queues, writers, contenders, waiting, .. } = driver.queues;
+    assert!(queues.is_empty() && writers.is_empty() && contenders.is_empty() && waiting.is_empty());
+}
