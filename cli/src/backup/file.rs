@@ -14,11 +14,8 @@
 
 use super::KeyValueRecord;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use flate2::Compression;
-use flate2::read::DeflateDecoder;
-use flate2::write::DeflateEncoder;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 
 /// First bytes of every data file.
 pub const MAGIC: &[u8; 8] = b"FULCBAK1";
@@ -36,6 +33,7 @@ const RECORD_HEADER_BYTES: usize = 4 + 4 + 8;
 // The kinds of blocks.
 const RECORDS: u8 = 1;
 const END: u8 = 2;
+const COMPRESSED_RECORDS: u8 = 3;
 
 /// Damage found in a data file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -126,18 +124,17 @@ pub fn put_record(content: &mut BytesMut, record: &KeyValueRecord) {
     content.put_slice(&record.value);
 }
 
-/// Puts a block header before `content`. `records_bytes` is the size of the records before compression.
-fn encode_block(kind: u8, content: &[u8], records_bytes: usize, count: u32) -> Bytes {
-    let mut block = BytesMut::with_capacity(BLOCK_HEADER_BYTES + content.len());
-    block.put_u8(kind);
-    block.put_u32_le(u32::try_from(content.len()).unwrap_or(u32::MAX));
-    block.put_u32_le(u32::try_from(records_bytes).unwrap_or(u32::MAX));
-    block.put_u32_le(count);
+/// Appends a block header and `content`. `records_bytes` is the size of the records before compression.
+fn put_block(file: &mut Vec<u8>, kind: u8, content: &[u8], records_bytes: usize, count: u32) {
+    let start = file.len();
+    file.put_u8(kind);
+    file.put_u32_le(u32::try_from(content.len()).unwrap_or(u32::MAX));
+    file.put_u32_le(u32::try_from(records_bytes).unwrap_or(u32::MAX));
+    file.put_u32_le(count);
 
-    let checksum = checksum(&block, content);
-    block.put_u32_le(checksum);
-    block.put_slice(content);
-    block.freeze()
+    let checksum = checksum(&file[start..], content);
+    file.put_u32_le(checksum);
+    file.put_slice(content);
 }
 
 fn checksum(header: &[u8], content: &[u8]) -> u32 {
@@ -147,17 +144,22 @@ fn checksum(header: &[u8], content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Compresses records and encodes them as a block.
-pub fn encode_records(content: &[u8], count: u32) -> io::Result<Bytes> {
-    let mut encoder = DeflateEncoder::new(Vec::with_capacity(content.len() / 2), Compression::fast());
-    encoder.write_all(content)?;
-    Ok(encode_block(RECORDS, &encoder.finish()?, content.len(), count))
+/// Appends a block of encoded records. Compresses them if that saves at least an eighth.
+pub fn put_records(file: &mut Vec<u8>, records: &[u8], count: u32) {
+    let compressed = lz4_flex::block::compress(records);
+    if compressed.len() <= records.len() / 8 * 7 {
+        put_block(file, COMPRESSED_RECORDS, &compressed, records.len(), count);
+    } else {
+        put_block(file, RECORDS, records, records.len(), count);
+    }
 }
 
 /// Encodes the end block with the total number of records.
 #[must_use]
 pub fn encode_end(total: u64) -> Bytes {
-    encode_block(END, &total.to_le_bytes(), 0, 0)
+    let mut block = Vec::new();
+    put_block(&mut block, END, &total.to_le_bytes(), 0, 0);
+    block.into()
 }
 
 /// A decoded block.
@@ -181,8 +183,7 @@ pub fn read_block(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
     let stored_checksum = fields.get_u32_le();
 
     // A damaged length must not cause a huge allocation.
-    // Deflate can spend 9 bits on each byte of incompressible content.
-    if length > BLOCK_BYTES_MAX + BLOCK_BYTES_MAX / 4 || records_bytes > BLOCK_BYTES_MAX {
+    if length > BLOCK_BYTES_MAX || records_bytes > BLOCK_BYTES_MAX {
         return Err(Damage::Block(number));
     }
 
@@ -192,14 +193,7 @@ pub fn read_block(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
         return Err(Damage::Block(number));
     }
 
-    match kind {
-        RECORDS => decode_records(&content, records_bytes, count).map(Block::Records).ok_or(Damage::Content(number)),
-        END => match <[u8; 8]>::try_from(&content[..]) {
-            Ok(total) => Ok(Block::End(u64::from_le_bytes(total))),
-            Err(_) => Err(Damage::Content(number)),
-        },
-        _ => Err(Damage::Content(number)),
-    }
+    decode_block(kind, content, records_bytes, count).ok_or(Damage::Content(number))
 }
 
 impl From<io::Error> for Damage {
@@ -213,11 +207,13 @@ impl From<io::Error> for Damage {
 }
 
 /// Decompresses and decodes the content of a block. Returns `None` if it contradicts the block's header.
-fn decode_records(content: &[u8], records_bytes: usize, count: u32) -> Option<Vec<KeyValueRecord>> {
-    // Decompress at most one byte more than the header states, which is enough to detect a wrong length.
-    let mut plain = Vec::with_capacity(records_bytes);
-    let mut decoder = DeflateDecoder::new(content).take(records_bytes as u64 + 1);
-    decoder.read_to_end(&mut plain).ok()?;
+fn decode_block(kind: u8, content: Vec<u8>, records_bytes: usize, count: u32) -> Option<Block> {
+    let plain = match kind {
+        RECORDS => content,
+        COMPRESSED_RECORDS => lz4_flex::block::decompress(&content, records_bytes).ok()?,
+        END => return Some(Block::End(u64::from_le_bytes(content.try_into().ok()?))),
+        _ => return None,
+    };
     if plain.len() != records_bytes {
         return None;
     }
@@ -241,5 +237,5 @@ fn decode_records(content: &[u8], records_bytes: usize, count: u32) -> Option<Ve
         records.push(KeyValueRecord { key, value, expires_at_ms });
     }
 
-    if records.len() == count as usize { Some(records) } else { None }
+    if records.len() == count as usize { Some(Block::Records(records)) } else { None }
 }

@@ -105,9 +105,15 @@ impl Storage for LocalDirectory {
         let mut file = File::open(&path).map_err(with_path(&path))?;
         file.seek(SeekFrom::Start(range.start)).map_err(with_path(&path))?;
 
-        let mut content = Vec::new();
-        file.take(range.end - range.start).read_to_end(&mut content).map_err(with_path(&path))?;
+        let length = range.end - range.start;
+        let mut content = Vec::with_capacity(length as usize);
+        file.take(length).read_to_end(&mut content).map_err(with_path(&path))?;
         Ok(content.into())
+    }
+
+    /// A larger buffer would leave the cache of the processor, and need new pages from the kernel each time.
+    fn chunk_bytes(&self) -> u64 {
+        128 * 1024
     }
 
     fn write(&self, name: &str, content: Bytes) -> io::Result<()> {

@@ -10,7 +10,7 @@ pub const MANIFEST: &str = "MANIFEST.json";
 /// File name of the manifest's checksum.
 pub const MANIFEST_SUM: &str = "MANIFEST.sum";
 /// Version of the backup format that this program reads and writes.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 
 /// Description of a backup, stored as JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -11,8 +11,6 @@ use bytes::Bytes;
 use std::io::{self, Read};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Maximum number of bytes per request to the storage. One request covers a whole data file.
-const CHUNK_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum size of the chunks that the readers of all groups of a keyspace hold together.
 const KEYSPACE_BYTES: u64 = 64 * 1024 * 1024;
 
@@ -38,7 +36,7 @@ impl FileReader {
             directory: directory.clone(),
             name: name.to_owned(),
             size,
-            chunk_bytes: CHUNK_BYTES,
+            chunk_bytes: directory.chunk_bytes(),
             chunk: Bytes::new(),
             next_offset: 0,
             hasher: Xxh3::new(),
@@ -135,7 +133,7 @@ impl GroupRecords {
 
     /// Returns a reader for each group. The readers divide [`KEYSPACE_BYTES`] among them.
     pub(super) fn of_groups(directory: &Directory, groups: &[GroupEntry]) -> Vec<Self> {
-        let chunk_bytes = (KEYSPACE_BYTES / groups.len().max(1) as u64).clamp(1, CHUNK_BYTES);
+        let chunk_bytes = (KEYSPACE_BYTES / groups.len().max(1) as u64).clamp(1, directory.chunk_bytes());
         groups.iter().map(|group| Self { chunk_bytes, ..Self::new(directory, group.id, &group.files) }).collect()
     }
 
@@ -144,7 +142,7 @@ impl GroupRecords {
         Self {
             directory: directory.clone(),
             group,
-            chunk_bytes: CHUNK_BYTES,
+            chunk_bytes: directory.chunk_bytes(),
             files,
             open_file: None,
             block: Default::default(),

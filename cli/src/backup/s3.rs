@@ -214,6 +214,11 @@ impl Storage for Prefix {
         self.wait(name, self.store.get_range(&self.object(name), range))
     }
 
+    /// One request covers a whole data file.
+    fn chunk_bytes(&self) -> u64 {
+        16 * 1024 * 1024
+    }
+
     fn write(&self, name: &str, content: Bytes) -> io::Result<()> {
         self.wait(name, self.store.put(&self.object(name), content.into())).map(drop)
     }

@@ -31,7 +31,7 @@ pub enum Entry {
     Special,
 }
 
-/// Operations on a [`Directory`]. All of them except [`Storage::child`] block, and their errors name the file.
+/// Operations on a [`Directory`]. All of them that return a result block, and their errors name the file.
 pub trait Storage: Debug + Display + Send + Sync {
     /// Returns a subdirectory, which need not exist.
     fn child(&self, name: &str) -> Directory;
@@ -41,6 +41,9 @@ pub trait Storage: Debug + Display + Send + Sync {
 
     /// Reads a range of a file. Returns fewer bytes if the file ends within the range.
     fn read(&self, name: &str, range: Range<u64>) -> io::Result<Bytes>;
+
+    /// The best size of a [`Storage::read`], in bytes.
+    fn chunk_bytes(&self) -> u64;
 
     /// Writes a new file, and returns when its content is durable.
     fn write(&self, name: &str, content: Bytes) -> io::Result<()>;

@@ -118,6 +118,12 @@ fn names_it(problems: &[Problem], name: &str) -> bool {
     problems[0].file == name && !problems[0].remedy.is_empty()
 }
 
+fn block_of(records: &[u8], count: u32) -> Vec<u8> {
+    let mut block = Vec::new();
+    file::put_records(&mut block, records, count);
+    block
+}
+
 #[test]
 fn the_largest_block_is_readable_if_it_does_not_compress() {
     use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -130,7 +136,8 @@ fn the_largest_block_is_readable_if_it_does_not_compress() {
     let records =
         sizes.map(|(key, value)| KeyValueRecord { key: noise(key), value: noise(value), expires_at_ms: u64::MAX });
     (records.iter()).for_each(|record| file::put_record(&mut content, record));
-    let block = file::encode_records(&content, 2).unwrap();
+    let block = block_of(&content, 2);
+    assert_eq!(block.len(), file::BLOCK_HEADER_BYTES + content.len());
     assert!(file::read_block(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
 }
 
@@ -416,18 +423,15 @@ fn keys_out_of_order_are_detected() {
 
 #[test]
 fn changed_blocks_are_rejected_without_a_panic() {
-    let whole = file::encode_records(&[0; 64], 3).unwrap();
+    let whole = block_of(&[0; 64], 3);
     for at in 0..whole.len() {
         for bit in 0..8 {
-            let mut changed = whole.to_vec();
+            let mut changed = whole.clone();
             changed[at] ^= 1 << bit;
             assert!(file::read_block(&mut &changed[..], 1).is_err(), "byte {at}");
         }
     }
     assert_eq!(file::read_block(&mut &b""[..], 1), Err(Damage::Truncated));
     let empty = KeyValueRecord { key: Bytes::new(), value: Bytes::new(), expires_at_ms: 0 };
-    assert_eq!(
-        file::read_block(&mut &file::encode_records(&[0; 16], 1).unwrap()[..], 1),
-        Ok(file::Block::Records(vec![empty]))
-    );
+    assert_eq!(file::read_block(&mut &block_of(&[0; 16], 1)[..], 1), Ok(file::Block::Records(vec![empty])));
 }

@@ -9,7 +9,7 @@ use super::KeyValueRecord;
 use super::file::{self, BLOCK_BYTES};
 use super::manifest::{FileEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::storage::{CLAIM, Directory, Entry};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use fulcrum_types::GroupId;
 use std::io;
 
@@ -150,6 +150,7 @@ impl GroupWriter {
     pub fn add(&mut self, record: &KeyValueRecord) -> io::Result<()> {
         // The first record of a file opens it.
         if self.file.is_empty() {
+            self.file.reserve(self.file_bytes + 2 * self.block_bytes);
             self.file.extend_from_slice(&file::encode_header(self.group, self.file_number()?));
         }
 
@@ -160,7 +161,7 @@ impl GroupWriter {
         self.bytes += record.bytes();
 
         if self.block.len() >= self.block_bytes {
-            self.close_block()?;
+            self.close_block();
         }
         if self.file.len() >= self.file_bytes {
             self.close_file()?;
@@ -182,26 +183,29 @@ impl GroupWriter {
     }
 
     /// Encodes the open block and appends it to the open file.
-    fn close_block(&mut self) -> io::Result<()> {
+    fn close_block(&mut self) {
         if self.block_keys > 0 {
-            self.file.extend_from_slice(&file::encode_records(&self.block, self.block_keys)?);
+            file::put_records(&mut self.file, &self.block, self.block_keys);
             self.block.clear();
             self.block_keys = 0;
         }
-        Ok(())
     }
 
     /// Appends the end block, writes the file to the storage, and records its manifest entry.
     fn close_file(&mut self) -> io::Result<()> {
-        self.close_block()?;
-        let mut content = std::mem::take(&mut self.file);
+        self.close_block();
         let keys = std::mem::take(&mut self.file_keys);
-        content.extend_from_slice(&file::encode_end(keys));
+        self.file.extend_from_slice(&file::encode_end(keys));
+        let content = Bytes::from(std::mem::take(&mut self.file));
 
         let name = file::name(self.group, self.file_number()?);
         let entry = FileEntry { name, size: content.len() as u64, keys, checksum: checksum(&content) };
-        self.directory.write(&entry.name, content.into())?;
+        self.directory.write(&entry.name, content.clone())?;
         self.closed_files.push(entry);
+
+        // The next file reuses the memory.
+        self.file = content.into();
+        self.file.clear();
         Ok(())
     }
 }

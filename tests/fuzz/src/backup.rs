@@ -31,7 +31,7 @@ pub(crate) fn read(input: &[u8]) -> bool {
         [1, block @ ..] => file::read_block(&mut &with_checksum(block)[..], 1).is_ok(),
         // Few random changes survive the decompression, so this input holds the records before their compression.
         [2, count, records @ ..] => {
-            let block = file::encode_records(records, u32::from(*count)).expect("compression in memory cannot fail");
+            let block = block_of(records, u32::from(*count));
             file::read_block(&mut &block[..], 1).is_ok()
         }
         [3, text @ ..] => read_manifest(text),
@@ -44,11 +44,17 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
     samples.extend(golden_bytes(GOLDEN, "head: ").map(|header| [vec![0], header].concat()));
     samples.extend(golden_bytes(GOLDEN, "end: ").map(|block| [vec![1], block].concat()));
     for record in golden_bytes(GOLDEN, "record: ") {
-        let block = file::encode_records(&record, 1).expect("compression in memory cannot fail");
+        let block = block_of(&record, 1);
         samples.extend([[&[1], &block[..]].concat(), [vec![2, 1], record].concat()]);
     }
     samples.extend(golden_values(GOLDEN, "manifest: ").map(|text| [&[3], text.as_bytes()].concat()));
     samples
+}
+
+fn block_of(records: &[u8], count: u32) -> Vec<u8> {
+    let mut block = Vec::new();
+    file::put_records(&mut block, records, count);
+    block
 }
 
 /// Replaces the checksum of a block with the right one.
