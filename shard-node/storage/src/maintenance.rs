@@ -20,6 +20,7 @@ mod checkpoint;
 mod fork;
 mod garbage;
 mod merge;
+mod moves;
 mod pinned;
 mod rewrite;
 mod scrub;
@@ -87,6 +88,8 @@ pub(super) struct Maintenance {
     pinned: PinnedFiles,
     /// The trees whose oldest running merge is optional work.
     optional_merges: BTreeSet<TreeId>,
+    /// The trees whose oldest running merge must drop their garbage, and therefore moves no table.
+    garbage_merges: BTreeSet<TreeId>,
     /// Whether a fork may interrupt the running edit.
     is_interruptible: bool,
     /// Whether the disk was full at the last step.
@@ -150,6 +153,7 @@ impl Maintenance {
             shared_tables: BTreeSet::new(),
             pinned: PinnedFiles::default(),
             optional_merges: BTreeSet::new(),
+            garbage_merges: BTreeSet::new(),
             is_interruptible: true,
             was_full: false,
             may_merge: true,
@@ -341,6 +345,7 @@ impl Maintenance {
     fn publish(&mut self, manifest: Manifest) {
         self.engine.received_files.lock().retain(|(number, _)| !manifest.files.contains_key(number));
         self.update_shared_tables(&manifest.trees);
+        self.garbage_merges.retain(|id| manifest.trees.get(id).is_some_and(|tree| tree.merges().last() == Some(0)));
         self.pinned.measure_soon();
 
         // Recompute how much of each file the live trees use.

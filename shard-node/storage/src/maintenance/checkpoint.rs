@@ -11,13 +11,14 @@ use super::{Edit, Maintenance, unless_full};
 use crate::batch::Batch;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
+use crate::keys::{StateKind, state_key};
 use crate::layers::records_through;
 use crate::os::{os, scaled};
 use crate::pins::{Pin, PinId};
 use crate::reader::{Reader, Record, RecordIter};
 use crate::reserve::Claim;
 use crate::space::Space;
-use crate::tables::{Compression, FileWriter, TableWriter, TreeId, Trees};
+use crate::tables::{Compression, FileWriter, TableWriter, Tree, TreeId, Trees};
 use bytes::Bytes;
 use fulcrum_types::{Direction, Mono};
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ use std::sync::atomic::Ordering;
 const LONG_LOG_CHECKPOINTS: u64 = 4;
 /// Fewer new entries are not worth another file.
 const LOG_FILE_BYTES_MIN: u64 = 1024 * 1024;
+/// Reserved keys, such as the progress of a restore, begin with these bytes. Almost all others sort before them.
+const RESERVED_KEYS_START: &[u8] = b"\xff\xff";
 
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
@@ -62,13 +65,20 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Whether the new entries will outlast the new state tables. A common file would then need a rewrite.
+    /// Whether the new entries may outlast the new state tables, or the reverse. A common file would then need a rewrite.
     fn needs_log_file(&self, trees: &Trees, changes: &[Arc<Batch>]) -> bool {
         let reserve = &self.engine.reserve;
         let stored: u64 = trees.iter().filter(|(id, _)| id.space.is_sequential()).map(|(_, tree)| tree.bytes()).sum();
         let added: u64 = changes.iter().map(|batch| batch.bytes_in(Space::Log) as u64).sum();
         let is_long = stored / LONG_LOG_CHECKPOINTS >= reserve.checkpoint_bytes();
-        is_long && added >= scaled(LOG_FILE_BYTES_MIN) && !reserve.is_full()
+        let mut states = trees.keys().filter(|id| id.space == Space::State);
+        let has_other_lifetime = is_long || states.any(|id| self.may_be_moved(*id, changes));
+        has_other_lifetime && added >= scaled(LOG_FILE_BYTES_MIN) && !reserve.is_full()
+    }
+
+    /// Whether the new table of a state is so large that merges may [move](super::moves) it as it is.
+    fn may_be_moved(&self, id: TreeId, changes: &[Arc<Batch>]) -> bool {
+        changes.iter().map(|batch| batch.state_bytes(id.group)).sum::<u64>() >= self.movable_bytes()
     }
 
     /// Writes the sequential spaces to a new file, which the edit lists like that of a snapshot. Returns their trees.
@@ -170,6 +180,17 @@ impl Maintenance {
         }
     }
 
+    /// Returns the key at which the new records of a tree continue in a second table.
+    fn second_table_start(&self, id: TreeId, tree: &Tree, changes: &[Arc<Batch>]) -> Option<Bytes> {
+        // Backfilled entries get a table of their own. With the new entries, it would overlap all others.
+        if id.space.is_sequential() {
+            return tree.tables().map(|table| &table.keys.start).max().cloned();
+        }
+        // The next keys of sorted writes then lie between the two tables, and their lookups need no filter.
+        let is_large = id.space == Space::State && self.may_be_moved(id, changes);
+        is_large.then(|| state_key(id.group, id.generation(), StateKind::Value, RESERVED_KEYS_START))
+    }
+
     /// Adds a table to each tree of `space` that has changes. Returns these trees.
     pub(super) fn write_space(
         &self,
@@ -188,11 +209,11 @@ impl Maintenance {
         // The keys of a tree are consecutive, so each round writes the table of one tree.
         while let Some(first) = records.peek() {
             let id = TreeId::of(space, &first.key);
-            // A merge soon rewrites most tables, so compressing them would waste CPU time. Sorted data such as a small
+            // A merge soon rewrites small tables, so compressing them would waste CPU time. Sorted data such as a small
             // snapshot stays as it is, and must not take more space than at its sender.
-            let is_sorted =
-                space == Space::State && trees.get(&id).is_some_and(|tree| tree.is_sorted_before(&first.key));
-            let compression = if is_sorted { Compression::Lz4 } else { Compression::None };
+            let is_sorted = trees.get(&id).is_some_and(|tree| tree.is_sorted_before(&first.key));
+            let may_stay = space == Space::State && (is_sorted || self.may_be_moved(id, changes));
+            let compression = if may_stay { Compression::Lz4 } else { Compression::None };
 
             // The kept slots are the first record of a state.
             let tree = Arc::make_mut(trees.entry(id).or_default());
@@ -200,10 +221,9 @@ impl Maintenance {
                 tree.kept = KeptSlots::from_record(&first.key, value).or(tree.kept);
             }
 
-            // Backfilled entries get a table of their own. With the new entries, it would overlap all others.
-            let may_divide = space.is_sequential() && changed_trees.last() != Some(&id);
-            let last_start = may_divide.then(|| tree.tables().map(|table| &table.keys.start).max()).flatten();
-            let end = last_start.filter(|start| first.key < **start).cloned();
+            let is_continued = changed_trees.last() == Some(&id);
+            let end = if is_continued { None } else { self.second_table_start(id, tree, changes) };
+            let end = end.filter(|end| first.key < *end);
             let belongs = |record: &Record| {
                 TreeId::of(space, &record.key) == id && end.as_ref().is_none_or(|end| record.key < *end)
             };
@@ -216,6 +236,7 @@ impl Maintenance {
 
             match table.finish().map_err(|error| directory.io_error(error))? {
                 Some(table) if space.is_sequential() => tree.add_sequential(table),
+                Some(table) if is_continued => tree.append(table),
                 Some(table) => tree.add(table),
                 None => {}
             }

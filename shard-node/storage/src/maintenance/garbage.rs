@@ -127,6 +127,7 @@ impl Maintenance {
             self.optional_merges.insert(id);
         }
         if has_much_garbage {
+            self.garbage_merges.insert(id);
             // The merge may leave out the newest runs, so the tree needs another sample afterwards.
             self.growth.entry(id).or_insert_with(|| Growth::new(now, tree.bytes()));
         }

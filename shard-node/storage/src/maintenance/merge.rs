@@ -1,7 +1,8 @@
 //! Merges the runs of a tree, in size tiers.
 //!
 //! A merge puts an empty run below its inputs. Each step moves the lowest keys of the inputs into a new table of that
-//! run. The tree is valid after every step, and its newer runs can be merged meanwhile.
+//! run. The tree is valid after every step, and its newer runs can be merged meanwhile. Tables of sorted writes
+//! [need no copy](super::moves).
 //!
 //! A run is *due* once the newer runs are together 4 times as large. With runs of 100, 1, 1, 1, 1 and 1 MiB, oldest
 //! first, the five small runs are merged and the large one stays.
@@ -15,7 +16,6 @@ use super::{Edit, Maintenance, unless_damaged};
 use crate::error::StorageError;
 use crate::os::scaled;
 use crate::reserve::Claim;
-use crate::space::Space;
 use crate::tables::{Access, Compression, FileWriter, Run, TableWriter, Tree, TreeId, walk_runs};
 use bytes::Bytes;
 use fulcrum_types::range::successor;
@@ -129,7 +129,7 @@ impl Maintenance {
             }
 
             let Some(output) = tree.merges().next() else { continue };
-            let read_bytes = self.continue_merge(id.space, tree, output, &mut edit.file)?;
+            let read_bytes = self.continue_merge(*id, tree, output, &mut edit.file)?;
             if read_bytes >= budget {
                 break;
             }
@@ -153,7 +153,7 @@ impl Maintenance {
         for merge in merges {
             *last_turn = Some(merge);
             let Some(tree) = edit.manifest.trees.get_mut(&merge.tree) else { continue };
-            read_bytes += self.continue_merge(merge.tree.space, Arc::make_mut(tree), merge.output.0, &mut edit.file)?;
+            read_bytes += self.continue_merge(merge.tree, Arc::make_mut(tree), merge.output.0, &mut edit.file)?;
             if read_bytes >= self.step_bytes() {
                 break;
             }
@@ -228,7 +228,7 @@ impl Maintenance {
     /// Continues the merge into the run at `output`. Returns about how many bytes it has read.
     fn continue_merge(
         &self,
-        space: Space,
+        id: TreeId,
         tree: &mut Tree,
         output: usize,
         file: &mut FileWriter,
@@ -239,41 +239,61 @@ impl Maintenance {
             return Ok(0);
         }
 
-        // A tombstone is needed only while an older run can have its key.
-        let tombstones = if output > 0 { Tombstones::Keep } else { Tombstones::Drop };
-        let mut writer = TableWriter::new(file, Compression::Lz4, space, tree.kept);
-        let copied = self.copy_records(tree.merge_inputs(output), &mut writer, tombstones, self.step_bytes());
-        let Some(progress) = unless_damaged(copied)? else {
+        let read_bytes = unless_damaged(self.copy_and_move(id, tree, output, file))?;
+        if read_bytes.is_none() {
             // Give up the merge. The inputs keep the keys that it has not moved.
             tree.end_merge(output);
-            return Ok(0);
-        };
-
-        // Move the copied keys from the inputs to the output.
-        let table = writer.finish().map_err(|error| self.engine.directory().io_error(error))?;
-        match progress.next_key {
-            Some(next_key) => tree.advance_merge(output, table, &KeyRange::new(Bytes::new(), next_key)),
-            None => {
-                let all_keys = KeyRange::default();
-                tree.advance_merge(output, table, &all_keys);
-                tree.end_merge(output);
-            }
         }
-        Ok(progress.read_bytes)
+        Ok(read_bytes.unwrap_or(0))
     }
 
-    /// Copies the newest records of `runs` to a table, until it has read `limit_bytes`.
+    /// Moves the tables that allow it, and copies the records between them, until it has read the bytes of a step.
+    fn copy_and_move(
+        &self,
+        id: TreeId,
+        tree: &mut Tree,
+        output: usize,
+        file: &mut FileWriter,
+    ) -> Result<u64, StorageError> {
+        // A tombstone is needed only while an older run can have its key.
+        let tombstones = if output > 0 { Tombstones::Keep } else { Tombstones::Drop };
+        let mut movable = self.movable_tables(id, tree, output)?.into_iter();
+        let mut read_bytes = 0;
+        loop {
+            let moved = movable.next();
+            let end = moved.as_ref().map(|table| table.keys.start.clone()).unwrap_or_default();
+            let keys = KeyRange::new(Bytes::new(), end);
+            let limit_bytes = self.step_bytes().saturating_sub(read_bytes);
+            let mut writer = TableWriter::new(&mut *file, Compression::Lz4, id.space, tree.kept);
+            let progress = self.copy_records(tree.merge_inputs(output), &keys, &mut writer, tombstones, limit_bytes)?;
+            let copy = writer.finish().map_err(|error| self.engine.directory().io_error(error))?;
+            read_bytes += progress.read_bytes;
+            if let Some(next_key) = progress.next_key {
+                tree.advance_merge(output, copy, &KeyRange::new(Bytes::new(), next_key));
+                return Ok(read_bytes);
+            }
+
+            tree.advance_merge(output, copy, &keys);
+            let Some(moved) = moved else {
+                tree.end_merge(output);
+                return Ok(read_bytes);
+            };
+            tree.move_table(output, moved);
+        }
+    }
+
+    /// Copies the newest records of a range of `runs` to a table, until it has read `limit_bytes`.
     pub(super) fn copy_records(
         &self,
         runs: &[Run],
+        keys: &KeyRange,
         table: &mut TableWriter<&mut FileWriter>,
         tombstones: Tombstones,
         limit_bytes: u64,
     ) -> Result<CopyProgress, StorageError> {
         let mut read_bytes = 0;
         let mut pacer = self.engine.merge_urgency.pacer();
-        let all_keys = KeyRange::default();
-        for record in walk_runs(runs, &self.engine.files, &all_keys, Direction::Forward, Access::Maintenance) {
+        for record in walk_runs(runs, &self.engine.files, keys, Direction::Forward, Access::Maintenance) {
             let record = record?;
             self.pace(&mut pacer)?;
             if record.value.is_some() || tombstones == Tombstones::Keep {

@@ -190,7 +190,8 @@ impl Maintenance {
         let failed = |error| self.engine.directory().io_error(error);
         if let [part] = &rewrite.parts[..] {
             let mut writer = TableWriter::new(file, Compression::Lz4, rewrite.tree.space, part.kept);
-            self.copy_records(&[Run::new(rewrite.table.clone())], &mut writer, Tombstones::Keep, u64::MAX)?;
+            let runs = [Run::new(rewrite.table.clone())];
+            self.copy_records(&runs, &KeyRange::default(), &mut writer, Tombstones::Keep, u64::MAX)?;
             return Ok(vec![writer.finish().map_err(failed)?]);
         }
 

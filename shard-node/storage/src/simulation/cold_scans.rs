@@ -9,7 +9,7 @@ use fulcrum_types::{Direction, GroupId};
 use std::time::Duration;
 
 const GROUP: u64 = 1;
-const KEYS: u32 = 900;
+const KEYS: u32 = 1_000;
 /// The runs have every key, every fifth, and every 25th. None of them is due for a merge.
 const KEY_SPACINGS: [usize; 3] = [1, 5, 25];
 const BLOCK_BYTES: u64 = 4096;

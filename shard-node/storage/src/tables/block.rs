@@ -21,6 +21,8 @@ const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 /// One byte of LZ4 stands for at most this many bytes.
 const LZ4_RATIO_MAX: usize = 255;
+/// After this many incompressible blocks in a row, a writer tries to compress only one in this many.
+const PROBE_EVERY: usize = 16;
 /// With these two numbers, a Bloom filter wrongly reports about 0.1 % of the absent keys. A lookup checks up to 24.
 const FILTER_BITS_PER_KEY: usize = 14;
 const FILTER_PROBES: u64 = 8;
@@ -207,6 +209,8 @@ fn key_length(record: &[u8]) -> usize {
 pub(super) struct BlockBuilder {
     bytes: Vec<u8>,
     starts: Vec<u32>,
+    /// Number of blocks since the last compressed one.
+    plain_blocks: usize,
 }
 
 impl BlockBuilder {
@@ -242,15 +246,18 @@ impl BlockBuilder {
         }
         self.bytes.put_u32_le(count);
 
-        if compression == Compression::Lz4 {
+        let is_worth_trying = self.plain_blocks < PROBE_EVERY || self.plain_blocks.is_multiple_of(PROBE_EVERY);
+        if compression == Compression::Lz4 && is_worth_trying {
             let mut compressed = lz4_flex::compress_prepend_size(&self.bytes);
             if compressed.len() <= self.bytes.len() / 8 * 7 {
                 compressed.push(LZ4);
+                self.plain_blocks = 0;
                 self.bytes.clear();
                 return write(&compressed);
             }
         }
 
+        self.plain_blocks += 1;
         self.bytes.push(PLAIN);
         let result = write(&self.bytes);
         self.bytes.clear();

@@ -168,7 +168,7 @@ impl Tree {
         self.remove_empty_runs();
     }
 
-    /// Like [`Tree::add`] for a tree without merges. A table of any size can extend the newest run.
+    /// Like [`Tree::add`], but a table of any size can extend the newest run.
     pub(crate) fn append(&mut self, table: Table) {
         match self.runs.last_mut().filter(|newest| newest.precedes(&table)) {
             Some(newest) => newest.tables.push(table),
@@ -253,6 +253,17 @@ impl Tree {
         for run in &mut self.runs[output + 1..][..inputs] {
             run.clear(copied);
         }
+    }
+
+    /// Appends a narrowed table of the inputs to the run at `output`. The inputs must have no other record below its end.
+    pub(crate) fn move_table(&mut self, output: usize, mut table: Table) {
+        // The bounds of two moved tables can overlap where neither has a record.
+        if let Some(previous) = self.runs[output].tables.last() {
+            table.keys.start = table.keys.start.max(previous.keys.end.clone());
+        }
+        debug_assert!(!table.keys.is_empty(), "tables must move in key order");
+        let moved = KeyRange { end: table.keys.end.clone(), ..KeyRange::default() };
+        self.advance_merge(output, Some(table), &moved);
     }
 
     /// Ends the merge into the run at `output`, even if its inputs still have keys. Removes its empty runs.

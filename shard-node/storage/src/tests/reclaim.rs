@@ -214,3 +214,62 @@ fn sorted_data_needs_no_merge() {
     let sizes = files::all(&directory.path().join("tables")).into_iter().map(|file| file.metadata().unwrap().len());
     assert_eq!(Vec::from_iter(sizes.map(|bytes| bytes / (300 * KIB))), [1; 30]);
 }
+
+/// Writes 6 checkpoints like a restore, and waits for their merge. Returns the number of records.
+fn write_nearly_sorted(store: &mut Store, done: &Receiver<BatchDone>) -> u32 {
+    const PARTS: u32 = 6;
+    const PART: u32 = 200;
+    let mut random = Rng::with_seed(7);
+    for part in 0..PARTS {
+        // Each part also writes the first records of the next one. The others are before and after all values.
+        for record in part * PART..(part + 1) * PART + 3 {
+            let value = Bytes::from_iter((0..RECORD_BYTES).map(|_| random.u8(..)).chain([part as u8]));
+            store.put(Space::State, key(GONE, record), value);
+        }
+        for kind in [StateKind::Applied, StateKind::Client] {
+            store.put(Space::State, state_key(GONE, Generation(0), kind, &[]), vec![part as u8].into());
+        }
+        store.checkpoint();
+        store.persisted(done.recv().unwrap().id);
+    }
+    eventually(store, |store| store.counts().most_runs <= 3 && store.counts().merge_debt_bytes == 0);
+
+    let found = store.range(Space::State, &[], &[]).map(|record| u32::from(*record.unwrap().1.last().unwrap()));
+    let values = (0..PARTS * PART + 3).map(|record| (record / PART).min(PARTS - 1));
+    assert!(found.eq([PARTS - 1].into_iter().chain(values).chain([PARTS - 1])));
+    PARTS * PART + 3
+}
+
+#[test]
+fn a_merge_moves_tables_that_overlap_only_at_their_edges() {
+    let directory = files::temporary();
+    let (backend, _, done) = open_with(directory.path(), 4 << 20).unwrap();
+    let mut store = Store::new(Box::new(backend));
+    let count = write_nearly_sorted(&mut store, &done);
+
+    // Only the table with the copied edges can span the next key.
+    let blocks_read = || store.counts().cache_hits + store.counts().cache_misses;
+    let before = blocks_read();
+    assert_eq!(store.get(Space::State, &key(GONE, count)), Ok(None));
+    assert!(blocks_read() - before <= 1);
+    store.close().unwrap();
+
+    // A copy would have combined the tables in one large file.
+    let sizes = files::all(&directory.path().join("tables")).into_iter().map(|file| file.metadata().unwrap().len());
+    assert_eq!(Vec::from_iter(sizes.map(|bytes| bytes / (300 * KIB)).filter(|size| *size > 0)), [1; 6]);
+
+    let (mut store, done) = open_eager(directory.path(), 4 << 20);
+    assert_eq!(records(&store, GONE), count as usize);
+    (0..count).for_each(|record| store.delete(Space::State, key(GONE, record)));
+    settle(&mut store, &done);
+    eventually(&mut store, |_| tables(directory.path()) < 100 * KIB);
+}
+
+#[test]
+fn a_merge_for_garbage_does_not_move_a_table_of_tombstones() {
+    let directory = files::temporary();
+    let (mut store, done) = open_eager(directory.path(), 4 << 20);
+    (0..30_000).for_each(|record| store.delete(Space::State, key(GONE, record)));
+    settle(&mut store, &done);
+    eventually(&mut store, |store| store.state_bytes(GONE) == 0);
+}
