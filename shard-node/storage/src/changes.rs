@@ -11,7 +11,10 @@
 //!
 //! A snapshot shares the map. A copy of a large map would stall the event loop, so later changes form a new *layer*.
 
+mod buffer;
+
 use super::keys::{GENERATION_END, GROUP_BYTES, StateKind};
+use buffer::Buffer;
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange};
 use std::collections::BTreeMap;
@@ -112,26 +115,26 @@ enum Value {
 }
 
 impl Value {
-    fn new(value: Bytes, small: &mut Vec<u8>) -> Self {
+    fn new(value: Bytes, small: &mut Buffer) -> Self {
         if value.len() <= SMALL_BYTES { Value::push(&value, small) } else { Value::Large(Box::new(value)) }
     }
 
     /// Moves a small value from one buffer to the end of another.
-    fn relocate(&mut self, from: &[u8], to: &mut Vec<u8>) {
+    fn relocate(&mut self, from: &Buffer, to: &mut Buffer) {
         if let Value::Small { start, length } = *self {
-            *self = Value::push(&from[start..start + usize::from(length)], to);
+            *self = Value::push(from.get(start, length), to);
         }
     }
 
-    fn bytes<'a>(&'a self, small: &'a [u8]) -> Option<&'a [u8]> {
+    fn bytes<'a>(&'a self, small: &'a Buffer) -> Option<&'a [u8]> {
         match self {
             Value::Removed => None,
-            Value::Small { start, length } => Some(&small[*start..*start + usize::from(*length)]),
+            Value::Small { start, length } => Some(small.get(*start, *length)),
             Value::Large(value) => Some(value),
         }
     }
 
-    fn to_bytes(&self, small: &[u8]) -> Option<Bytes> {
+    fn to_bytes(&self, small: &Buffer) -> Option<Bytes> {
         match self {
             Value::Large(value) => Some(Bytes::clone(value)),
             other => other.bytes(small).map(Bytes::copy_from_slice),
@@ -147,9 +150,8 @@ impl Value {
     }
 
     /// Appends a small value to the buffer.
-    fn push(value: &[u8], small: &mut Vec<u8>) -> Self {
-        let start = small.len();
-        small.extend_from_slice(value);
+    fn push(value: &[u8], small: &mut Buffer) -> Self {
+        let start = small.push(value);
         let length = value.len() as u16;
         Value::Small { start, length }
     }
@@ -160,7 +162,7 @@ impl Value {
 pub(super) struct Changes {
     by_key: BTreeMap<Key, Change>,
     /// Buffer that holds the small values. It can also contain stale values that later changes replaced.
-    small: Vec<u8>,
+    small: Buffer,
     /// Size of the keys and values in `by_key`.
     bytes: usize,
     /// The part of `bytes` that is [bookkeeping](StateKind::is_bookkeeping).
@@ -291,8 +293,7 @@ impl Changes {
             }
             // Move the new value into the place of the old one, so that the buffer does not grow.
             (Value::Small { start: place, length }, Value::Small { start, length: new }) if new <= *length => {
-                self.small.copy_within(start.., *place);
-                self.small.truncate(start);
+                self.small.move_last(start, *place);
                 *length = new;
             }
             (old, new) => *old = new,
@@ -359,10 +360,10 @@ impl Changes {
         &'a self,
         bounds: &Bounds,
         direction: Direction,
-    ) -> impl Iterator<Item = (&'a Key, &'a Value, &'a [u8])> + use<'a> {
+    ) -> impl Iterator<Item = (&'a Key, &'a Value, &'a Buffer)> + use<'a> {
         let open = |layer: &'a Self| {
             let changes = direction.order(layer.by_key.range((bounds.0.as_ref(), bounds.1.as_ref())));
-            changes.map(move |(key, change)| (key, &change.value, layer.small.as_slice())).peekable()
+            changes.map(move |(key, change)| (key, &change.value, &layer.small)).peekable()
         };
         let mut newest = open(self);
         let mut older: Vec<_> = self.layers().skip(1).map(open).collect();

@@ -22,6 +22,9 @@ const ENTRIES_MIN: usize = 8;
 /// A record up to this size is *small*. It is cheap to copy, even if no client needs the copy.
 const SMALL_RECORD_BYTES: usize = 512;
 
+/// The write of a new key caches its record up to this size.
+const NEW_RECORD_BYTES: usize = 256;
+
 struct Entry {
     hash: u64,
     key_length: usize,
@@ -147,7 +150,7 @@ impl Cache {
     }
 
     /// Updates the record of a key after a write, but only if the key is cached. A key that was absent leaves the cache,
-    /// unless its new record is small.
+    /// unless its new record is within [`NEW_RECORD_BYTES`].
     pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
         let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.has_key(key));
         if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
@@ -158,7 +161,7 @@ impl Cache {
         // The large values of an import would displace the records that clients read.
         let Some(replaced) = self.remove(key) else { return };
         let is_new_key = replaced.record().is_empty();
-        if !is_new_key || record.len() <= SMALL_RECORD_BYTES {
+        if !is_new_key || record.len() <= NEW_RECORD_BYTES {
             self.insert(key, record);
         }
     }
@@ -217,7 +220,7 @@ mod tests {
         for key in (0..1_000u32).map(u32::to_be_bytes) {
             // A write first looks its key up.
             cache.insert(&key, b"");
-            cache.update(&key, &[0; 1_000]);
+            cache.update(&key, &[0; 500]);
             assert_eq!(get(&mut cache, &key), None);
         }
         assert_eq!(get(&mut cache, b"read"), Some(b"v".into()));
