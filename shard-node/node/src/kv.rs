@@ -86,6 +86,10 @@ use upgrade::UpgradeProposer;
 use watches::{Backfill, Watched, Watches};
 use write_table::{Acknowledgement, Writes};
 
+/// Replaces [`RETAIN_BYTES`] while a restore fills an unwatched group. Each checkpoint writes the retained entries, so
+/// it would otherwise write most restored values twice.
+const RESTORE_RETAIN_BYTES: usize = 256 * 1024;
+
 /// Serves the keys of one replica of a group with a log.
 pub(crate) struct KeyValueService {
     replica: LocalReplica,
@@ -219,7 +223,9 @@ impl KeyValueService {
             // The log for a lagging peer may grow to half the size of the data. Beyond that, a snapshot is cheaper.
             let has_room = node.io.store.fullness() == Fullness::Normal;
             let catch_up_bytes = if has_room { self.replica.machine.applied().size.bytes as usize / 2 } else { 0 };
-            let bytes = (node.settings.log_bytes / replicas.max(1)).min(RETAIN_BYTES);
+            let is_short = self.replica.machine.is_restoring() && !self.replica.log.storage().is_watched();
+            let bytes_max = if is_short { RESTORE_RETAIN_BYTES } else { RETAIN_BYTES };
+            let bytes = (node.settings.log_bytes / replicas.max(1)).min(bytes_max);
             self.replica.log.input(Input::Retain { bytes, catch_up_bytes });
         }
         if node.io.logs.bytes > node.settings.log_bytes_max {

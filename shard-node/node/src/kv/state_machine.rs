@@ -89,6 +89,10 @@ use writer::EntryWriter;
 const SWEEP_PER_ENTRY: usize = 64;
 /// Number of due transaction records that a [`Command::Sweep`] may remove.
 const SWEEP_PER_COMMAND: usize = 256;
+/// A restore counts as running for this long after each of its entries, in milliseconds of replicated time.
+const RESTORING_FOR_MS: u64 = 1_000;
+/// Smaller entries do not count as those of a restore.
+const RESTORE_ENTRY_BYTES_MIN: usize = 4 * 1024;
 
 /// How many due records of each kind one entry sweeps at most. The limits grow with the entry, so the sweeps keep up
 /// with the writes without delaying them noticeably.
@@ -158,6 +162,7 @@ impl StateMachine {
             transactions: Transactions::load(store, place, &limits)?,
             pauses: Pauses::load(store, place)?,
             ownership: Ownership::load(store, place, &limits)?,
+            restoring_until: ReplicatedTime(0),
             limits,
             spare_requests: Vec::new(),
         })
@@ -179,6 +184,22 @@ impl StateMachine {
 
     pub(crate) fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// Whether the latest entries include a batch of a restore.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.time < self.restoring_until
+    }
+
+    /// Recognises the batch of a restore by its size and its condition.
+    fn note_restore(&mut self, entry: &Entry, command: Option<&Command>) {
+        if let Some(Command::Write(requests)) = command
+            && entry.size() >= RESTORE_ENTRY_BYTES_MIN
+            && let Some(op) = requests.iter().flat_map(|request| &request.ops).next()
+            && matches!(op.condition, Condition::UnchangedSince(_))
+        {
+            self.restoring_until = ReplicatedTime(entry.time.0.saturating_add(RESTORING_FOR_MS));
+        }
     }
 
     /// The clock of the retry table at the last entry. `None` if the table is empty.
@@ -337,6 +358,7 @@ impl StateMachine {
         retries.sweep(writer, sweep_limits.retries)?;
 
         writer.stage_annotation(self.place.group);
+        self.note_restore(entry, command);
         self.position = entry.position;
         self.time = entry.time;
         Ok(outcome)

@@ -300,3 +300,23 @@ fn the_history_gives_way_before_the_disk_is_full_and_returns_with_the_space() {
     feed.world.pass(62_000);
     feed.assert_complete();
 }
+
+#[test]
+fn only_a_restore_into_an_unwatched_group_keeps_a_short_log() {
+    let is_compacted = |condition: Condition, is_watched: bool| {
+        let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
+        let primary = feed.world.primary();
+        if is_watched {
+            feed.read(primary).unwrap();
+        }
+        for number in 0..60 {
+            let put = WriteOp::new(format!("key {number}"), Mutation::put(vec![7; VALUE_BYTES as usize]));
+            feed.world.ask(primary, write(vec![WriteOp { condition: condition.clone(), ..put }])).unwrap();
+        }
+        feed.world.pass(400);
+        NODES.map(|node| feed.status(node).kept_after > Index::ZERO)
+    };
+    assert_eq!(is_compacted(Condition::UnchangedSince(Version(0)), false), [true; 3]);
+    assert_eq!(is_compacted(Condition::UnchangedSince(Version(0)), true), [false; 3]);
+    assert_eq!(is_compacted(Condition::None, false), [false; 3]);
+}
