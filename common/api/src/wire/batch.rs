@@ -5,9 +5,11 @@
 
 mod builder;
 mod nested;
+mod views;
 
 pub use builder::{BatchBuilder, BatchMeter};
 pub use nested::SharedReceipt;
+pub use views::{AnswerView, leading_id};
 
 use super::v1::pipeline_op::Op;
 use super::{Malformed, internal, v1};

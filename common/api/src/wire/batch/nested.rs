@@ -14,6 +14,8 @@ use prost::encoding::{self, WireType, encode_key, encode_varint};
 const ID: u32 = 1;
 /// The field `encoded` of [`internal::Request`].
 const REQUEST_ENCODED: u32 = 2;
+/// The field `deadline_ms` of [`v1::PipelineOp`].
+const DEADLINE: u32 = 5;
 // Variants of `v1::PipelineAnswer`.
 const ANSWER_GET: u32 = 2;
 const ANSWER_WRITE: u32 = 3;
@@ -46,6 +48,17 @@ impl BatchBuilder<v1::PipelineAnswer> {
         begin_field(field, length, buffer);
         response.encode_raw(buffer);
         buffer.put_slice(&receipt.0);
+    }
+}
+
+impl BatchBuilder<v1::PipelineOp> {
+    /// Adds an attempt of an operation that is already encoded, without its id and deadline.
+    pub fn push_attempt(&mut self, id: u64, operation: &[u8], deadline_ms: u32) {
+        let added = encoding::uint64::encoded_len(ID, &id) + encoding::uint32::encoded_len(DEADLINE, &deadline_ms);
+        let buffer = self.begin_item(operation.len() + added);
+        encoding::uint64::encode(ID, &id, buffer);
+        buffer.put_slice(operation);
+        encoding::uint32::encode(DEADLINE, &deadline_ms, buffer);
     }
 }
 
