@@ -6,6 +6,7 @@ pub(crate) mod delete_range;
 pub(crate) mod get;
 pub(crate) mod pipeline;
 pub(crate) mod scan;
+mod sent_write;
 pub(crate) mod write;
 
 use crate::handles::keyspace::Keyspace;

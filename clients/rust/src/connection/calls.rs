@@ -12,8 +12,10 @@
 
 mod driver;
 mod kinds;
+mod responses;
 
 pub(crate) use kinds::{KeyCalls, StreamKind, TransactionCalls};
+pub(crate) use responses::EncodedResponse;
 
 use crate::connection::transport::Transport;
 use driver::Driver;
@@ -21,6 +23,8 @@ use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_types::{AttemptError, RequestError, TraceContext};
 use http::HeaderValue;
 use parking_lot::Mutex;
+use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -33,7 +37,7 @@ pub(crate) const UNANSWERED_MAX: usize = 4096;
 pub(crate) type CallResult<K> = Result<Box<<K as StreamKind>::Response>, AttemptError>;
 
 /// A call, as the driver sees it. It must hold a permit from a [`Capacity`], because the driver's queue has no limit.
-pub(crate) trait QueuedCall<K: StreamKind>: Send {
+pub(crate) trait QueuedCall<K: StreamKind>: Send + 'static {
     /// The deadline. The driver fails the call shortly afterwards.
     fn until(&self) -> Instant;
 
@@ -47,7 +51,7 @@ pub(crate) trait QueuedCall<K: StreamKind>: Send {
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>);
 
     /// Takes the result of the attempt. It runs in the driver's task, so it must not block.
-    fn complete(self: Box<Self>, result: CallResult<K>);
+    fn complete(self, result: Result<EncodedResponse<'_>, AttemptError>);
 }
 
 /// Room for [`UNANSWERED_MAX`] calls. Callers get it in the order of their arrival.
@@ -84,26 +88,38 @@ pub(crate) enum Order {
 }
 
 /// The stream to one router. Its driver starts with the first call.
-#[derive(Debug)]
-pub(crate) struct CallStream<K: StreamKind> {
+pub(crate) struct CallStream<K, C = Box<AwaitedCall<K>>> {
     transport: Transport,
     order: Order,
-    driver: Mutex<Option<DriverHandle<K>>>,
+    driver: Mutex<Option<DriverHandle<C>>>,
     capacity: Capacity,
     /// The drivers increment it. See [`Self::failures`].
     failures: Arc<AtomicU64>,
+    kind: PhantomData<fn(K)>,
 }
 
-#[derive(Debug)]
-struct DriverHandle<K: StreamKind> {
-    queue: mpsc::UnboundedSender<Box<dyn QueuedCall<K>>>,
+impl<K, C> fmt::Debug for CallStream<K, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallStream").field("transport", &self.transport).finish_non_exhaustive()
+    }
+}
+
+struct DriverHandle<C> {
+    queue: mpsc::UnboundedSender<C>,
     /// The `authorization` header at the driver's start. A stream keeps the rights of the token that opened it.
     authorization: Option<HeaderValue>,
 }
 
-impl<K: StreamKind> CallStream<K> {
+impl<K: StreamKind, C: QueuedCall<K>> CallStream<K, C> {
     pub(crate) fn new(transport: Transport, order: Order) -> Self {
-        Self { transport, order, driver: Mutex::new(None), capacity: Capacity::default(), failures: Arc::default() }
+        Self {
+            transport,
+            order,
+            driver: Mutex::new(None),
+            capacity: Capacity::default(),
+            failures: Arc::default(),
+            kind: PhantomData,
+        }
     }
 
     /// How often the stream has broken or failed to open. A call that is rejected or times out does not count.
@@ -111,6 +127,25 @@ impl<K: StreamKind> CallStream<K> {
         self.failures.load(Ordering::Relaxed)
     }
 
+    /// Passes a call to the driver. Starts a new driver if the token has changed or the old driver has ended. An old
+    /// driver still completes the calls that it has.
+    pub(crate) fn enqueue(&self, call: C) {
+        let authorization = self.transport.authorization();
+        let mut current = self.driver.lock();
+        let driver = match &mut *current {
+            Some(driver) if !driver.queue.is_closed() && driver.authorization == authorization => driver,
+            outdated => {
+                let queue = Driver::<K, C>::spawn(self.transport.clone(), self.order, self.failures.clone());
+                outdated.insert(DriverHandle { queue, authorization })
+            }
+        };
+
+        // This fails only if the runtime has just stopped. Dropping the call then wakes its caller.
+        let _ = driver.queue.send(call);
+    }
+}
+
+impl<K: StreamKind> CallStream<K> {
     /// Whether [`Self::attempt`] would send a call without waiting for others.
     pub(crate) fn has_room(&self) -> bool {
         self.capacity.0.available_permits() > 0
@@ -129,27 +164,10 @@ impl<K: StreamKind> CallStream<K> {
             Err(_) => Err(no_response()),
         }
     }
-
-    /// Passes a call to the driver. Starts a new driver if the token has changed or the old driver has ended. An old
-    /// driver still completes the calls that it has.
-    pub(crate) fn enqueue(&self, call: Box<dyn QueuedCall<K>>) {
-        let authorization = self.transport.authorization();
-        let mut current = self.driver.lock();
-        let driver = match &mut *current {
-            Some(driver) if !driver.queue.is_closed() && driver.authorization == authorization => driver,
-            outdated => {
-                let queue = Driver::spawn(self.transport.clone(), self.order, self.failures.clone());
-                outdated.insert(DriverHandle { queue, authorization })
-            }
-        };
-
-        // This fails only if the runtime has just stopped. Dropping the call then wakes its caller.
-        let _ = driver.queue.send(call);
-    }
 }
 
 /// A call whose caller waits in [`CallStream::attempt`].
-struct AwaitedCall<K: StreamKind> {
+pub(crate) struct AwaitedCall<K: StreamKind> {
     /// `None` once it is encoded.
     call: Option<K::Call>,
     until: Instant,
@@ -158,7 +176,7 @@ struct AwaitedCall<K: StreamKind> {
     _permit: OwnedSemaphorePermit,
 }
 
-impl<K: StreamKind> QueuedCall<K> for AwaitedCall<K> {
+impl<K: StreamKind> QueuedCall<K> for Box<AwaitedCall<K>> {
     fn until(&self) -> Instant {
         self.until
     }
@@ -177,9 +195,9 @@ impl<K: StreamKind> QueuedCall<K> for AwaitedCall<K> {
         }
     }
 
-    fn complete(self: Box<Self>, result: CallResult<K>) {
+    fn complete(self, result: Result<EncodedResponse<'_>, AttemptError>) {
         // Ignore a send error, because the caller may have stopped waiting.
-        let _ = self.caller.send(result);
+        let _ = self.caller.send(result.and_then(EncodedResponse::decode::<K>));
     }
 }
 

@@ -164,10 +164,6 @@ impl ActiveCall {
         Self { until, retries, span }
     }
 
-    pub(crate) fn until(&self) -> Instant {
-        self.until
-    }
-
     /// Sends attempts until one is answered, an error is final, or the time is up.
     async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
         // A call without a span of its own, such as an operator's, still belongs to the caller's trace.

@@ -76,7 +76,8 @@ pub(crate) struct Retries {
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
     failures: u32,
-    last_failure: Option<AttemptError>,
+    /// The box keeps the many requests without a failure small.
+    last_failure: Option<Box<AttemptError>>,
     /// The first distinct reasons of failures. The last attempt often just times out, which hides the real cause.
     causes: Vec<String>,
 }
@@ -140,7 +141,7 @@ impl Retries {
         if decision == RetryDecision::Again {
             self.record_cause(&failure);
         }
-        self.last_failure = Some(failure);
+        self.last_failure = Some(Box::new(failure));
         decision
     }
 
@@ -148,7 +149,7 @@ impl Retries {
     ///
     /// That attempt can begin too late for a response. A read then reports the rejection that made it try again.
     pub(crate) fn record_last_failure(&mut self, failure: AttemptError) -> FinalError {
-        let was_rejected = matches!(self.last_failure, Some(AttemptError::Rejected(_)));
+        let was_rejected = matches!(self.last_failure.as_deref(), Some(AttemptError::Rejected(_)));
         let has_response = matches!(failure, AttemptError::Rejected(_));
         if was_rejected && !has_response && !self.is_write {
             return self.last_error();
@@ -178,7 +179,7 @@ impl Retries {
 
     /// The result to return if the client stops retrying, usually because the deadline has passed.
     pub(crate) fn last_error(&self) -> FinalError {
-        match &self.last_failure {
+        match self.last_failure.as_deref() {
             Some(AttemptError::Rejected(error)) => self.final_rejection(error),
             Some(AttemptError::Lost(reason) | AttemptError::NotSent(reason)) => {
                 let reason = self.with_causes(reason);

@@ -3,8 +3,6 @@
 //! The options also hold the shared state that responses update: the session and the known causal contexts.
 
 use crate::dispatch::contexts::KnownContexts;
-use crate::values::answer::{GetResult, WriteResult};
-use crate::values::error::Error;
 use crate::values::session::Session;
 use bytes::Bytes;
 use fulcrum_api::wire::types::micros;
@@ -63,29 +61,47 @@ impl RequestOptions {
 
     /// Records the mode and the log position that a receipt shows.
     pub(crate) fn observe(&self, receipt: &Receipt) {
-        self.contexts.observe_mode(receipt.mode);
-        if let Some(session) = &self.session {
-            session.observe(receipt);
-        }
-    }
-
-    /// Converts the response to a get. Records its receipt and its context, even if the key has siblings.
-    pub(crate) fn finish_get(&self, key: Bytes, response: v1::GetResponse) -> Result<GetResult, Error> {
-        GetResult::from_wire(key, response, |key, context, receipt| {
-            self.observe(receipt);
-            self.contexts.observe_read(key, context, receipt);
-        })
-    }
-
-    pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, written: &WriteResult) {
-        self.observe(&written.receipt);
-        self.contexts.observe_write(key, is_put, &written.outcome);
+        observe(&self.contexts, self.session.as_ref(), receipt);
     }
 
     pub(crate) fn observe_all(&self, receipts: &[Receipt]) {
         for receipt in receipts {
             self.observe(receipt);
         }
+    }
+}
+
+/// The part of the options that a request on one key needs after it was sent.
+pub(crate) struct Observers {
+    pub(crate) contexts: Arc<KnownContexts>,
+    session: Option<Session>,
+    /// The snapshot must stay open until the response arrives.
+    _snapshot: Option<Arc<OpenSnapshot>>,
+}
+
+impl From<RequestOptions> for Observers {
+    fn from(options: RequestOptions) -> Self {
+        Self { contexts: options.contexts, session: options.session, _snapshot: options.snapshot }
+    }
+}
+
+impl Observers {
+    /// See [`RequestOptions::observe`].
+    pub(crate) fn observe(&self, receipt: &Receipt) {
+        observe(&self.contexts, self.session.as_ref(), receipt);
+    }
+
+    /// Records the receipt and the context of a get. Call it even if the key has siblings.
+    pub(crate) fn observe_get(&self, key: &[u8], context: &[u8], receipt: &Receipt) {
+        self.observe(receipt);
+        self.contexts.observe_read(key, context, receipt);
+    }
+}
+
+fn observe(contexts: &KnownContexts, session: Option<&Session>, receipt: &Receipt) {
+    contexts.observe_mode(receipt.mode);
+    if let Some(session) = session {
+        session.observe(receipt);
     }
 }
 

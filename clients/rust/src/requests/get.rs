@@ -1,16 +1,15 @@
 //! Requests that read keys by name: gets and batches of gets. Each has a variant that returns all siblings.
 
 use crate::handles::keyspace::Keyspace;
-use crate::handles::options::{RequestOptions, deadline_method, into_future, level_methods};
-use crate::requests::causal::ContextPlan;
-use crate::requests::pipeline::{PendingResponse, Pipeline, PipelineResult, Reservation};
-use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult};
+use crate::handles::options::{Observers, RequestOptions, deadline_method, into_future, level_methods};
+use crate::requests::pipeline::{BuildResult, KeyResult, PendingResponse, Pipeline, Reservation, SentRequest};
+use crate::values::answer::{BatchGetResult, BatchSiblingsResult, GetResult, receipt};
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
 use bytes::Bytes;
-use fulcrum_api::wire::Malformed;
+use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::v1::batch_get_response::{Item, item::Result as ItemResult};
-use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
+use fulcrum_api::wire::v1::{self, pipeline_op::Op};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::Level;
 use futures::future::BoxFuture;
@@ -48,10 +47,11 @@ impl<'a> Get<'a> {
         GetSiblings(self)
     }
 
-    fn request(&self) -> v1::GetRequest {
+    /// Moves the key into the request. The first clone of a key would allocate.
+    fn take_request(&mut self) -> v1::GetRequest {
         v1::GetRequest {
             keyspace: self.keyspace.name.clone(),
-            key: self.key.clone(),
+            key: std::mem::take(&mut self.key),
             options: self.options.read_options(),
         }
     }
@@ -61,11 +61,15 @@ impl<'a> Get<'a> {
     /// # Errors
     /// [`Error::Conflict`] if the key has siblings. [`Error::Request`] if the keyspace does not exist, or if no replica
     /// can prove an accepted level before the deadline.
-    pub async fn send(self) -> Result<GetResult, Error> {
+    pub async fn send(mut self) -> Result<GetResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let answer = inner.call(&self.request(), until).await?;
-        self.options.finish_get(self.key, answer)
+        let request = self.take_request();
+        let v1::GetResponse { value, receipt: wire, siblings, context } = inner.call(&request, until).await?;
+
+        let receipt = receipt(wire)?;
+        Observers::from(self.options).observe_get(&request.key, &context, &receipt);
+        GetResult::from_wire(request.key, KeyValues { value, siblings, context }, receipt)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -75,26 +79,18 @@ impl<'a> Get<'a> {
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
         let reservation = self.reserve(pipeline).await?;
-        Ok(self.submit_as(reservation, |result| result))
+        Ok(self.submit_as(reservation, KeyResult::into_get))
     }
 
     fn reserve<'p>(&self, pipeline: &'p Pipeline) -> impl Future<Output = Result<Reservation<'p>, Error>> {
         pipeline.reserve(self.key.len(), self.keyspace.client.inner.until(self.options.deadline))
     }
 
-    /// Submits the request. `convert` gives the result its type.
-    fn submit_as<T: Send + 'static>(
-        self,
-        reservation: Reservation<'_>,
-        convert: impl FnOnce(Result<GetResult, Error>) -> Result<T, Error> + Send + 'static,
-    ) -> PendingResponse<T> {
-        let op = Op::Get(self.request());
-        let Self { options, key, .. } = self;
-        let finish = move |result: PipelineResult| match result?.answer {
-            Some(Answer::Get(response)) => convert(options.finish_get(key, response)),
-            _ => Err(Malformed("unexpected response type for a get".into()).into()),
-        };
-        reservation.submit(op, ContextPlan::Unneeded, finish)
+    /// Submits the request. `build` gives the result its type.
+    fn submit_as<T>(mut self, reservation: Reservation<'_>, build: BuildResult<T>) -> PendingResponse<T> {
+        let op = Op::Get(self.take_request());
+        let Op::Get(get) = &op else { unreachable!("the operation is a get") };
+        reservation.submit(&get.key, &op, SentRequest::Get(self.options.into()), build)
     }
 }
 into_future!(Get -> GetResult);
@@ -125,7 +121,7 @@ impl GetSiblings<'_> {
     /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
         let reservation = self.0.reserve(pipeline).await?;
-        Ok(self.0.submit_as(reservation, SiblingsResult::from_get))
+        Ok(self.0.submit_as(reservation, |result, key| SiblingsResult::from_get(result.into_get(key))))
     }
 }
 into_future!(GetSiblings -> SiblingsResult);

@@ -1,30 +1,31 @@
 //! Pipelines: one task sends many requests without waiting for each response.
 //!
 //! A pipeline is a [call stream](crate::connection::calls) of its own, so that bulk work does not delay ordinary calls.
-//! A submitted request needs neither a task nor a timer. It gets a task only after a failed attempt, and then follows
+//! A submitted request needs only a slot in a [`block`]. It gets a task only after a failed attempt, and then follows
 //! the same [retry rules](crate::dispatch::retry) as an ordinary call.
 
+mod answers;
+mod attempt;
+mod block;
 mod order;
 
-use crate::connection::calls::{
-    CallResult, CallStream, Capacity, KeyCalls, Order, QueuedCall, StreamKind, UNANSWERED_MAX,
-};
-use crate::connection::routers::{ChosenRouter, may_be_router_fault};
-use crate::dispatch::client_inner::{ActiveCall, ClientInner};
-use crate::dispatch::repeats::WriteKinds;
-use crate::dispatch::retry::{FinalError, Retries};
+pub(crate) use answers::{KeyResult, SentRequest};
+pub(crate) use block::BuildResult;
+pub use block::PendingResponse;
+
+use crate::connection::calls::{CallStream, Capacity, KeyCalls, Order, UNANSWERED_MAX};
+use crate::connection::routers::ChosenRouter;
+use crate::dispatch::client_inner::ClientInner;
 use crate::handles::client::Client;
 use crate::requests::causal::ContextPlan;
 use crate::values::error::Error;
-use fulcrum_api::wire::batch::BatchBuilder;
-use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
-use fulcrum_types::{AttemptError, RequestError};
-use order::{SendOrder, Turn};
+use attempt::Attempt;
+use block::{OpenBlock, Unanswered};
+use fulcrum_api::wire::v1::pipeline_op::Op;
+use order::SendOrder;
 use parking_lot::Mutex;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 /// A request takes the room of one more call for each multiple of this size. A pipeline thus holds at most 64 MiB.
@@ -61,9 +62,10 @@ pub struct Pipeline {
 struct PipelineInner {
     client: Arc<ClientInner>,
     /// One stream for each router. A stream opens when it is first used.
-    streams: Vec<CallStream<KeyCalls>>,
+    streams: Vec<CallStream<KeyCalls, Attempt>>,
     /// `None` before the first request.
     current: Mutex<Option<CurrentStream>>,
+    open_block: Mutex<OpenBlock>,
     /// Limits the unanswered requests, including those that wait for a retry.
     capacity: Capacity,
     /// Makes the retries after a broken stream keep the order of their submission.
@@ -105,7 +107,7 @@ impl PipelineInner {
         }
     }
 
-    fn stream(&self, router: ChosenRouter) -> &CallStream<KeyCalls> {
+    fn stream(&self, router: ChosenRouter) -> &CallStream<KeyCalls, Attempt> {
         &self.streams[router.index()]
     }
 }
@@ -126,6 +128,7 @@ impl Pipeline {
                 client,
                 streams,
                 current: Mutex::new(None),
+                open_block: Mutex::default(),
                 capacity: Capacity::default(),
                 order: Arc::default(),
                 order_token: Arc::default(),
@@ -158,180 +161,31 @@ pub(crate) struct Reservation<'a> {
     until: Instant,
 }
 
-/// The final result of a pipelined request.
-pub(crate) type PipelineResult = Result<Box<v1::PipelineAnswer>, FinalError>;
-
 impl Reservation<'_> {
-    /// Starts a get or a write of one key. `convert` turns its result into that of the caller.
-    pub(crate) fn submit<T: Send + 'static>(
-        self,
-        op: Op,
-        context_plan: ContextPlan,
-        convert: impl FnOnce(PipelineResult) -> Result<T, Error> + Send + 'static,
-    ) -> PendingResponse<T> {
+    /// Starts a get or a write of `key`.
+    pub(crate) fn submit<T>(self, key: &[u8], op: &Op, sent: SentRequest, build: BuildResult<T>) -> PendingResponse<T> {
         let Self { pipeline, permit, position, until } = self;
-        let is_write = !matches!(op, Op::Get(_));
-        let retries = if is_write { Retries::for_write() } else { Retries::for_read() };
+        let plan = sent.plan();
+        let router = pipeline.choose_router();
         let span = pipeline.client.start_span(op.span_name());
-        let (caller, response) = oneshot::channel();
+        let order_token = Some(pipeline.order_token.clone());
+        let request = Unanswered { sent, position, router, span, order_token, _permit: permit };
+        let (slot, response) = pipeline.open_block.lock().push(key, op, request, build);
 
-        // The id and the deadline stay 0 until the stream encodes an attempt.
-        let request = Box::new(SubmittedRequest {
-            pipeline: pipeline.clone(),
-            wire: KeyCalls::request(0, op, 0, span.context()),
-            position,
-            context_plan,
-            call: ActiveCall::new(until, retries, span),
-            order_token: Some(pipeline.order_token.clone()),
-            router: pipeline.choose_router(),
-            // The send fails if the caller has dropped its `PendingResponse`.
-            respond: move |result| drop(caller.send(Box::new(convert(result)))),
-            _permit: permit,
-        });
-
-        if context_plan == ContextPlan::ReadFirst {
-            tokio::spawn(request.write_with_fresh_context());
+        let attempt = Attempt::first(pipeline.clone(), slot, until);
+        if plan == ContextPlan::ReadFirst {
+            tokio::spawn(attempt.write_with_fresh_context());
         } else {
-            pipeline.stream(request.router).enqueue(request);
+            pipeline.stream(router).enqueue(attempt);
         }
-        PendingResponse { response, is_write }
-    }
-}
-
-/// A request, from its submission to its final result.
-struct SubmittedRequest<F> {
-    pipeline: Arc<PipelineInner>,
-    /// Each attempt sets its own id and deadline in this message.
-    wire: v1::PipelineOp,
-    /// The position in the [`SendOrder`].
-    position: u64,
-    /// Says whether a write to a leaderless keyspace may have to read its causal context first.
-    context_plan: ContextPlan,
-    call: ActiveCall,
-    /// The router of the current attempt.
-    router: ChosenRouter,
-    /// Keeps the pipeline at its router. `None` after a rejection.
-    order_token: Option<Arc<()>>,
-    /// Passes the final result to the caller.
-    respond: F,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl<F: FnOnce(PipelineResult) + Send + 'static> SubmittedRequest<F> {
-    /// Sends the request again after a pause, unless the failure is final. `turn` holds back later requests meanwhile.
-    async fn retry(mut self: Box<Self>, failure: AttemptError, turn: Option<Turn>) {
-        let pipeline = self.pipeline.clone();
-        let writes = self.wire.op.as_ref().and_then(WriteKinds::of_op);
-
-        let is_router_suspected = may_be_router_fault(&failure);
-        let prepared = self.call.prepare_retry(&pipeline.client, self.router, failure, writes).await;
-
-        // A request that will not be sent again no longer keeps the pipeline at its router.
-        if prepared.is_err() {
-            self.order_token = None;
-        }
-        if is_router_suspected {
-            pipeline.leave(self.router);
-        }
-
-        match prepared {
-            Ok(()) => {
-                if let Some(turn) = &turn {
-                    turn.wait(self.call.until()).await;
-                }
-                self.router = pipeline.choose_router();
-                pipeline.stream(self.router).enqueue(self);
-                // Only now may the next request follow.
-                drop(turn);
-            }
-            // The cached causal context was outdated. Read a new one, and send the write again.
-            Err(FinalError::Rejected(error)) if self.context_plan.is_outdated_by(&error) => {
-                self.write_with_fresh_context().await;
-            }
-            Err(error) => self.answer_caller(Err(error)),
-        }
-    }
-
-    /// Reads the causal context of a write and sends the write, both as ordinary calls.
-    async fn write_with_fresh_context(mut self: Box<Self>) {
-        let Some(op) = self.wire.op.take() else { return };
-        let result = self.pipeline.client.write_with_fresh_context(op, self.call.until()).await;
-        let as_answer = |response| Box::new(v1::PipelineAnswer { id: 0, answer: Some(Answer::Write(response)) });
-        self.answer_caller(result.map(as_answer));
-    }
-
-    #[expect(clippy::boxed_local, reason = "the request would be copied out of its box")]
-    fn answer_caller(mut self: Box<Self>, result: PipelineResult) {
-        self.call.end_span(&result);
-        (self.respond)(result);
-    }
-}
-
-impl<F: FnOnce(PipelineResult) + Send + 'static> QueuedCall<KeyCalls> for SubmittedRequest<F> {
-    fn until(&self) -> Instant {
-        self.call.until()
-    }
-
-    fn is_cancelled(&self) -> bool {
-        false
-    }
-
-    fn bytes(&self) -> usize {
-        self.wire.op.as_ref().map_or(0, KeyCalls::bytes)
-    }
-
-    fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<v1::PipelineOp>) {
-        self.wire.id = id;
-        self.wire.deadline_ms = deadline_ms;
-        message.push(&self.wire);
-    }
-
-    fn complete(mut self: Box<Self>, result: CallResult<KeyCalls>) {
-        match result {
-            Ok(answer) => self.answer_caller(Ok(answer)),
-            // A rejection may concern only one group, so it must not hold back other requests.
-            Err(failure @ AttemptError::Rejected(_)) => {
-                self.order_token = None;
-                tokio::spawn(self.retry(failure, None));
-            }
-            Err(failure) => {
-                let turn = self.pipeline.order.reserve(self.position);
-                tokio::spawn(self.retry(failure, Some(turn)));
-            }
-        }
-    }
-}
-
-/// The response to a pipelined request. Await it. If it is dropped, the request is still executed.
-#[must_use = "await it to get the response"]
-pub struct PendingResponse<T> {
-    /// The channel would copy an unboxed result several times.
-    response: oneshot::Receiver<Box<Result<T, Error>>>,
-    is_write: bool,
-}
-
-impl<T> Future for PendingResponse<T> {
-    type Output = Result<T, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Ok(result) = ready!(Pin::new(&mut self.response).poll(context)) {
-            return Poll::Ready(*result);
-        }
-
-        // The request was dropped without a result, so a write may have been applied.
-        let reason = "the pipeline's runtime has stopped".to_owned();
-        let error = if self.is_write {
-            Error::Request(RequestError::Unknown { reason })
-        } else {
-            Error::Unreachable { reason }
-        };
-        Poll::Ready(Err(error))
+        response
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connection::calls::CallResult;
     use crate::connection::config::Config;
 
     /// The compiler moves a larger value with a call of `memmove`.
@@ -340,7 +194,8 @@ mod tests {
     #[test]
     fn the_values_that_each_request_moves_are_small() {
         assert!(size_of::<CallResult<KeyCalls>>() <= INLINE_COPY_BYTES);
-        assert!(size_of::<PipelineResult>() <= INLINE_COPY_BYTES);
+        assert!(size_of::<KeyResult>() <= INLINE_COPY_BYTES);
+        assert!(size_of::<Attempt>() <= INLINE_COPY_BYTES);
 
         let client = Client::new(Config::new("127.0.0.1:1")).unwrap();
         let pipeline = client.pipeline();

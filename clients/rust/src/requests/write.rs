@@ -7,13 +7,13 @@
 //! 3. The client sends the write, with one idempotency key for all attempts. [`wire`] builds the message.
 //! 4. A [`SentWrite`] converts the response, and records it in the session and the known contexts.
 
-mod sent;
 mod wire;
 
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, into_future, write_quorum_method};
 use crate::requests::causal::ContextPlan;
-use crate::requests::pipeline::{PendingResponse, Pipeline};
+use crate::requests::pipeline::{PendingResponse, Pipeline, SentRequest};
+use crate::requests::sent_write::SentWrite;
 use crate::values::answer::WriteResult;
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -21,7 +21,6 @@ use crate::values::ttl::check_ttl_of;
 use bytes::Bytes;
 use fulcrum_types::{Condition, Mutation, WriteOp};
 use futures::future::BoxFuture;
-use sent::SentWrite;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -150,7 +149,7 @@ impl<'a> Write<'a> {
 
         let send = |idempotency| client.write_as_planned(self.to_wire(idempotency), plan, until);
         let (response, key_guard) = self.keyspace.send_write(&self.op.key, until, send).await?;
-        SentWrite::new(self.options, self.op, plan).finish(response, key_guard.key)
+        SentWrite::new(self.options, &self.op, plan).finish(&self.op.key, response, key_guard.key)
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -167,12 +166,8 @@ impl<'a> Write<'a> {
         let key_guard = client.next_key(until).await?;
         let reservation = pipeline.reserve(self.payload_bytes(), until).await?;
         let op = self.to_wire(key_guard.key.into());
-
-        // The closure keeps the idempotency key unfinished, even if the caller drops the `PendingResponse`.
-        let keyspace = self.keyspace.name.clone();
-        let sent = SentWrite::new(self.options, self.op, plan);
-        let finish = move |result| sent.finish_pipelined(result, keyspace, key_guard);
-        Ok(reservation.submit(op, plan, finish))
+        let sent = SentRequest::Write(SentWrite::new(self.options, &self.op, plan), key_guard);
+        Ok(reservation.submit(&self.op.key, &op, sent, |result, _| Ok(result.into_written())))
     }
 
     /// Rejects options that do not fit the write.

@@ -5,6 +5,7 @@ use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
 use crate::values::unfinished::UnfinishedWrite;
 use bytes::Bytes;
+use fulcrum_api::wire::kv::KeyValues;
 use fulcrum_api::wire::leaderless::siblings_from_wire;
 use fulcrum_api::wire::v1::batch_get_response::item::Result as ReadItem;
 use fulcrum_api::wire::v1::batch_write_response::item::Result as WriteItem;
@@ -28,14 +29,8 @@ pub struct GetResult {
 }
 
 impl GetResult {
-    /// Converts a response. It first passes the key, the context and the receipt to `observe`, also before a conflict.
-    pub(crate) fn from_wire(
-        key: Bytes,
-        wire: v1::GetResponse,
-        observe: impl FnOnce(&[u8], &[u8], &Receipt),
-    ) -> Result<Self, Error> {
-        let receipt = receipt(wire.receipt)?;
-        observe(&key, &wire.context, &receipt);
+    /// Converts a response. Fails if the key has siblings.
+    pub(crate) fn from_wire(key: Bytes, wire: KeyValues, receipt: Receipt) -> Result<Self, Error> {
         if !wire.siblings.is_empty() {
             return Err(conflict(&key, wire.siblings, wire.context, receipt));
         }

@@ -3,6 +3,7 @@
 use crate::support::{FakeServer, Reaction, connected};
 use fulcrum_client::v1::pipeline_op::Op;
 use fulcrum_client::{Client, Config, ErrorAction, RequestError};
+use futures::FutureExt;
 use std::time::Duration;
 
 #[tokio::test]
@@ -148,4 +149,53 @@ async fn a_pipeline_keeps_its_router_until_its_own_stream_fails() {
 
     first.react([Reaction::Vanish]);
     assert_eq!(server_of_next_put().await, 2);
+}
+
+#[tokio::test]
+async fn a_get_keeps_its_key_beside_requests_of_other_sizes_and_dropped_ones() {
+    let (_fake, client) = connected().await;
+    let pipeline = client.pipeline();
+    let orders = client.keyspace("k").within(Duration::from_secs(60));
+    let mut pending = Vec::new();
+    for n in 1..100 {
+        let key = "k".repeat(n);
+        orders.put(&key, "v".repeat(n * n)).submit(&pipeline).await.unwrap().await.unwrap();
+        drop(orders.get("dropped").submit(&pipeline).await.unwrap());
+        pending.push((n, orders.get(key).submit(&pipeline).await.unwrap()));
+    }
+    for (n, got) in pending.into_iter().rev() {
+        let got = got.await.unwrap();
+        assert_eq!(got.key, "k".repeat(n));
+        assert_eq!(got.value.unwrap().value.len(), n * n);
+    }
+}
+
+#[tokio::test]
+async fn the_session_takes_the_receipt_of_a_write_that_is_never_awaited() {
+    let (_fake, client) = connected().await;
+    let pipeline = client.pipeline();
+    let session = fulcrum_client::Session::new();
+    drop(client.keyspace("k").in_session(&session).put("a", "v").submit(&pipeline).await.unwrap());
+    let observed = async {
+        while session.token().groups.is_empty() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), observed).await.unwrap();
+}
+
+#[test]
+fn requests_fail_when_their_runtime_stops() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (got, written) = runtime.block_on(async {
+        let (fake, client) = connected().await;
+        let pipeline = client.pipeline();
+        let orders = client.keyspace("k");
+        orders.put("a", "v").await.unwrap();
+        fake.react([Reaction::Hang, Reaction::Hang]);
+        (orders.get("a").submit(&pipeline).await.unwrap(), orders.put("a", "v").submit(&pipeline).await.unwrap())
+    });
+    drop(runtime);
+    assert_eq!(got.now_or_never().unwrap().unwrap_err().action(), ErrorAction::Retry);
+    assert_eq!(written.now_or_never().unwrap().unwrap_err().action(), ErrorAction::CheckOutcome);
 }

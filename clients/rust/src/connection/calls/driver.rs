@@ -10,16 +10,17 @@
 //! - One timer covers the deadlines of all calls.
 
 use super::kinds::{Responses, StreamKind};
+use super::responses::{EncodedResponse, LastReceipt};
 use super::{Order, QueuedCall, no_response};
 use crate::connection::rpc;
 use crate::connection::transport::{PROXY_REQUEST_BYTES, Transport};
 use fulcrum_api::in_flight_table::InFlightTable;
-use fulcrum_api::wire::batch::{Batch, BatchBuilder};
+use fulcrum_api::wire::batch::{Batch, BatchBuilder, item_id, leading_id};
 use fulcrum_api::wire::{Malformed, status};
 use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_types::{AttemptError, RequestError};
-use prost::Message;
 use std::collections::VecDeque;
+use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,17 +38,15 @@ const MESSAGES_AHEAD: usize = 4;
 /// The driver looks for expired calls this long after the earliest deadline. The delay limits how often it searches.
 const EXPIRY_DELAY: Duration = Duration::from_millis(5);
 
-type BoxedCall<K> = Box<dyn QueuedCall<K>>;
-
 /// The unanswered calls of one stream.
-pub(super) struct Driver<K: StreamKind> {
-    queue: mpsc::UnboundedReceiver<BoxedCall<K>>,
+pub(super) struct Driver<K, C> {
+    queue: mpsc::UnboundedReceiver<C>,
     /// Whether new calls can still arrive.
     is_queue_open: bool,
     /// The calls that are not sent yet, in the order of their arrival.
-    waiting: VecDeque<BoxedCall<K>>,
+    waiting: VecDeque<C>,
     /// The calls that are sent and not answered, by id.
-    in_flight: InFlightTable<BoxedCall<K>>,
+    in_flight: InFlightTable<C>,
     /// The id of the last encoded call.
     last_id: u64,
     expiry: ExpiryTimer,
@@ -59,6 +58,7 @@ pub(super) struct Driver<K: StreamKind> {
     proxied_bytes: Option<usize>,
     /// Whether the next call would exceed the limit of the proxy.
     is_stream_full: bool,
+    kind: PhantomData<fn(K)>,
 }
 
 /// A stream that the router has accepted.
@@ -67,19 +67,15 @@ struct OpenStream<K: StreamKind> {
     responses: Responses<K>,
 }
 
-impl<K: StreamKind> Driver<K> {
+impl<K: StreamKind, C: QueuedCall<K>> Driver<K, C> {
     /// Starts a driver and returns its queue. The driver ends when the queue is dropped and all calls are complete.
-    pub(super) fn spawn(
-        transport: Transport,
-        order: Order,
-        failures: Arc<AtomicU64>,
-    ) -> mpsc::UnboundedSender<BoxedCall<K>> {
+    pub(super) fn spawn(transport: Transport, order: Order, failures: Arc<AtomicU64>) -> mpsc::UnboundedSender<C> {
         let (sender, queue) = mpsc::unbounded_channel();
         tokio::spawn(Self::new(queue, order, failures).run(transport));
         sender
     }
 
-    fn new(queue: mpsc::UnboundedReceiver<BoxedCall<K>>, order: Order, failures: Arc<AtomicU64>) -> Self {
+    fn new(queue: mpsc::UnboundedReceiver<C>, order: Order, failures: Arc<AtomicU64>) -> Self {
         Self {
             queue,
             is_queue_open: true,
@@ -91,6 +87,7 @@ impl<K: StreamKind> Driver<K> {
             order,
             proxied_bytes: None,
             is_stream_full: false,
+            kind: PhantomData,
         }
     }
 
@@ -199,7 +196,7 @@ impl<K: StreamKind> Driver<K> {
     }
 
     /// Accepts `first` and all calls behind it in the queue, so that they share a message.
-    fn accept(&mut self, first: BoxedCall<K>) {
+    fn accept(&mut self, first: C) {
         let mut next = Some(first);
         while let Some(call) = next {
             self.expiry.cover(call.until());
@@ -234,7 +231,7 @@ impl<K: StreamKind> Driver<K> {
             }
 
             // A call that does not fit stays first in line, for the next stream.
-            if !self.take_room(&*call) {
+            if !self.take_room(&call) {
                 self.is_stream_full = true;
                 return self.waiting.push_front(call);
             }
@@ -254,7 +251,7 @@ impl<K: StreamKind> Driver<K> {
     }
 
     /// Counts a call against the limit of a proxy, if it fits. The first one always does: the limit may be higher.
-    fn take_room(&mut self, call: &dyn QueuedCall<K>) -> bool {
+    fn take_room(&mut self, call: &C) -> bool {
         let Some(carried) = &mut self.proxied_bytes else { return true };
         let total = *carried + call.bytes() + CALL_OVERHEAD_BYTES;
         if *carried > 0 && total > PROXY_REQUEST_BYTES {
@@ -267,15 +264,16 @@ impl<K: StreamKind> Driver<K> {
     /// Completes the calls that a message answers.
     fn deliver(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {
         let mut items = message.items();
-        while let Some(encoded) = items.next_encoded() {
-            // Decoding into the box saves copies of the response.
-            let mut response = Box::<K::Response>::default();
-            response.merge(encoded?).map_err(|error| Malformed(error.to_string()))?;
-
-            let (id, result) = K::result(response);
+        let mut last_receipt = LastReceipt::default();
+        while let Some(item) = items.next_encoded() {
+            let item = item?;
+            let id = match leading_id(&item) {
+                Some(id) => id,
+                None => item_id(&item)?.id,
+            };
             // The call is missing if it has expired.
             if let Some(call) = self.in_flight.remove(id) {
-                call.complete(result);
+                call.complete(Ok(EncodedResponse { item, last_receipt: &mut last_receipt }));
             }
         }
         Ok(())
@@ -324,7 +322,7 @@ impl<K: StreamKind> Driver<K> {
 
 /// Rounds a time limit up to at least 1 ms, because 0 would select the router's default.
 fn deadline_ms(time_left: Duration) -> u32 {
-    let ms = time_left.as_micros().div_ceil(1000).max(1);
+    let ms = (time_left + Duration::from_micros(999)).as_millis().max(1);
     u32::try_from(ms).unwrap_or(u32::MAX)
 }
 

@@ -36,8 +36,8 @@ pub(crate) trait StreamKind: Sized + 'static {
     /// Wraps a call for the stream.
     fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request;
 
-    /// Returns the id of the call that a response belongs to, and its result.
-    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>);
+    /// Returns the error in a response, or else the response.
+    fn result(response: Box<Self::Response>) -> CallResult<Self>;
 }
 
 /// Gets, puts, deletes, increments and short scans.
@@ -61,14 +61,12 @@ impl StreamKind for KeyCalls {
         v1::PipelineOp { id, op: Some(call), deadline_ms, trace: trace::to_wire(trace) }
     }
 
-    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>) {
-        let id = response.id;
-        let result = match response.answer {
+    fn result(response: Box<Self::Response>) -> CallResult<Self> {
+        match response.answer {
             Some(pipeline_answer::Answer::Error(error)) => Err(rejection(*error)),
             Some(_) => Ok(response),
             None => Err(empty_response()),
-        };
-        (id, result)
+        }
     }
 }
 
@@ -93,14 +91,12 @@ impl StreamKind for TransactionCalls {
         v1::TransactionCall { id, call: Some(call), deadline_ms, trace: trace::to_wire(trace) }
     }
 
-    fn result(response: Box<Self::Response>) -> (u64, CallResult<Self>) {
-        let id = response.id;
-        let result = match response.answer {
+    fn result(response: Box<Self::Response>) -> CallResult<Self> {
+        match response.answer {
             Some(transaction_answer::Answer::Error(error)) => Err(rejection(*error)),
             Some(_) => Ok(response),
             None => Err(empty_response()),
-        };
-        (id, result)
+        }
     }
 }
 
