@@ -26,7 +26,7 @@ use fulcrum_routing::levels::ReadHistory;
 use fulcrum_routing::{Attempts, Backends, RequestKind, RoutingTable, RoutingView, StreamedGroupClient};
 use fulcrum_server::log_rate_limiter::LogRateLimiter;
 use fulcrum_server::telemetry::in_trace;
-use fulcrum_types::{Answered, MapVersion, Mode, Mono, RequestError, TraceContext};
+use fulcrum_types::{Answered, GroupId, MapVersion, Mode, Mono, NodeId, RequestError, TraceContext};
 use key_issuer::KeyIssuer;
 use parking_lot::Mutex;
 use proof::Violation;

@@ -13,7 +13,9 @@ use foldhash::HashMap;
 use fulcrum_advice::{Access, ByZone, Clients, Demand, KeySample, Path, Request, UsedFeature, median};
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RoutedRequest, RoutingView};
-use fulcrum_types::{Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, ReadRequest, WriteOp};
+use fulcrum_types::{
+    Condition, GroupId, KeyspaceId, Level, Mode, Mutation, Operation, Query, ReadRequest, WriteOp, splitmix,
+};
 use parking_lot::Mutex;
 use samples::PathBuilder;
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,8 @@ const SPAN_MIN: Duration = Duration::from_secs(2);
 const EARLY_REQUESTS: u64 = 10;
 /// A median uses at most this many of the newest samples.
 const SAMPLES_MAX: usize = 128;
+/// A series samples this many events of a period fully, half of as many further ones, then a third, and so on.
+const FULLY_SAMPLED: u64 = 4096;
 /// A measured median is unknown with fewer samples.
 const SAMPLES_MIN: usize = 20;
 /// A report omits the older samples of a kind of request once it has this many distinct paths, or has read this many
@@ -83,6 +87,11 @@ impl<T> Series<T> {
         }
     }
 
+    /// Whether the next event is a sample. A busy series would replace most samples before a report reads them.
+    fn wants_sample(&self) -> bool {
+        splitmix::hash(self.current).is_multiple_of(self.current / FULLY_SAMPLED + 1)
+    }
+
     fn count(&self) -> u64 {
         self.current + self.previous
     }
@@ -107,7 +116,7 @@ impl Series<Duration> {
 impl Series<u32> {
     fn add_keys<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) {
         for (number, key) in keys.enumerate() {
-            self.add(1, (number < KEYS_PER_REQUEST).then(|| hash_of(key)));
+            self.add(1, (number < KEYS_PER_REQUEST && self.wants_sample()).then(|| hash_of(key)));
         }
     }
 
@@ -202,7 +211,9 @@ impl KeyspaceUsage {
         let level = request.kind.read_level();
         // Batches and scans record the whole request instead of its parts.
         if request.is_one_key || request.name == "await_lock" {
-            self.add_sample(Request::at(level), count, Sample { rounds: vec![vec![call_of(request)]], keys: 1, took });
+            let mut call = call_of(request);
+            self.demand_read_lease(&mut call);
+            self.add_requests(Request::at(level), count, || Sample { rounds: vec![vec![call]], keys: 1, took });
         }
         match level {
             None => {
@@ -220,14 +231,25 @@ impl KeyspaceUsage {
         }
     }
 
-    fn add_sample(&mut self, kind: Request, count: u64, mut sample: Sample) {
-        for (group, access) in sample.rounds.iter_mut().flatten().filter(|(_, access)| *access == Access::Local) {
-            let now = Instant::now();
-            if self.last_gets.insert(*group, now).is_none_or(|last| now - last > READ_LEASE_DEMAND) {
-                *access = Access::Linearizable;
-            }
+    fn add_sample(&mut self, kind: Request, mut sample: Sample) {
+        sample.rounds.iter_mut().flatten().for_each(|call| self.demand_read_lease(call));
+        self.add_requests(kind, 1, || sample);
+    }
+
+    /// Records a get that can be local. Without a recent one, it finds no read lease and needs the primary.
+    fn demand_read_lease(&mut self, (group, access): &mut (GroupId, Access)) {
+        if *access != Access::Local {
+            return;
         }
-        self.requests.entry(kind).or_default().add(count, Some(Arc::new(sample)));
+        let now = Instant::now();
+        if self.last_gets.insert(*group, now).is_none_or(|last| now - last > READ_LEASE_DEMAND) {
+            *access = Access::Linearizable;
+        }
+    }
+
+    fn add_requests(&mut self, kind: Request, count: u64, sample: impl FnOnce() -> Sample) {
+        let series = self.requests.entry(kind).or_default();
+        series.add(count, series.wants_sample().then(|| Arc::new(sample())));
         if self.load_began.is_none() && self.count() >= EARLY_REQUESTS {
             self.load_began = Some(Instant::now());
         }
@@ -324,7 +346,7 @@ impl Usage {
     /// Records a successful request that can wait for several groups.
     pub(crate) fn sample(&self, keyspace: &Keyspace, kind: Request, sample: Sample) {
         if sample.rounds.iter().any(|round| !round.is_empty()) {
-            self.update(keyspace, |usage| usage.add_sample(kind, 1, sample));
+            self.update(keyspace, |usage| usage.add_sample(kind, sample));
         }
     }
 
@@ -380,7 +402,7 @@ mod tests {
         let mut usage = KeyspaceUsage::new(&keyspace);
         for pause_ms in [0, 15_000].into_iter().chain([100; 98]) {
             tokio::time::advance(Duration::from_millis(pause_ms)).await;
-            usage.add_sample(Request::Linearizable, 1, get.clone());
+            usage.add_sample(Request::Linearizable, get.clone());
         }
 
         let rates = |local_reads| {
@@ -389,6 +411,13 @@ mod tests {
         };
         assert_eq!(rates(true), ["0.2", "9.8"], "the first two gets find no read lease");
         assert_eq!(rates(false), ["10.0"]);
+    }
+
+    #[test]
+    fn a_busy_series_samples_few_of_its_events() {
+        let is_sampled = |current: &u64| Series::<()> { current: *current, ..Series::default() }.wants_sample();
+        assert!((0..FULLY_SAMPLED).all(|event| is_sampled(&event)));
+        assert!((20..80).contains(&(100 * FULLY_SAMPLED..101 * FULLY_SAMPLED).filter(is_sampled).count()));
     }
 
     #[test]
