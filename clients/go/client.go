@@ -24,7 +24,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// Receipt states which consistency level a response achieved, and which replica answered.
+// Receipt states which consistency level a response achieved, and which replica answered. Concurrent calls can
+// return the same receipt, so do not change it.
 type Receipt = pb.Receipt
 
 // KeyspaceSpec has the settings of a new keyspace. Nil fields have their defaults.
@@ -156,12 +157,4 @@ func (c *Client) DropKeyspace(ctx context.Context, name string) error {
 	defer cancel()
 	request := &pb.DropKeyspaceRequest{Name: name}
 	return c.unary(ctx, &retries{mayRepeat: never}, "Admin/DropKeyspace", request, &pb.DropKeyspaceResponse{})
-}
-
-// limit applies the client's timeout to a context without a deadline.
-func (c *Client) limit(ctx context.Context) (context.Context, context.CancelFunc) {
-	if _, ok := ctx.Deadline(); ok {
-		return ctx, func() {}
-	}
-	return context.WithTimeout(ctx, c.timeout)
 }

@@ -59,10 +59,11 @@ func (k *Keyspace[V]) WithSession(token string) (*Keyspace[V], error) {
 // Get returns the value of a key. It fails with [ErrNotFound] if the key has none, and with [ErrConflict] if it has
 // siblings. The entry has a receipt in both cases.
 func (k *Keyspace[V]) Get(ctx context.Context, key string, options ...ReadOption) (Entry[V], error) {
-	found, err := k.read(ctx, key, options)
-	if err != nil {
+	var answer keyAnswer
+	if err := k.read(ctx, key, options, &answer); err != nil {
 		return Entry[V]{}, err
 	}
+	found := answer.GetGet()
 	entry, err := k.codec.decodeOnly(key, valuesOf(found.Value, found.Siblings))
 	entry.Receipt = found.Receipt
 	return entry, err
@@ -70,11 +71,12 @@ func (k *Keyspace[V]) Get(ctx context.Context, key string, options ...ReadOption
 
 // Siblings returns all values of a key. A key without a value is no error.
 func (k *Keyspace[V]) Siblings(ctx context.Context, key string, options ...ReadOption) (Siblings[V], error) {
-	found, err := k.read(ctx, key, options)
-	if err != nil {
+	var answer keyAnswer
+	if err := k.read(ctx, key, options, &answer); err != nil {
 		return Siblings[V]{}, err
 	}
 
+	found := answer.GetGet()
 	siblings := Siblings[V]{Context: found.Context}
 	for _, value := range valuesOf(found.Value, found.Siblings) {
 		entry, err := k.codec.decode(key, value)
@@ -87,14 +89,14 @@ func (k *Keyspace[V]) Siblings(ctx context.Context, key string, options ...ReadO
 	return siblings, nil
 }
 
-func (k *Keyspace[V]) read(ctx context.Context, key string, given []ReadOption) (*pb.GetResponse, error) {
+func (k *Keyspace[V]) read(ctx context.Context, key string, given []ReadOption, answer *keyAnswer) error {
 	options, err := k.readOptions(given)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	ctx, cancel := k.client.limit(ctx)
 	defer cancel()
-	return k.get(ctx, []byte(key), options)
+	return k.getInto(ctx, []byte(key), options, answer)
 }
 
 // Put sets the value of a key. Its options are [TTL], a condition, and [Blind] or [Replacing]. Without TTL, the value

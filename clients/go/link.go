@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -142,6 +143,7 @@ func (r *router) reserveStream() (*link, error) {
 		grpc.WithStaticStreamWindowSize(windowBytes),
 		grpc.WithStaticConnWindowSize(responseMaxBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseMaxBytes)),
+		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(pipelineCodec{encoding.GetCodecV2("proto")})),
 	)
 	if err != nil {
 		return nil, invalid("cannot use the address %q: %v", r.address, err)

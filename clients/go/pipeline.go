@@ -3,7 +3,9 @@ package fulcrum
 import (
 	"context"
 	"encoding/hex"
+	"math"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -11,9 +13,9 @@ import (
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/emptypb"
 )
 
 const (
@@ -37,14 +39,8 @@ const (
 	pipelineStreams = 64
 )
 
-// The numbers of the fields that both pipelines share.
-const (
-	callsField protowire.Number = 1
-	idField    protowire.Number = 1
-)
-
 type (
-	keyPipeline         = pipeline[*pb.PipelineAnswer]
+	keyPipeline         = pipeline[keyAnswer]
 	transactionPipeline = pipeline[*pb.TransactionAnswer]
 )
 
@@ -53,31 +49,28 @@ type answer interface {
 	GetError() *pb.Error
 }
 
-type response[A answer] interface {
-	proto.Message
-	GetAnswers() []A
-}
-
 // pipeline sends the concurrent calls of all goroutines on one stream, many in each message.
 type pipeline[A answer] struct {
 	router        *router
 	method        string
 	deadlineField protowire.Number
-	newResponse   func() response[A]
+	decode        func(*answerDecoder, []byte) (A, error)
 
 	start sync.Once
 	queue chan *pendingCall[A]
+	// spareCalls has each *pendingCall that was answered. After a failure, the writer may still hold the call.
+	spareCalls sync.Pool
 }
 
 func newRouter(client *Client, address string) *router {
 	r := &router{client: client, address: address}
 	r.keys = &keyPipeline{
 		router: r, method: "Kv/Pipeline", deadlineField: 5,
-		newResponse: func() response[*pb.PipelineAnswer] { return &pb.PipelineResponse{} },
+		decode: (*answerDecoder).keyAnswer,
 	}
 	r.transactions = &transactionPipeline{
 		router: r, method: "Transactions/Pipeline", deadlineField: 4,
-		newResponse: func() response[*pb.TransactionAnswer] { return &pb.TransactionPipelineResponse{} },
+		decode: (*answerDecoder).transactionAnswer,
 	}
 	return r
 }
@@ -90,14 +83,24 @@ type pendingCall[A answer] struct {
 	// isClaimed is set by the writer before it sends the call, or by the caller to prevent that.
 	isClaimed atomic.Bool
 
-	done   chan struct{}
+	// timer runs if the context of the call has no timer of its own.
+	timer *time.Timer
+	// done receives true when answer or err is set, and false from the timer. It has room for both.
+	done   chan bool
 	answer A
 	err    error
 }
 
+func newPendingCall[A answer]() any {
+	done := make(chan bool, 2)
+	timer := time.AfterFunc(math.MaxInt64, func() { done <- false })
+	timer.Stop()
+	return &pendingCall[A]{timer: timer, done: done}
+}
+
 func (c *pendingCall[A]) fail(err error) {
 	c.err = err
-	close(c.done)
+	c.done <- true
 }
 
 // encode runs in the caller's goroutine. An oversized call thus fails alone, and the caller can reuse its buffers.
@@ -106,10 +109,14 @@ func encode(request proto.Message) ([]byte, error) {
 	if err != nil {
 		return nil, invalid("cannot encode the request: %v", err)
 	}
-	if len(encoded) > requestMaxBytes {
-		return nil, invalid("the request exceeds 12 MiB; split it")
+	return encoded, checkSize(encoded)
+}
+
+func checkSize(request []byte) error {
+	if len(request) > requestMaxBytes {
+		return invalid("the request exceeds 12 MiB; split it")
 	}
-	return encoded, nil
+	return nil
 }
 
 // traceOf returns the field `trace` for a traceparent header. It is empty unless the span is recorded.
@@ -126,36 +133,66 @@ func traceOf(parent string) []byte {
 
 // send makes one attempt of a call. The context must have a deadline.
 func (p *pipeline[A]) send(ctx context.Context, request []byte) (none A, _ error) {
-	lifetime := p.router.client.lifetime
 	p.start.Do(func() {
 		p.queue = make(chan *pendingCall[A], messageCalls)
-		go p.write(lifetime)
+		p.spareCalls.New = newPendingCall[A]
+		go p.write(p.router.client.lifetime)
 	})
 
-	deadline, _ := ctx.Deadline()
-	call := &pendingCall[A]{request: request, deadline: deadline, done: make(chan struct{})}
+	call := p.spareCalls.Get().(*pendingCall[A])
+	call.request = request
+	call.deadline, _ = ctx.Deadline()
+	limited, needsTimer := ctx.(*limitedContext)
+	if needsTimer {
+		ctx = limited.Context
+		call.timer.Reset(time.Until(call.deadline))
+	}
+	isDone := p.await(ctx, call)
+	hasExpired := needsTimer && !call.timer.Stop()
+
+	switch {
+	case !isDone && call.isClaimed.CompareAndSwap(false, true):
+		return none, unreachable(p.router.address + ": no connection took the request in time")
+	case !isDone:
+		return none, unknownOutcome("%s: no response in time", p.router.address)
+	case call.err != nil || hasExpired:
+		return call.answer, call.err
+	}
+
+	answer := call.answer
+	*call = pendingCall[A]{timer: call.timer, done: call.done}
+	p.spareCalls.Put(call)
+	return answer, nil
+}
+
+// await queues a call, and reports whether the call was done before its timer and the end of ctx.
+func (p *pipeline[A]) await(ctx context.Context, call *pendingCall[A]) bool {
+	lifetime := p.router.client.lifetime
 	select {
 	case p.queue <- call:
 	default:
 		select {
 		case p.queue <- call:
+		case <-call.done:
+			return false
 		case <-ctx.Done():
 		case <-lifetime.Done():
 		}
 	}
 
 	// The writer of a closed client may have ended before the call was in the queue.
-	if lifetime.Err() == nil {
-		select {
-		case <-call.done:
-			return call.answer, call.err
-		case <-ctx.Done():
-		}
+	if lifetime.Err() != nil {
+		return false
 	}
-	if call.isClaimed.CompareAndSwap(false, true) {
-		return none, unreachable(p.router.address + ": no connection took the request in time")
+	if ctx.Done() == nil {
+		return <-call.done
 	}
-	return none, unknownOutcome("%s: no response in time", p.router.address)
+	select {
+	case isDone := <-call.done:
+		return isDone
+	case <-ctx.Done():
+		return false
+	}
 }
 
 // write sends the queued calls until the client is closed.
@@ -213,7 +250,6 @@ func (w *pipelineWriter[A]) flush(lifetime context.Context) {
 		w.retire()
 	}
 
-	// The calls are encoded already, so they travel as unknown fields.
 	encoder := callEncoder{deadlineField: w.deadlineField, now: time.Now(), message: make([]byte, 0, size)}
 	isOversized := size > streamBytes
 	if w.stream == nil {
@@ -232,10 +268,8 @@ func (w *pipelineWriter[A]) flush(lifetime context.Context) {
 
 	// The reader reports a failure of the stream.
 	if w.stream.register(batch, &encoder); len(encoder.message) > 0 {
-		message := &emptypb.Empty{}
-		message.ProtoReflect().SetUnknown(encoder.message)
 		w.sentBytes += size
-		_ = w.stream.SendMsg(message)
+		_ = w.stream.SendMsg(encoder.message)
 	}
 	if isOversized {
 		w.retire()
@@ -255,7 +289,7 @@ func (w *pipelineWriter[A]) open(lifetime context.Context, headers []string) err
 	w.stream, w.sentBytes = s, 0
 	w.expiry.Reset(streamLifetime)
 	go func() {
-		s.read(w.newResponse)
+		s.read(w.decode)
 		<-w.openStreams
 	}()
 	return nil
@@ -285,11 +319,10 @@ type callEncoder struct {
 func (e *callEncoder) add(id uint64, request []byte, deadline time.Time) {
 	// The value 0 would select the router's default.
 	timeoutMs := max(min(deadline.Sub(e.now), wireTimeoutMax).Milliseconds(), 1)
-	header := make([]byte, 0, callOverhead)
-	header = protowire.AppendVarint(protowire.AppendTag(header, idField, protowire.VarintType), id)
-	header = protowire.AppendVarint(protowire.AppendTag(header, e.deadlineField, protowire.VarintType), uint64(timeoutMs))
+	header := appendNumber(make([]byte, 0, callOverhead), idField, id)
+	header = appendNumber(header, e.deadlineField, uint64(timeoutMs))
 
-	e.message = protowire.AppendTag(e.message, callsField, protowire.BytesType)
+	e.message = protowire.AppendTag(e.message, itemsField, protowire.BytesType)
 	e.message = protowire.AppendVarint(e.message, uint64(len(header)+len(request)))
 	e.message = append(append(e.message, header...), request...)
 }
@@ -325,15 +358,33 @@ func (s *pipelineStream[A]) register(calls []*pendingCall[A], encoder *callEncod
 	}
 }
 
-func (s *pipelineStream[A]) read(newResponse func() response[A]) {
+func (s *pipelineStream[A]) read(decode func(*answerDecoder, []byte) (A, error)) {
 	defer s.close()
+	var decoder answerDecoder
+	var answers []A
+	var buffer []byte
+	receive := func(data mem.BufferSlice) error {
+		// The pool of gRPC would clear 1 MiB for each message above 32 KiB.
+		message := slices.Grow(buffer, data.Len())[:data.Len()]
+		if data.CopyTo(message) <= messageBytes {
+			buffer = message[:0]
+		}
+
+		return eachItem(message, func(item fields) error {
+			answer, err := decode(&decoder, item)
+			answers = append(answers, answer)
+			return err
+		})
+	}
+
 	for {
-		message := newResponse()
-		if err := s.RecvMsg(message); err != nil {
+		if err := s.RecvMsg(receive); err != nil {
 			s.end(s.failure(err))
 			return
 		}
-		s.deliver(message.GetAnswers())
+		s.deliver(answers)
+		clear(answers)
+		answers = answers[:0]
 	}
 }
 
@@ -352,7 +403,7 @@ func (s *pipelineStream[A]) deliver(answers []A) {
 		if details := each.GetError(); details != nil {
 			call.err = s.retryIfTokenChanged(errorOf(details))
 		}
-		close(call.done)
+		call.done <- true
 	}
 }
 

@@ -119,15 +119,22 @@ func (q requests) observeRead(options *pb.ReadOptions, receipts ...*Receipt) {
 
 // call sends an operation of the pipeline. The response to a batch reports its failures per item.
 func (q requests) call(ctx context.Context, r *retries, operation *pb.PipelineOp) (*pb.PipelineAnswer, error) {
-	operation.Trace = traceOf(q.client.traceParent(ctx))
 	request, err := encode(operation)
 	if err != nil {
 		return nil, err
 	}
+	var answer keyAnswer
+	err = q.callEncoded(ctx, r, request, &answer)
+	return answer.PipelineAnswer, err
+}
 
-	var answer *pb.PipelineAnswer
-	err = q.client.call(ctx, r, func(current *router) (err error) {
-		answer, err = current.keys.send(ctx, request)
+func (q requests) callEncoded(ctx context.Context, r *retries, request []byte, answer *keyAnswer) error {
+	if trace := traceOf(q.client.traceParent(ctx)); trace != nil {
+		request = appendField(request, traceField, trace)
+	}
+
+	err := q.client.call(ctx, r, func(current *router) (err error) {
+		*answer, err = current.keys.send(ctx, request)
 		for _, item := range answer.GetBatchGet().GetItems() {
 			q.client.routers.observe(ctx, current, item.GetError().GetCode())
 		}
@@ -137,18 +144,28 @@ func (q requests) call(ctx context.Context, r *retries, operation *pb.PipelineOp
 		return err
 	})
 	q.session.forgetIfLost(err)
-	return answer, err
+	return err
 }
 
 func (q requests) get(ctx context.Context, key []byte, options *pb.ReadOptions) (*pb.GetResponse, error) {
-	get := &pb.GetRequest{Keyspace: q.name, Key: key, Options: options}
-	answer, err := q.call(ctx, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_Get{Get: get}})
-	if err != nil {
+	var answer keyAnswer
+	if err := q.getInto(ctx, key, options, &answer); err != nil {
 		return nil, err
+	}
+	return answer.GetGet(), nil
+}
+
+func (q requests) getInto(ctx context.Context, key []byte, options *pb.ReadOptions, answer *keyAnswer) error {
+	request, err := encodeGet(q.name, key, options)
+	if err != nil {
+		return err
+	}
+	if err := q.callEncoded(ctx, &retries{}, request, answer); err != nil {
+		return err
 	}
 	found := answer.GetGet()
 	if found == nil {
-		return nil, malformedResponse()
+		return malformedResponse()
 	}
 	q.observeRead(options, found.Receipt)
 
@@ -159,7 +176,7 @@ func (q requests) get(ctx context.Context, key []byte, options *pb.ReadOptions) 
 			q.contexts.remember(key, found.Context)
 		}
 	}
-	return found, nil
+	return nil
 }
 
 // getLatest reads a key at the strongest level of the keyspace.
