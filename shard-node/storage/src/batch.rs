@@ -4,7 +4,7 @@
 //! A batch consists of cleared ranges and of changes to single keys. The clears apply first: clearing a range drops the
 //! earlier changes within it, so all remaining changes are newer.
 
-use super::changes::{Changes, group_of};
+use super::changes::{Changes, Location, group_of};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
@@ -59,8 +59,13 @@ impl Batch {
     }
 
     /// Like [`Batch::set`], for a borrowed value. A small value needs no allocation of its own.
-    pub(super) fn set_copy(&mut self, space: Space, key: &[u8], value: &[u8]) {
-        self.spaces[space as usize].update(group_of(key), |part| part.set_copy(key, value));
+    pub(super) fn set_copy(&mut self, space: Space, key: &[u8], value: &[u8], location: &mut Location) {
+        self.spaces[space as usize].update(group_of(key), |part| part.set_copy(key, value, location));
+    }
+
+    /// The changes to one group's state.
+    pub(super) fn state_changes(&self, group: GroupId) -> Option<&Changes> {
+        self.spaces[Space::State as usize].by_group.get(&group.0).map(|part| &**part)
     }
 
     /// Adds a key that exists neither in an older batch nor in the backend.

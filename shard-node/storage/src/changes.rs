@@ -13,6 +13,8 @@
 
 mod buffer;
 
+pub use buffer::Location;
+
 use super::keys::{GENERATION_END, GROUP_BYTES, StateKind};
 use buffer::Buffer;
 use bytes::Bytes;
@@ -141,6 +143,13 @@ impl Value {
         }
     }
 
+    fn location(&self, small: &Buffer) -> Location {
+        match *self {
+            Value::Small { start, length } => small.location(start, length),
+            Value::Removed | Value::Large(_) => Location::default(),
+        }
+    }
+
     fn len(&self) -> usize {
         match self {
             Value::Removed => 0,
@@ -203,13 +212,28 @@ impl Changes {
         self.insert(Key::new(key), Change { value, is_new_key: true });
     }
 
-    /// Adds a copy of a value.
-    pub(super) fn set_copy(&mut self, key: &[u8], value: &[u8]) {
-        if value.len() > SMALL_BYTES {
-            return self.set(key, Some(Bytes::copy_from_slice(value)));
+    /// Adds a copy of a value, and updates the key's location.
+    pub(super) fn set_copy(&mut self, key: &[u8], value: &[u8], location: &mut Location) {
+        if self.small.overwrite(*location, value) {
+            debug_assert_eq!(
+                self.by_key.get(&Key::new(key)).map(|change| change.value.location(&self.small)),
+                Some(*location),
+                "the key has changed without its location"
+            );
+            return;
         }
-        let value = Value::push(value, &mut self.small);
-        self.insert(Key::new(key), Change { value, is_new_key: false });
+
+        let value = if value.len() <= SMALL_BYTES {
+            Value::push(value, &mut self.small)
+        } else {
+            Value::Large(Box::new(Bytes::copy_from_slice(value)))
+        };
+        *location = self.insert(Key::new(key), Change { value, is_new_key: false });
+    }
+
+    /// Returns the value at a location, if that is still valid.
+    pub(super) fn at(&self, location: Location) -> Option<&[u8]> {
+        self.small.at(location)
     }
 
     /// Removes all records of a range, including older ones.
@@ -233,6 +257,8 @@ impl Changes {
                 self.bookkeeping_bytes -= bytes;
             }
         }
+
+        self.small.invalidate_locations();
 
         let is_covered = |cleared: &KeyRange| cleared.clone().intersect(range.clone()) == *cleared;
         self.cleared.retain(|cleared| !is_covered(cleared));
@@ -263,22 +289,22 @@ impl Changes {
     }
 
     /// Adds a change. If its value is `Value::Small`, that value must be the last one in the `small` buffer.
-    fn insert(&mut self, key: Key, change: Change) {
+    fn insert(&mut self, key: Key, change: Change) -> Location {
         let is_bookkeeping = key.is_bookkeeping();
         let bytes_before = self.bytes;
-        self.replace(key, change);
+        let location = self.replace(key, change);
         if is_bookkeeping {
             self.bookkeeping_bytes = self.bookkeeping_bytes + self.bytes - bytes_before;
         }
+        location
     }
 
-    fn replace(&mut self, key: Key, change: Change) {
+    fn replace(&mut self, key: Key, change: Change) -> Location {
         self.bytes += change.value.len();
         let mut existing = match self.by_key.entry(key) {
             Entry::Vacant(new) => {
                 self.bytes += new.key().len();
-                new.insert(change);
-                return;
+                return new.insert(change).value.location(&self.small);
             }
             Entry::Occupied(existing) => existing,
         };
@@ -286,19 +312,25 @@ impl Changes {
         // The key has a change already. A key that only this batch has created needs no tombstone.
         self.bytes -= existing.get().value.len();
         let is_new_key = existing.get().is_new_key;
-        match (&mut existing.get_mut().value, change.value) {
+        let location = match (&mut existing.get_mut().value, change.value) {
             (_, Value::Removed) if is_new_key => {
                 let (key, _) = existing.remove_entry();
                 self.bytes -= key.len();
+                Location::default()
             }
             // Move the new value into the place of the old one, so that the buffer does not grow.
             (Value::Small { start: place, length }, Value::Small { start, length: new }) if new <= *length => {
                 self.small.move_last(start, *place);
                 *length = new;
+                self.small.location(*place, new)
             }
-            (old, new) => *old = new,
-        }
+            (old, new) => {
+                *old = new;
+                old.location(&self.small)
+            }
+        };
         self.compact_buffer();
+        location
     }
 
     /// Shrinks the buffer if most of it is stale.
@@ -462,6 +494,41 @@ mod tests {
         assert!(changes.layers().count() <= 11);
     }
 
+    #[test]
+    fn puts_at_locations_survive_clears_compactions_and_snapshots() {
+        let mut random = Rng::with_seed(1);
+        let mut changes = Arc::<Changes>::default();
+        let mut model = Changes::default();
+        let mut locations = [Location::default(); 200];
+        let mut snapshots = Vec::new();
+        let mut skipped_searches = 0;
+        for _ in 0..20_000 {
+            let number = random.u32(..200);
+            let key = numbered(number);
+            match random.u32(..2_000) {
+                0 => snapshots.push((changes.clone(), model.clone())),
+                1 => {
+                    let range = KeyRange::new(key.clone(), numbered(number + 50));
+                    Changes::make_mut(&mut changes).clear(range.clone());
+                    model.clear(range);
+                }
+                _ => {}
+            }
+
+            let length = if random.u32(..10) == 0 { random.usize(..SMALL_BYTES + 100) } else { 100 };
+            let value = vec![random.u8(..); length];
+            let location = &mut locations[number as usize];
+            skipped_searches += usize::from(changes.at(*location).is_some_and(|old| old.len() == length));
+            Changes::make_mut(&mut changes).set_copy(&key, &value, location);
+            model.set(&key, Some(value.into()));
+            assert_eq!(changes.get(&key), model.get(&key));
+        }
+
+        assert!(skipped_searches > 10_000, "{skipped_searches}");
+        snapshots.push((changes, model));
+        assert!(snapshots.iter().all(|(changes, model)| changes.all(0).eq(model.all(0))));
+    }
+
     /// Makes the same random change in a map with layers, and in one without.
     fn change_both(random: &mut Rng, both: [&mut Changes; 2]) {
         let number = random.u32(..3_000);
@@ -494,7 +561,7 @@ mod tests {
 
         let absorbed = |later: &Changes| {
             let mut earlier = Changes::default();
-            (0..3_000).step_by(7).for_each(|number| earlier.set_copy(&numbered(number), b"earlier"));
+            (0..3_000).step_by(7).for_each(|number| earlier.set(&numbered(number), Some("earlier".into())));
             earlier.absorb(later.clone());
             earlier
         };

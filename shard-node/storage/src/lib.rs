@@ -95,6 +95,7 @@ pub use backend::{Backend, BatchDone, BatchId, DiskLimits, Durability, Notifier}
 pub use backlog::Retention;
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
+pub use changes::Location;
 pub use directory::DataDirectoryOwner;
 pub use disk::DiskBackend;
 pub use disk_version::{LOST_WRITES, disk_version, dropped_tail, put_disk_version};

@@ -19,6 +19,7 @@ mod splits;
 
 use super::backend::{Backend, BatchId, Durability};
 use super::batch::Batch;
+use super::changes::Location;
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
@@ -173,8 +174,19 @@ impl Store {
     }
 
     /// Like [`Store::put`], for a record of the state. `encode` appends the value to a buffer, so a small record needs
-    /// no allocation. Returns the value.
-    pub fn put_encoded(&mut self, prefix: StatePrefix, suffix: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> &[u8] {
+    /// no allocation.
+    pub fn put_encoded(&mut self, prefix: StatePrefix, suffix: &[u8], encode: impl FnOnce(&mut Vec<u8>)) {
+        self.put_encoded_at(prefix, suffix, &mut Location::default(), encode);
+    }
+
+    /// Like [`Store::put_encoded`], but uses and updates the [`Location`] from the key's last put. Returns the value.
+    pub fn put_encoded_at(
+        &mut self,
+        prefix: StatePrefix,
+        suffix: &[u8],
+        location: &mut Location,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> &[u8] {
         let mut record = std::mem::take(&mut self.encode_buffer);
         record.clear();
         record.extend_from_slice(&prefix);
@@ -184,9 +196,19 @@ impl Store {
 
         let (key, value) = record.split_at(key_length);
         self.before_put(Space::State, key, value);
-        self.batch_for_change(Space::State, key).set_copy(Space::State, key, value);
+        self.batch_for_change(Space::State, key).set_copy(Space::State, key, value, location);
         self.encode_buffer = record;
         &self.encode_buffer[key_length..]
+    }
+
+    /// Returns the deferred values of a group at those locations that are still valid.
+    pub fn deferred_values(
+        &self,
+        group: GroupId,
+        locations: impl Iterator<Item = Location>,
+    ) -> impl Iterator<Item = &[u8]> {
+        let changes = self.deferred.state_changes(group);
+        locations.filter_map(move |location| changes?.at(location))
     }
 
     /// Counts the work of a put, removes the gaps that contain its key, and follows a change of the kept slots.

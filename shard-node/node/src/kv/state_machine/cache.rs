@@ -8,13 +8,14 @@
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use fulcrum_storage::Location;
 use fulcrum_types::codec;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
 /// Estimated overhead of an entry in bytes. It covers the entry's bucket in the hash table, a share of the empty
 /// buckets, and the allocator's bookkeeping.
-const ENTRY_BYTES: usize = 80;
+const ENTRY_BYTES: usize = 96;
 
 /// A generation has room for at least this many entries. Larger records are not cached.
 const ENTRIES_MIN: usize = 8;
@@ -26,19 +27,38 @@ const SMALL_RECORD_BYTES: usize = 512;
 const NEW_RECORD_BYTES: usize = 256;
 
 struct Entry {
-    hash: u64,
-    key_length: usize,
+    /// Each half of the key's hash.
+    half_hash: u32,
+    key_length: u32,
+    /// Where the last write has left the record in the store.
+    location: Location,
     /// The key, followed by the record.
     bytes: Box<[u8]>,
 }
 
+/// Repeats 32 bits of a hash, which keeps an entry small. The table uses the lowest and the highest bits.
+fn full_hash(half: u32) -> u64 {
+    (u64::from(half) << 32) | u64::from(half)
+}
+
+/// Loads small records into the processor's cache. It overlaps these loads, whereas later uses would wait for each.
+pub(super) fn touch<'a>(records: impl Iterator<Item = &'a [u8]>) {
+    for bytes in records {
+        std::hint::black_box([bytes.first(), bytes.get(bytes.len() / 2), bytes.last()].map(Option::<&u8>::copied));
+    }
+}
+
 impl Entry {
+    fn hash(&self) -> u64 {
+        full_hash(self.half_hash)
+    }
+
     fn has_key(&self, key: &[u8]) -> bool {
-        &self.bytes[..self.key_length] == key
+        &self.bytes[..self.key_length as usize] == key
     }
 
     fn record(&self) -> &[u8] {
-        &self.bytes[self.key_length..]
+        &self.bytes[self.key_length as usize..]
     }
 
     /// Estimated size in bytes.
@@ -79,6 +99,10 @@ impl Cache {
         }
     }
 
+    fn hash(&self, key: &[u8]) -> u64 {
+        full_hash(self.hasher.hash_one(key) as u32)
+    }
+
     /// Drops the old generation, and makes the young one old.
     fn rotate_generations(&mut self) {
         self.old = std::mem::take(&mut self.young);
@@ -87,7 +111,7 @@ impl Cache {
 
     /// Calls `read` with the record of a key, if the key is cached.
     pub(crate) fn get<T>(&mut self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        let hash = self.hasher.hash_one(key);
+        let hash = self.hash(key);
         if let Some(entry) = self.young.find(hash, |entry| entry.has_key(key)) {
             return Some(read(entry.record()));
         }
@@ -111,22 +135,21 @@ impl Cache {
         entries.iter().map(|entry| entry.and_then(|_| copies.next())).collect()
     }
 
-    /// Loads the entries of these keys into the processor's cache. The processor overlaps these loads, whereas the
-    /// lookups that follow would wait for one load after the other.
-    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        self.load_by_hash(keys);
+    /// Loads the entries of these keys into the processor's cache. Returns the location of each key in the young
+    /// generation, and `None` for the others.
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) -> Vec<Option<Location>> {
+        let entries = self.load_by_hash(keys.clone()).into_iter().zip(keys);
+        entries.map(|(entry, key)| Some(entry.filter(|entry| entry.has_key(key))?.location)).collect()
     }
 
     /// Loads and returns the young entry with the hash of each key. It can belong to another key.
-    fn load_by_hash<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Option<&Entry>> {
-        let hashes = keys.map(|key| self.hasher.hash_one(key));
-        let entries = Vec::from_iter(hashes.map(|hash| self.young.find(hash, |entry| entry.hash == hash)));
-
-        // Touch the first, the middle and the last byte. That covers all cache lines of a small entry.
-        for entry in entries.iter().flatten() {
-            let middle = entry.bytes.get(entry.bytes.len() / 2);
-            std::hint::black_box([entry.bytes.first(), middle, entry.bytes.last()].map(Option::<&u8>::copied));
-        }
+    fn load_by_hash<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) -> Vec<Option<&Entry>> {
+        // Each step has a short loop of its own, so that the processor overlaps more loads.
+        let mut hashes = Vec::with_capacity(keys.clone().count());
+        hashes.extend(keys.map(|key| self.hash(key)));
+        let find = |hash: u64| self.young.find(hash, |entry| entry.half_hash == hash as u32);
+        let entries = Vec::from_iter(hashes.into_iter().map(find));
+        touch(entries.iter().flatten().map(|entry| &entry.bytes[..]));
         entries
     }
 
@@ -134,8 +157,9 @@ impl Cache {
     pub(crate) fn insert(&mut self, key: &[u8], record: &[u8]) {
         if key.len() + record.len() + ENTRY_BYTES <= self.budget / ENTRIES_MIN {
             self.add_to_young(Entry {
-                hash: self.hasher.hash_one(key),
-                key_length: key.len(),
+                half_hash: self.hash(key) as u32,
+                key_length: key.len() as u32,
+                location: Location::default(),
                 bytes: [key, record].concat().into(),
             });
         }
@@ -146,18 +170,34 @@ impl Cache {
             self.rotate_generations();
         }
         self.young_bytes += entry.size();
-        self.young.insert_unique(entry.hash, entry, |entry| entry.hash);
+        self.young.insert_unique(entry.hash(), entry, Entry::hash);
     }
 
     /// Updates the record of a key after a write, but only if the key is cached. A key that was absent leaves the cache,
     /// unless its new record is within [`NEW_RECORD_BYTES`].
     pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
-        let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.has_key(key));
-        if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
-            entry.bytes[key.len()..].copy_from_slice(record);
-            return;
-        }
+        self.write_through(key, |location| {
+            *location = Location::default();
+            record
+        });
+    }
 
+    /// Like [`Cache::update`]. `write` stores the record with the help of its location, and returns the record.
+    pub(super) fn write_through<'a>(&mut self, key: &[u8], write: impl FnOnce(&mut Location) -> &'a [u8]) {
+        let hash = self.hash(key);
+        let Some(entry) = self.young.find_mut(hash, |entry| entry.has_key(key)) else {
+            return self.replace(key, write(&mut Location::default()));
+        };
+        let record = write(&mut entry.location);
+        if entry.record().len() == record.len() {
+            entry.bytes[key.len()..].copy_from_slice(record);
+        } else {
+            self.replace(key, record);
+        }
+    }
+
+    /// Gives a cached key a new entry.
+    fn replace(&mut self, key: &[u8], record: &[u8]) {
         // The large values of an import would displace the records that clients read.
         let Some(replaced) = self.remove(key) else { return };
         let is_new_key = replaced.record().is_empty();
@@ -172,7 +212,7 @@ impl Cache {
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<Entry> {
-        let hash = self.hasher.hash_one(key);
+        let hash = self.hash(key);
         if let Ok(found) = self.young.find_entry(hash, |entry| entry.has_key(key)) {
             let (entry, _) = found.remove();
             self.young_bytes -= entry.size();

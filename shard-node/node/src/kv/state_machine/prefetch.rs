@@ -58,18 +58,16 @@ impl StateMachine {
     /// Returns the number of writes.
     fn prefetch_writes(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) -> usize {
         let ops = requests.iter().flat_map(|request| &request.ops);
-        self.values.prefetch_cached(ops.clone().map(|op| &op.key[..]));
+        self.values.prefetch_writes(store, ops.clone());
         self.retries.prefetch(store, requests, now);
         for op in ops.clone() {
-            self.prefetch_write(store, op, now);
+            self.prefetch_expiry(store, op, now);
         }
         ops.count()
     }
 
-    fn prefetch_write(&mut self, store: &Store, op: &WriteOp, now: ReplicatedTime) {
-        self.values.prefetch(store, &op.key, &op.condition);
-
-        // The entry itself sweeps a value that has already expired.
+    /// Reads the due index if the value of a write has already expired, because its own entry sweeps it.
+    fn prefetch_expiry(&self, store: &Store, op: &WriteOp, now: ReplicatedTime) {
         let expires_at_ms = op.mutation.expires_at_ms(now.0, None);
         if expires_at_ms != NO_EXPIRY && expires_at_ms <= now.0 {
             self.values.due().prefetch_from(store, expires_at_ms, now.0, 1);

@@ -6,7 +6,7 @@
 //! time therefore adds no entry, and the sweep moves an entry that comes too early. Renewals thus do not grow the
 //! index. Until it is swept, an expired value stays stored but invisible.
 
-use super::cache::Cache;
+use super::cache::{Cache, touch};
 use super::damaged;
 use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
@@ -15,7 +15,9 @@ use super::value::{Content, LARGE_VALUE_BYTES, NO_EXPIRY, Summary, ValueRecord};
 use bytes::Bytes;
 use fulcrum_cluster::{Partitioning, slot_of};
 use fulcrum_storage::{KeptSlots, Reader, RecordIter, Space, StateKind, StorageError, Store};
-use fulcrum_types::{Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version};
+use fulcrum_types::{
+    Condition, DataSize, Direction, KeyRange, ReadCheck, ReplicatedTime, SlotSet, SlotSizes, Version, WriteOp,
+};
 
 /// The records of a group's keys.
 pub(crate) struct Values {
@@ -176,9 +178,19 @@ impl Values {
         store.visible(KeyRange::new(self.value_key(&range.start), end), direction, hidden_version)
     }
 
-    /// Loads the cached records of these keys into the processor's cache.
-    pub(super) fn prefetch_cached<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        self.cache.prefetch(keys);
+    /// Like [`Values::prefetch`] for each write. Also loads the memory that they overwrite into the processor's cache.
+    pub(super) fn prefetch_writes<'a>(&mut self, store: &Store, ops: impl Iterator<Item = &'a WriteOp> + Clone) {
+        let cached = self.cache.prefetch(ops.clone().map(|op| &op.key[..]));
+        touch(store.deferred_values(self.place.group, cached.iter().flatten().copied()));
+
+        // The record of a miss can evict those of later writes.
+        let mut has_missed = false;
+        for (op, cached) in ops.zip(cached) {
+            has_missed |= cached.is_none();
+            if has_missed || matches!(op.condition, Condition::ValueIs(_)) {
+                self.prefetch(store, &op.key, &op.condition);
+            }
+        }
     }
 
     /// Loads the records that a write with this condition needs. Ignores errors, because the write reports them.
@@ -302,7 +314,9 @@ impl Values {
 
     /// Writes a record of the kind `Value`.
     fn write_stored(&mut self, store: &mut Store, key: &[u8], summary: &Summary, value: Option<&[u8]>) {
-        let stored = store.put_encoded(self.place.prefix(StateKind::Value), key, |to| summary.encode(value, to));
-        self.cache.update(key, stored);
+        let prefix = self.place.prefix(StateKind::Value);
+        self.cache.write_through(key, move |location| {
+            store.put_encoded_at(prefix, key, location, |to| summary.encode(value, to))
+        });
     }
 }
