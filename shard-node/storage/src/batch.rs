@@ -214,6 +214,10 @@ impl Batch {
         }
     }
 
+    pub(super) fn changes_of(&self, space: Space, group: u64) -> Option<&Changes> {
+        self.spaces[space as usize].by_group.get(&group).map(Arc::as_ref)
+    }
+
     /// Returns the changes of a range. An empty `end` means no end.
     pub(super) fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> ChangeIter<'a> {
         // `BTreeMap::range` panics if the end lies before the start. Treat such a range as empty.

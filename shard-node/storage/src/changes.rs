@@ -36,9 +36,11 @@ type Bounds = (Bound<Key>, Bound<Key>);
 
 /// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
 pub(super) fn group_of(key: &[u8]) -> u64 {
+    if let Some(start) = key.first_chunk() {
+        return u64::from_be_bytes(*start);
+    }
     let mut start = [0; GROUP_BYTES];
-    let length = key.len().min(GROUP_BYTES);
-    start[..length].copy_from_slice(&key[..length]);
+    start[..key.len()].copy_from_slice(key);
     u64::from_be_bytes(start)
 }
 

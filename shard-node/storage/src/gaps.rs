@@ -17,7 +17,7 @@
 //! ```
 
 use super::error::StorageError;
-use super::reader::{Record, RecordIter};
+use super::reader::Record;
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Version};
 use std::cell::RefCell;
@@ -155,20 +155,20 @@ fn in_walk_order<'a>(start: &'a Bytes, end: &'a Bytes, direction: Direction) -> 
 }
 
 /// The records of a range. Dead records have no value. The walk returns only one dead record of adjoining gaps.
-pub(super) struct Walk<'a, F> {
+pub(super) struct Walk<'a, F, I> {
     gaps: &'a RefCell<Gaps>,
     range: KeyRange,
     direction: Direction,
     /// Returns the records of a part of the range. A record must stay dead until its key is put again.
     seek: F,
-    records: RecordIter<'a>,
+    records: I,
     /// `None` after a live record.
     run: Option<DeadRun>,
     /// The work of all dead records so far.
     dead_work: usize,
 }
 
-impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
+impl<'a, F: Fn(&KeyRange) -> I, I> Walk<'a, F, I> {
     pub(super) fn new(gaps: &'a RefCell<Gaps>, range: KeyRange, direction: Direction, seek: F) -> Self {
         Self { gaps, records: seek(&range), range, direction, seek, run: None, dead_work: 0 }
     }
@@ -212,7 +212,7 @@ impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Walk<'a, F> {
     }
 }
 
-impl<'a, F: Fn(&KeyRange) -> RecordIter<'a>> Iterator for Walk<'a, F> {
+impl<F: Fn(&KeyRange) -> I, I: Iterator<Item = Result<Record, StorageError>>> Iterator for Walk<'_, F, I> {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -127,7 +127,7 @@ impl SlotFilters {
         start: &[u8],
         end: &[u8],
     ) -> RecordIter<'a> {
-        if self.by_state.range(TreeId::within(space, start, end)).next().is_none() {
+        if self.by_state.is_empty() || self.by_state.range(TreeId::within(space, start, end)).next().is_none() {
             return records;
         }
 

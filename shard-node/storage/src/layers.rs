@@ -3,6 +3,7 @@
 //! The newest layer that changes or clears a key decides its value. All functions take the batches newest first.
 
 use super::batch::{Batch, ChangeIter};
+use super::changes::group_of;
 use super::error::StorageError;
 use super::keys::without;
 use super::reader::{Reader, Record, RecordIter};
@@ -34,11 +35,20 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
     direction: Direction,
 ) -> RecordIter<'a> {
     // Usually no range is cleared, and every layer shows the whole range.
-    let has_clears = batches.clone().any(|batch| batch.clears_within(space, start, end).next().is_some());
+    let has_clears =
+        batches.clone().any(|batch| batch.has_clears() && batch.clears_within(space, start, end).next().is_some());
     if !has_clears {
         let mut records = below.walk(space, start, end, direction);
+        let group = only_group(start, end);
         for batch in batches.rev() {
-            records = overlay(batch.range(space, start, end, direction), records, direction);
+            let Some(group) = group else {
+                records = overlay(batch.range(space, start, end, direction), records, direction);
+                continue;
+            };
+            // A layer without changes in the range costs no allocation. A short scan opens a walk in every group.
+            if let Some(changes) = batch.changes_of(space, group) {
+                records = overlay(changes.range(group, start, end, direction), records, direction);
+            }
         }
         return records;
     }
@@ -64,6 +74,12 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
     records
 }
 
+/// Returns the group of a range that is not empty and lies within one group.
+fn only_group(start: &[u8], end: &[u8]) -> Option<u64> {
+    let group = group_of(start);
+    (start < end && group_of(end) == group).then_some(group)
+}
+
 /// Removes the keys of `hole` from sorted, disjoint ranges.
 fn cut_out(ranges: &mut Vec<KeyRange>, hole: &KeyRange) {
     let first = ranges.partition_point(|range| !range.end.is_empty() && range.end <= hole.start);
@@ -73,7 +89,11 @@ fn cut_out(ranges: &mut Vec<KeyRange>, hole: &KeyRange) {
 }
 
 /// Returns the records of `below` with `changes` applied.
-fn overlay<'a>(changes: ChangeIter<'a>, below: RecordIter<'a>, direction: Direction) -> RecordIter<'a> {
+fn overlay<'a>(
+    changes: impl Iterator<Item = (Bytes, Option<Bytes>)> + 'a,
+    below: RecordIter<'a>,
+    direction: Direction,
+) -> RecordIter<'a> {
     let mut changes = changes.peekable();
     if changes.peek().is_none() {
         return below;
@@ -82,13 +102,13 @@ fn overlay<'a>(changes: ChangeIter<'a>, below: RecordIter<'a>, direction: Direct
 }
 
 /// Merges the changes of one layer with the records below it.
-struct Overlay<'a> {
-    changes: Peekable<ChangeIter<'a>>,
+struct Overlay<'a, C: Iterator> {
+    changes: Peekable<C>,
     below: Peekable<RecordIter<'a>>,
     direction: Direction,
 }
 
-impl Iterator for Overlay<'_> {
+impl<C: Iterator<Item = (Bytes, Option<Bytes>)>> Iterator for Overlay<'_, C> {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {

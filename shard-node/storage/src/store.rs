@@ -238,18 +238,24 @@ impl Store {
             record
         };
 
-        Box::new(Walk::new(&self.hidden_gaps, range, direction, move |rest: &KeyRange| -> RecordIter<'a> {
+        Box::new(Walk::new(&self.hidden_gaps, range, direction, move |rest: &KeyRange| {
             let records = self.walk_all_records(Space::State, &rest.start, &rest.end, direction);
-            Box::new(records.map(move |record| record.map(hide)))
+            records.map(move |record| record.map(hide))
         }))
     }
 
-    fn walk_all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+    fn walk_all_records<'a>(
+        &'a self,
+        space: Space,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
         self.note_access(&start[..start.len().min(super::STATE_PREFIX)], AccessKind::Read);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
         let records = self.filters.hide(records, space, start, end);
         self.add_work(SEEK_WORK);
-        Box::new(records.inspect(|record| self.add_work(record.as_ref().map_or(0, Record::work))))
+        records.inspect(move |record| self.add_work(record.as_ref().map_or(0, Record::work)))
     }
 
     pub(super) fn put_annotation(&mut self, key: Bytes, record: Bytes) {
@@ -566,7 +572,7 @@ impl Reader for Store {
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         if space != Space::State {
-            return self.walk_all_records(space, start, end, direction);
+            return Box::new(self.walk_all_records(space, start, end, direction));
         }
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let seek = move |rest: &KeyRange| self.walk_all_records(space, &rest.start, &rest.end, direction);

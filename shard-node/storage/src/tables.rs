@@ -38,6 +38,7 @@ use fulcrum_types::{Direction, GroupId, KeyRange};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::sync::Arc;
 use table::Lookup;
 
@@ -133,7 +134,8 @@ impl Tables {
         range: KeyRange,
         direction: Direction,
     ) -> RecordIter<'a> {
-        let mut records = walk_runs(tree.runs(), &self.files, &range, direction, Access::Request);
+        let range = Rc::new(range);
+        let mut records = walk_runs(tree.runs(), &self.files, range.clone(), direction, Access::Request);
         let mut last_key: Option<Bytes> = None;
         let mut bytes = if space.is_sequential() { SEQUENTIAL_HEAD_START_BYTES } else { 0 };
 
@@ -147,7 +149,7 @@ impl Tables {
                 Err(StorageError::NotInMemory) => {
                     let rest = match &last_key {
                         Some(last_key) => range.rest(direction, direction.after(last_key)),
-                        None => range.clone(),
+                        None => KeyRange::clone(&range),
                     };
                     self.read_ahead(tree, rest, direction, 2 * bytes);
                 }
@@ -196,8 +198,14 @@ impl Reader for Tables {
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        let trees = direction.order(self.trees.range(TreeId::within(space, start, end)));
+        let mut trees = direction.order(self.trees.range(TreeId::within(space, start, end))).peekable();
+        let Some((_, first)) = trees.next() else { return Box::new(std::iter::empty()) };
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        Box::new(trees.flat_map(move |(_, tree)| self.walk_tree(space, tree, range.clone(), direction)))
+        if trees.peek().is_none() {
+            return self.walk_tree(space, first, range, direction);
+        }
+
+        let trees = std::iter::once(first).chain(trees.map(|(_, tree)| tree));
+        Box::new(trees.flat_map(move |tree| self.walk_tree(space, tree, range.clone(), direction)))
     }
 }

@@ -33,7 +33,7 @@ use bytes::{Bytes, BytesMut};
 use fulcrum_types::range::successor;
 use fulcrum_types::{Direction, GroupId, KeyRange, SLOTS};
 use serde::{Deserialize, Serialize};
-use std::borrow::BorrowMut;
+use std::borrow::{Borrow, BorrowMut};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ const FILTER_KEYS: usize = 1024;
 /// No writer comes near these limits. They keep sums of sizes from overflowing, and walks from running without end.
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const DEPTH_MAX: usize = 16;
-/// A walk allocates this many bytes at once for the whole keys of its records.
+/// A walk allocates this many bytes at once for the whole keys of its records. Many walks need only a few keys.
+const FIRST_KEY_BUFFER_BYTES: usize = 128;
 const KEY_BUFFER_BYTES: usize = 1024;
 
 /// The result of looking up a key.
@@ -230,27 +231,34 @@ impl Table {
         Ok(self.record(&block, position, &mut BytesMut::new()))
     }
 
+    /// Returns the start and the end of the table's keys within a range.
+    fn bounds_within<'a>(&'a self, range: &'a KeyRange) -> (&'a [u8], &'a [u8]) {
+        let start = std::cmp::max(&range.start, &self.keys.start);
+        let end = if range.end.is_empty() { &self.keys.end } else { std::cmp::min(&range.end, &self.keys.end) };
+        (&start[..], &end[..])
+    }
+
     /// Returns the records of a range, including tombstones.
-    pub(crate) fn walk<'a>(
+    pub(crate) fn walk<'a, R: Borrow<KeyRange>>(
         &'a self,
         files: &'a TableFiles,
-        range: KeyRange,
+        range: R,
         direction: Direction,
         access: Access,
-    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
-        let range = range.intersect(self.keys.clone());
-        let next_block = if range.is_empty() { None } else { Some(self.root) };
-        let keys = BytesMut::new();
+    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a, R> {
+        let (start, end) = self.bounds_within(range.borrow());
+        let next_block = (start < end).then_some(self.root);
+        let keys = BytesMut::with_capacity(FIRST_KEY_BUFFER_BYTES);
         let mut cursor = Cursor { table: self, files, range, direction, access, next_block, path: Vec::new(), keys };
         std::iter::from_fn(move || cursor.next_record().transpose())
     }
 }
 
 /// A depth-first walk over the blocks of a table.
-struct Cursor<'a> {
+struct Cursor<'a, R> {
     table: &'a Table,
     files: &'a TableFiles,
-    range: KeyRange,
+    range: R,
     direction: Direction,
     access: Access,
     /// The block to enter before the next record.
@@ -261,7 +269,7 @@ struct Cursor<'a> {
     keys: BytesMut,
 }
 
-impl Cursor<'_> {
+impl<R: Borrow<KeyRange>> Cursor<'_, R> {
     fn next_record(&mut self) -> Result<Option<Record>, StorageError> {
         loop {
             if let Some(handle) = self.next_block.take() {
@@ -290,8 +298,13 @@ impl Cursor<'_> {
     /// Reads a block, and adds it to the path.
     fn enter(&mut self, handle: Handle) -> Result<(), StorageError> {
         let block = self.table.block(self.files, handle, self.table.depth - self.path.len(), self.access)?;
-        let start = block.seek(self.table.stored_key(&self.range.start));
-        let mut end = block.seek(self.table.stored_key(&self.range.end));
+        let (start_key, end_key) = self.table.bounds_within(self.range.borrow());
+        let start = block.seek(self.table.stored_key(start_key));
+
+        // A short range ends within the next two records, which saves the second search.
+        let end_key = self.table.stored_key(end_key);
+        let near_end = (start..block.len()).take(2).find(|position| block.key(*position) >= end_key);
+        let mut end = near_end.unwrap_or_else(|| block.seek(end_key));
 
         // The first child that ends beyond the range can still begin within it.
         let is_index = self.path.len() < self.table.depth;

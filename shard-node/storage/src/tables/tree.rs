@@ -27,6 +27,7 @@ use crate::os::scaled;
 use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
 use fulcrum_types::{Direction, KeyRange};
 use serde::{Deserialize, Serialize};
+use std::borrow::Borrow;
 
 /// A smaller table never extends a run. A run would otherwise collect many tiny tables that no merge combines.
 const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
@@ -314,17 +315,17 @@ pub(super) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access)
 }
 
 /// Returns the newest record of each key in a range, including tombstones. It ends after an error.
-pub(crate) fn walk_runs<'a>(
+pub(crate) fn walk_runs<'a, R: Borrow<KeyRange> + Clone + 'a>(
     runs: &'a [Run],
     files: &'a TableFiles,
-    range: &KeyRange,
+    range: R,
     direction: Direction,
     access: Access,
-) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
+) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a, R> {
     // Each run that overlaps the range gets a cursor. The merge prefers the run with the lowest age.
     let mut cursor = MergeCursor { unread: Vec::new(), heads: Vec::new(), direction };
     for (age, run) in runs.iter().rev().enumerate() {
-        let tables = run.tables_within(range);
+        let tables = run.tables_within(range.borrow());
         if tables.is_empty() {
             continue;
         }
