@@ -7,7 +7,7 @@ use super::StateMachine;
 use super::due::NEVER;
 use super::value::Summary;
 use super::versions::VersionBases;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use fulcrum_cluster::lock_queue;
 use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
@@ -120,17 +120,21 @@ impl StateMachine {
         let mut foreign_keys = 0;
 
         while let Some(record) = records.next().transpose()? {
-            let key = record.key.slice(STATE_PREFIX..);
             skipped_work += record.wasted();
+            let value_work = record.work() - record.wasted();
+            // A clone or a slice of the key or the value would allocate.
+            let mut key = record.key;
+            key.advance(STATE_PREFIX);
+            let mut row = None;
 
-            match &record.value {
+            match record.value {
                 // The key is deleted, or its value has expired.
                 None => {}
                 Some(_) if lock_queue::is_hidden(&key, &scan.range) => skipped_work += 1,
 
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
                 Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {
-                    skipped_work += record.work() - record.wasted();
+                    skipped_work += value_work;
                     foreign_keys += 1;
                     if foreign_keys >= SEEK_AFTER
                         && let Some(next) = self.after_partition(&key, direction)
@@ -145,10 +149,11 @@ impl StateMachine {
                 // The key is a row. Its summary tells whether it fits, before a large value is read.
                 Some(stored) => {
                     foreign_keys = 0;
-                    let summary = Summary::decode(stored.clone())?;
+                    let stored_bytes = stored.len();
+                    let summary = Summary::decode(stored)?;
                     bytes += key.len();
                     if scan.keys_only {
-                        skipped_work += stored.len() / BYTES_PER_WORK;
+                        skipped_work += stored_bytes / BYTES_PER_WORK;
                     } else {
                         bytes += summary.length.unwrap_or(0);
                     }
@@ -157,15 +162,17 @@ impl StateMachine {
                     if rows.len() == scan.limit as usize || is_too_large {
                         return Ok(Rows { rows, next: Some(direction.before(&key)) });
                     }
-                    if let Some(row) = self.row(store, scan, &key, stored, &summary)? {
-                        rows.push((key.clone(), row));
-                    }
+                    row = self.row(store, scan, &key, summary)?;
                 }
             }
 
             // End the page early, so that skipped records cannot block the event loop.
-            if skipped_work >= SKIPPED_MAX {
-                return Ok(Rows { rows, next: Some(direction.after(&key)) });
+            let next = (skipped_work >= SKIPPED_MAX).then(|| direction.after(&key));
+            if let Some(row) = row {
+                rows.push((key, row));
+            }
+            if next.is_some() {
+                return Ok(Rows { rows, next });
             }
         }
         Ok(Rows { rows, next: None })
@@ -177,18 +184,15 @@ impl StateMachine {
         store: &Store,
         scan: &ScanQuery,
         key: &[u8],
-        stored: &Bytes,
-        summary: &Summary,
+        summary: Summary,
     ) -> Result<Option<VersionedValue>, StorageError> {
-        if scan.keys_only {
-            let version = summary.live_version(self.expiry_clock.now());
-            return Ok(version.map(|version| VersionedValue {
-                value: Bytes::new(),
-                version,
-                expires_at_ms: summary.due_ms,
-            }));
-        }
-        Ok(self.place.record(store, key, stored.clone())?.visible(self.expiry_clock.now()))
+        let Some(version) = summary.live_version(self.expiry_clock.now()) else { return Ok(None) };
+        let value = match summary.small_value {
+            _ if scan.keys_only => Bytes::new(),
+            Some(value) => value,
+            None => self.place.large_value(store, key, &summary)?,
+        };
+        Ok(Some(VersionedValue { value, version, expires_at_ms: summary.due_ms }))
     }
 
     /// Returns the boundary after all keys that begin like `key`, up to the end of its partition key. All these keys

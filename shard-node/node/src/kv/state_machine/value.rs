@@ -224,12 +224,21 @@ impl Place {
         }
 
         let summary = Summary::decode(stored)?;
-        let large = match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
+        Ok(summary.record(Some(self.large_value(reader, key, &summary)?)))
+    }
+
+    /// Reads the large value that `summary` describes.
+    pub(super) fn large_value(
+        self,
+        reader: &impl Reader,
+        key: &[u8],
+        summary: &Summary,
+    ) -> Result<Bytes, StorageError> {
+        match reader.get(Space::State, &self.key(StateKind::LargeValue, key)) {
             // The read will be repeated when the block is in memory, and this result is discarded. Continue with zeros
             // of the right length, so that the other values of a page are loaded in parallel.
-            Err(StorageError::NotInMemory) => vec![0; summary.length.unwrap_or(0)].into(),
-            found => found?.ok_or_else(|| damaged("large value", "the record is missing"))?,
-        };
-        Ok(summary.record(Some(large)))
+            Err(StorageError::NotInMemory) => Ok(vec![0; summary.length.unwrap_or(0)].into()),
+            found => found?.ok_or_else(|| damaged("large value", "the record is missing")),
+        }
     }
 }
