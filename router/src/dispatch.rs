@@ -187,6 +187,11 @@ impl Dispatch {
         self.table.catch_up_briefly(seen, until).await
     }
 
+    /// Returns the node that a request to a group would ask first.
+    pub(crate) fn first_node(&self, view: &RoutingView, group: GroupId, kind: RequestKind) -> Option<NodeId> {
+        self.groups.first_node(view, group, kind, self.rotation.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Whether more than half of the allowed requests are in flight.
     pub(crate) fn is_crowded(&self) -> bool {
         self.admission.is_crowded()
@@ -210,6 +215,12 @@ impl Dispatch {
         let attempts = Attempts::new(request.group, request.kind, rotation)
             .of_doubt(request.in_doubt)
             .with_replica_wait(request.replica_wait);
+        if let Some(node) = request.only_node {
+            return attempts.only_at(node);
+        }
+        if let Some(node) = request.failed_attempt.as_ref().and_then(|failed| failed.silent_node) {
+            return attempts.after_silence_of(node);
+        }
         if request.is_coalesced() { attempts.coalesced() } else { attempts }
     }
 

@@ -239,7 +239,13 @@ fn staleness_seconds(completed: &CompletedRequest<'_>, reply: &Reply) -> f64 {
     if completed.kind.read_level() == Some(Level::Linearizable) && !completed.is_lowered {
         return 0.0;
     }
-    reply.receipt.staleness.map_or(f64::INFINITY, |bound| bound.as_secs_f64())
+    let seconds = |bound: Option<Duration>| bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
+    match &reply.answer {
+        Answer::Pages(pages) => {
+            pages.iter().map(|page| seconds(page.receipt(&reply.receipt).staleness)).fold(0.0, f64::max)
+        }
+        _ => seconds(reply.receipt.staleness),
+    }
 }
 
 /// Creates a series for every reason. If a series appeared with its first event, `rate()` would miss that event.

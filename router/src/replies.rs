@@ -32,6 +32,7 @@ pub(crate) fn unexpected_answer(answer: &Answer) -> RequestError {
     let kind = match answer {
         Answer::Values(_) | Answer::Objects(_) => "values",
         Answer::Rows { .. } | Answer::ObjectRows { .. } => "rows",
+        Answer::Pages(_) => "the pages of several groups",
         Answer::Changes { .. } => "changes",
         Answer::Written(_) => "write outcomes",
         Answer::Outcome(_) => "a stored outcome",

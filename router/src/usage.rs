@@ -6,7 +6,7 @@
 mod samples;
 mod transactions;
 
-pub(crate) use samples::{Round, Sample, call_of, layout_of};
+pub(crate) use samples::{Round, Sample, access_of, call_of, layout_of};
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -203,7 +203,8 @@ impl KeyspaceUsage {
         if matches!(request.operation, Operation::Outcome { .. }) {
             return self.uses(UsedFeature::OutcomeLookups);
         }
-        if matches!(request.operation, Operation::Cut(_)) {
+        let scans_cut = matches!(&request.operation, Operation::Scan(scan) if scan.reads_cut());
+        if scans_cut || matches!(request.operation, Operation::Cut(_)) {
             return self.uses(UsedFeature::Snapshots);
         }
 

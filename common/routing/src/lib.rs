@@ -43,7 +43,8 @@ pub use cluster_clock::ClusterClock;
 pub use contact::NodeContact;
 pub use follow::follow;
 pub use fulcrum_routing_policy::{
-    Attempts, Next, Primary, ReplicaWait, RequestKind, has_moved, home_slot, levels, local_reads, requires_split,
+    Attempts, Next, Primary, ReplicaWait, RequestKind, ends_scan, has_moved, home_slot, levels, local_reads,
+    requires_split,
 };
 pub use fulcrum_types::AttemptError;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
@@ -53,6 +54,6 @@ pub use node_clock::NodeClock;
 pub(crate) use prober::Prober;
 pub use read_options::{Fallback, ReadConsistency};
 pub use relay::{Relay, RelayService};
-pub use request::{RoutedRequest, find_keyspace, validate_bound};
+pub use request::{FailedAttempt, RoutedRequest, find_keyspace, validate_bound};
 pub use streamed::StreamedGroupClient;
 pub use view::{RoutingTable, RoutingView, other_history};

@@ -5,8 +5,7 @@ use fulcrum_api::wire::v1;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::limits::{MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
 use fulcrum_types::{
-    GroupId, Level, LogPosition, LoweredBy, Operation, Query, ReadRequest, RequestError, SessionToken, SlotSet,
-    VersionVector,
+    GroupId, Level, LogPosition, LoweredBy, Operation, Query, ReadRequest, RequestError, SessionToken, VersionVector,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,8 +59,10 @@ impl ReadConsistency {
         })
     }
 
-    fn read(&self, keyspace: &Keyspace, group: GroupId, query: Query) -> ReadRequest {
-        ReadRequest {
+    /// Returns the read operation for one group.
+    #[must_use]
+    pub fn request(&self, keyspace: &Keyspace, group: GroupId, query: Query) -> Operation {
+        Operation::Read(ReadRequest {
             level: self.level,
             seen: self.seen(keyspace, group),
             slots: None,
@@ -69,7 +70,7 @@ impl ReadConsistency {
             seen_clock: self.seen_clock(group),
             is_local: false,
             query,
-        }
+        })
     }
 
     /// Returns whether a get with these options may be a local read in `sync`.
@@ -83,18 +84,6 @@ impl ReadConsistency {
     pub fn seen_clock(&self, group: GroupId) -> VersionVector {
         let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
         clock.cloned().unwrap_or_default()
-    }
-
-    /// Returns the read operation for one group.
-    #[must_use]
-    pub fn request(&self, keyspace: &Keyspace, group: GroupId, query: Query) -> Operation {
-        Operation::Read(self.read(keyspace, group, query))
-    }
-
-    /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
-    #[must_use]
-    pub fn request_of_slots(&self, keyspace: &Keyspace, group: GroupId, slots: SlotSet, query: Query) -> Operation {
-        Operation::Read(ReadRequest { slots: Some(Box::new(slots)), ..self.read(keyspace, group, query) })
     }
 
     /// Returns the newest position in a group's history that the session has seen.

@@ -1,7 +1,9 @@
 //! A request to one group: how the calls of the public API create it, and how it adapts to a split.
 
 use crate::read_options::known_position;
-use crate::{Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, has_moved, local_reads, requires_split};
+use crate::{
+    Fallback, ReadConsistency, ReplicaWait, RequestKind, RoutingView, ends_scan, has_moved, local_reads, requires_split,
+};
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1;
@@ -13,6 +15,7 @@ use fulcrum_types::{
     TraceContext, WriteRequest,
 };
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A request to a group. It keeps this form until an attempt encodes it for a node.
@@ -26,6 +29,10 @@ pub struct RoutedRequest {
     pub operation: Operation,
     /// Determines which replicas can serve the request and whether it can be repeated.
     pub kind: RequestKind,
+    /// Set if no other node can serve the request, because it reads several groups of this one.
+    pub only_node: Option<NodeId>,
+    /// Set if the request repeats its part of a node scan.
+    pub failed_attempt: Option<Box<FailedAttempt>>,
     /// Name of the operation in metrics.
     pub name: &'static str,
     /// The deadline.
@@ -48,6 +55,15 @@ pub struct RoutedRequest {
     pub trace: Option<TraceContext>,
 }
 
+/// An attempt that another request has made on behalf of this one.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedAttempt {
+    /// Its duration, which counts towards the latency of this request.
+    pub took: Duration,
+    /// Its node, if that has not responded.
+    pub silent_node: Option<NodeId>,
+}
+
 impl RoutedRequest {
     /// Creates a request without a session or a trace.
     #[must_use]
@@ -68,6 +84,8 @@ impl RoutedRequest {
             name,
             until,
             is_one_key: false,
+            only_node: None,
+            failed_attempt: None,
             in_doubt: false,
             may_be_local: false,
             session: None,
@@ -159,6 +177,10 @@ impl RoutedRequest {
                 }
                 Query::Changes(_) => {}
             },
+            Operation::Scan(scan) => {
+                validate_bound(&scan.query.range.start)?;
+                validate_bound(&scan.query.range.end)?;
+            }
             Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) => {}
         }
         Ok(())
@@ -247,11 +269,14 @@ impl RoutedRequest {
         self.operation.requests() > 1
     }
 
-    /// Returns whether this is a coalesced request that must be split after this result. Its operations are then sent
-    /// alone.
+    /// Returns whether this is a coalesced request or a node scan that must be split after this result. Its parts are
+    /// then sent alone.
     #[must_use]
     pub fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
         let Err(error) = result else { return false };
+        if matches!(self.operation, Operation::Scan(_)) {
+            return !ends_scan(error);
+        }
         self.is_coalesced() && (requires_split(error) || (self.kind.is_local() && local_reads::is_dirty(error)))
     }
 

@@ -7,22 +7,34 @@ use crate::backends::{Attempt, Outcome};
 use crate::{AttemptError, Attempts, Next, RequestKind, RoutedRequest, RoutingView, StreamedGroupClient};
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_server::pools::{Account, Allowance};
-use fulcrum_types::{NodeId, RequestError};
+use fulcrum_types::{GroupId, Level, NodeId, RequestError};
 use std::time::Duration;
 use tokio::time::Instant;
 
 impl StreamedGroupClient {
     /// Tells `attempts` which replicas are suspected or too stale now.
-    fn avoid_bad_replicas(&self, request: &RoutedRequest, view: &RoutingView, attempts: &mut Attempts) {
-        if matches!(request.kind, RequestKind::Read(_)) || view.map.is_leaderless(request.group) {
-            attempts.avoid(view.nodes.suspects(view.map.replicas(request.group)));
-            attempts.avoid_stale(|bound| self.table.stale_replicas(request.group, bound));
+    fn avoid_bad_replicas(&self, group: GroupId, kind: RequestKind, view: &RoutingView, attempts: &mut Attempts) {
+        if matches!(kind, RequestKind::Read(_)) || view.map.is_leaderless(group) {
+            attempts.avoid(view.nodes.suspects(view.map.replicas(group)));
+            attempts.avoid_stale(|bound| self.table.stale_replicas(group, bound));
         }
+    }
+
+    /// Returns the node that a request of this kind would ask first.
+    pub fn first_node(&self, view: &RoutingView, group: GroupId, kind: RequestKind, rotation: u64) -> Option<NodeId> {
+        // A scan calls this method for every group, so the common case needs no retry state.
+        if kind == RequestKind::ReadAtPrimary(Level::Linearizable) {
+            return view.primary(group).map(|primary| primary.node);
+        }
+
+        let mut attempts = Attempts::new(group, kind, rotation);
+        self.avoid_bad_replicas(group, kind, view, &mut attempts);
+        if let Next::Send(node) = attempts.next(view) { Some(node) } else { None }
     }
 
     /// Returns the first step, or the step after a pause.
     pub fn next_step(&self, request: &RoutedRequest, view: &RoutingView, attempts: &mut Attempts) -> Next {
-        self.avoid_bad_replicas(request, view, attempts);
+        self.avoid_bad_replicas(request.group, request.kind, view, attempts);
         attempts.next(view)
     }
 
@@ -35,7 +47,10 @@ impl StreamedGroupClient {
         failure: AttemptError,
         spent: Duration,
     ) -> Next {
-        if let AttemptError::Rejected(error) = &failure {
+        // The error of a node scan can belong to any of its groups.
+        if let AttemptError::Rejected(error) = &failure
+            && request.only_node.is_none()
+        {
             self.table.learn_staleness(request.group, node, error);
         }
 
@@ -49,7 +64,7 @@ impl StreamedGroupClient {
         }
 
         let view = self.table.view();
-        self.avoid_bad_replicas(request, &view, attempts);
+        self.avoid_bad_replicas(request.group, request.kind, &view, attempts);
         attempts.after(&*view, node, failure, spent)
     }
 

@@ -14,6 +14,7 @@
 //! - [`write`](mod@write) - the write of one key, and versions.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
 //! - [`range`] - ranges of keys, and the direction of a scan.
+//! - [`node_scan`] - one request that scans several groups of a node.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
 //! - [`watch`] - watch requests and their responses.
 //! - [`slots`] and [`split`]: sets of slots, and how a new group takes them over.
@@ -42,6 +43,7 @@ pub mod entry;
 pub mod error;
 pub mod in_doubt;
 pub mod mode;
+pub mod node_scan;
 pub mod operation;
 pub mod range;
 pub mod range_read;
@@ -76,6 +78,7 @@ pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
 pub use ids::*;
 pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
+pub use node_scan::{GroupPage, NodeScan, ScanSource, ScannedGroup};
 pub use operation::{
     Answer, Answered, ChangesQuery, GroupRequest, IdempotencyKey, Operation, Query, ReadRequest, RecordedOutcome,
     ScanQuery, WriteRequest,

@@ -6,6 +6,7 @@ use crate::entry::LogPosition;
 use crate::error::RequestError;
 use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence, Slot};
 use crate::mode::Level;
+use crate::node_scan::{GroupPage, NodeScan};
 use crate::range::{Direction, KeyRange};
 use crate::receipt::Receipt;
 use crate::slots::SlotSet;
@@ -168,6 +169,8 @@ pub enum Operation {
     Transaction(TransactionOperation),
     /// A step of a consistent cut.
     Cut(CutOperation),
+    /// A scan of this group, and of further groups on the same node.
+    Scan(Box<NodeScan>),
 }
 
 /// Writes that a client sent in one request.
@@ -286,6 +289,8 @@ pub enum Answer {
     Transaction(TransactionAnswer),
     /// For [`Operation::Cut`].
     Cut(CutAnswer),
+    /// For [`Operation::Scan`]: the pages of the groups that have not failed, in ascending order of the groups.
+    Pages(Vec<GroupPage>),
 }
 
 impl Answer {

@@ -5,6 +5,7 @@
 
 use crate::causal::Siblings;
 use crate::cut::CutOperation;
+use crate::node_scan::{ScanSource, ScannedGroup};
 use crate::operation::{Answer, Operation, Query};
 use crate::range::KeyRange;
 use crate::transaction::{Part, TransactionAnswer, TransactionOperation};
@@ -30,6 +31,19 @@ fn row_bytes((key, value): &(Bytes, VersionedValue)) -> usize {
 
 fn siblings_bytes(siblings: &Siblings) -> usize {
     siblings.context.len() + list_bytes(&siblings.values, |sibling| sibling.value.len())
+}
+
+fn object_row_bytes((key, siblings): &(Bytes, Siblings)) -> usize {
+    key.len() + siblings_bytes(siblings)
+}
+
+fn scanned_group_bytes(group: &ScannedGroup) -> usize {
+    let source = match &group.source {
+        ScanSource::Log(_) => 0,
+        ScanSource::Leaderless(clock) => size_of::<crate::Dot>() * clock.len(),
+        ScanSource::Cut(_, cut) => size_of_val(&cut.committed[..]),
+    };
+    group.slots.as_bytes().len() + source
 }
 
 fn mutation_bytes(mutation: &Mutation) -> usize {
@@ -74,6 +88,7 @@ impl Operation {
                 Query::Get { keys, .. } => list_bytes(keys, Bytes::len) + size_of_val(&read.cut.committed[..]),
                 _ => size_of_val(&read.cut.committed[..]),
             },
+            Operation::Scan(scan) => list_bytes(&scan.groups, scanned_group_bytes),
             Operation::Write(requests) => requests.iter().map(|request| list_bytes(&request.ops, write_bytes)).sum(),
             Operation::Transaction(TransactionOperation::Transact(request)) => part_bytes(&request.part),
             Operation::Transaction(TransactionOperation::Prepare(request)) => part_bytes(&request.part),
@@ -94,7 +109,11 @@ impl Answer {
             Answer::Values(values) => list_bytes(values, |value| value_bytes(value.as_ref())),
             Answer::Rows { rows, .. } => list_bytes(rows, row_bytes),
             Answer::Objects(objects) => list_bytes(objects, siblings_bytes),
-            Answer::ObjectRows { rows, .. } => list_bytes(rows, |(key, siblings)| key.len() + siblings_bytes(siblings)),
+            Answer::ObjectRows { rows, .. } => list_bytes(rows, object_row_bytes),
+            Answer::Pages(pages) => pages
+                .iter()
+                .map(|page| list_bytes(&page.rows, row_bytes) + list_bytes(&page.object_rows, object_row_bytes))
+                .sum(),
             Answer::Changes { changes, .. } => list_bytes(changes, Change::bytes),
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
                 list_bytes(&found.observed, |observed| value_bytes(observed.value.as_ref()))
@@ -113,8 +132,12 @@ impl Answer {
             Answer::Values(values) => values.iter_mut().flatten().for_each(|found| visit(&mut found.value)),
             Answer::Rows { rows, .. } => rows.iter_mut().flat_map(row_strings).for_each(visit),
             Answer::Objects(objects) => objects.iter_mut().flat_map(sibling_strings).for_each(visit),
-            Answer::ObjectRows { rows, .. } => {
-                rows.iter_mut().flat_map(|(key, siblings)| sibling_strings(siblings).chain([key])).for_each(visit);
+            Answer::ObjectRows { rows, .. } => rows.iter_mut().flat_map(object_row_strings).for_each(visit),
+            Answer::Pages(pages) => {
+                for page in pages {
+                    page.rows.iter_mut().flat_map(row_strings).for_each(&mut *visit);
+                    page.object_rows.iter_mut().flat_map(object_row_strings).for_each(&mut *visit);
+                }
             }
 
             Answer::Changes { changes, .. } => {
@@ -141,6 +164,10 @@ impl Answer {
 
 fn row_strings((key, found): &mut (Bytes, VersionedValue)) -> [&mut Bytes; 2] {
     [key, &mut found.value]
+}
+
+fn object_row_strings((key, siblings): &mut (Bytes, Siblings)) -> impl Iterator<Item = &mut Bytes> {
+    sibling_strings(siblings).chain([key])
 }
 
 fn sibling_strings(siblings: &mut Siblings) -> impl Iterator<Item = &mut Bytes> {

@@ -230,6 +230,7 @@ pub(super) fn request(operation: &Operation) -> Content {
             Query::Scan(_) | Query::Current(_) => Content { is_read: true, ..content(Kind::Read, "a range") },
             Query::Changes(_) => heartbeat(),
         },
+        Operation::Scan(_) => Content { is_read: true, ..content(Kind::Read, "a range") },
         Operation::Write(_) => writes(operation.write_ops()),
         Operation::Transaction(step) => Content { is_read: step.is_read(), ..transaction(step) },
         Operation::Outcome { .. } | Operation::Cut(_) => content(Kind::Other, ""),

@@ -83,10 +83,9 @@ pub(crate) fn request_at(
     name: &'static str,
     keyspace: Arc<Keyspace>,
     owner: GroupId,
-    slots: Option<SlotSet>,
     query: Query,
     until: Instant,
 ) -> RoutedRequest {
-    let operation = token.read(owner, slots, query).expect("the token contains each owner");
+    let operation = token.read(owner, None, query).expect("the token contains each owner");
     RoutedRequest::new(name, RequestKind::of(&operation), keyspace, owner, operation, until)
 }

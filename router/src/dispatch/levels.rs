@@ -251,6 +251,7 @@ impl Dispatch {
         let quorum = read.quorum.max(original.keyspace.options.read_quorum_at(level));
         let is_bulk = !matches!(&read.query, Query::Get { keys, .. } if keys.len() <= BULK_KEYS);
         let request = RoutedRequest {
+            failed_attempt: None,
             keyspace: original.keyspace.clone(),
             kind: if read.is_local { original.kind } else { RequestKind::of_read(level, read.seen) },
             operation: Operation::Read(read),

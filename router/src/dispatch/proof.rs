@@ -20,8 +20,8 @@ use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::keyspace::MAX_REPLICATION_FACTOR;
 use fulcrum_routing::RoutingTable;
 use fulcrum_types::{
-    Answer, Answered, GroupId, Index, Level, LogPosition, Mode, NodeId, Operation, ReadRequest, Receipt, Role,
-    StalenessBasis,
+    Answer, Answered, GroupId, GroupPage, Index, Level, LogPosition, Mode, NodeId, NodeScan, Operation, Query,
+    ReadRequest, Receipt, Role, ScanSource, StalenessBasis,
 };
 use std::fmt;
 
@@ -44,6 +44,10 @@ impl fmt::Display for Violation {
 /// Checks the receipt of a response against the request. Coalesced gets have equal options, so one check covers them.
 /// Each coalesced write has its own session and quorum.
 pub(crate) fn check(table: &RoutingTable, request: &RoutedRequest, reply: &Answered) -> Result<(), Violation> {
+    if let (Operation::Scan(scan), Answer::Pages(pages)) = (&request.operation, &reply.answer) {
+        return check_pages(table, request, scan, pages, &reply.receipt);
+    }
+
     let check_at = |position| check_receipt(table, request, position, &reply.receipt);
     match &reply.answer {
         Answer::Written(results) if results.len() > 1 => {
@@ -51,6 +55,36 @@ pub(crate) fn check(table: &RoutingTable, request: &RoutedRequest, reply: &Answe
         }
         _ => check_at(0),
     }
+}
+
+/// Checks the receipt of each page of a node scan, like that of an ordinary read of its group.
+fn check_pages(
+    table: &RoutingTable,
+    request: &RoutedRequest,
+    scan: &NodeScan,
+    pages: &[GroupPage],
+    shared: &Receipt,
+) -> Result<(), Violation> {
+    let mut read = ReadRequest { quorum: scan.quorum, ..ReadRequest::new(scan.level, Query::Scan(scan.query.clone())) };
+    // The pages have the order of the groups, so a repeated page finds no group.
+    let mut groups = scan.groups.iter();
+    for page in pages {
+        let receipt = &page.receipt(shared);
+        let verdict = match groups.find(|group| group.id == page.group).map(|group| &group.source) {
+            None => Err(ViolationReason::Group),
+            Some(ScanSource::Cut(..)) => Ok(()),
+            Some(ScanSource::Leaderless(_)) => {
+                check_with_options(table, request, receipt, |options| check_leaderless_read(&read, options, receipt))
+            }
+            Some(ScanSource::Log(seen)) => {
+                read.seen = *seen;
+                check_read(&read, request.keyspace.options.mode, receipt)
+            }
+        };
+        let responder = (receipt.replica, receipt.position());
+        verdict.map_err(|reason| Violation { reason, group: page.group, responder })?;
+    }
+    Ok(())
 }
 
 /// Checks a receipt against the operation at `position` of a coalesced request. A single operation has position 0.
@@ -98,6 +132,8 @@ fn check_operation(table: &RoutingTable, request: &RoutedRequest, position: usiz
         Operation::Outcome { .. } => {
             check_with_options(table, request, receipt, |options| check_write_level(options, receipt))
         }
+        // A response without pages proves nothing about the other groups.
+        Operation::Scan(_) => Err(ViolationReason::Group),
         Operation::Transaction(_) | Operation::Cut(_) => Ok(()),
     }
 }

@@ -71,8 +71,8 @@ impl<D: RequestCallback> Requester<D> {
             span,
             _key_guard: key_guard.map(Box::new),
             arrived,
-            time_spent: Duration::ZERO,
-            attempts_made: 0,
+            time_spent: request.failed_attempt.as_ref().map_or(Duration::ZERO, |failed| failed.took),
+            attempts_made: request.failed_attempt.is_some().into(),
             first_node: None,
             is_lowered: false,
             has_left_backup: false,
@@ -102,7 +102,7 @@ impl<D: RequestCallback> Requester<D> {
 
     /// Like [`Self::send`], for a request that has `waited` in the fair queue.
     pub(super) fn send_after_wait(mut self, request: RoutedRequest, now: Instant, waited: Duration) {
-        self.time_spent = waited;
+        self.time_spent += waited;
         let dispatch = self.permit.dispatch.clone();
         self.send(request, &dispatch, &dispatch.table.view(), now);
     }

@@ -1,8 +1,8 @@
 //! Scans a range of keys in either direction, page by page.
 //!
 //! Keys are distributed over the groups by hash, so a scan reads all groups side by side. A range within one partition
-//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. The resume token is a key.
-//! It needs no state in the router, so any router can continue the scan.
+//! key needs only the owner of its slot. [`merge`] plans the reads and buffers their rows. [`requests`] combines the
+//! first reads of the groups on each node. The resume token is a key, so any router can continue the scan.
 //!
 //! A count reads keys without their values. It still merges them, so that its resume token is one key too.
 //!
@@ -12,27 +12,29 @@
 //! A *boundary* separates the keys that the scan has covered from the rest of its range.
 
 mod merge;
+mod requests;
 pub(crate) mod resume_token;
 
 use crate::calls::{GROUP_BYTES, charge_call};
-use crate::cuts::{owner_at, owners_at, request_at, snapshot_of};
-use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
+use crate::cuts::{owner_at, owners_at, snapshot_of};
+use crate::dispatch::{Dispatch, validate_bound};
 use crate::replies::unexpected_answer;
-use crate::usage::{Round, Sample, call_of};
+use crate::usage::{Round, Sample, access_of};
 use bytes::Bytes;
 use fulcrum_advice::Request;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::{Fallback, ReadConsistency, RequestKind, other_history};
+use fulcrum_routing::{FailedAttempt, ReadConsistency, RoutingView, ends_scan, other_history};
 use fulcrum_server::telemetry::SpanAttributes;
 use fulcrum_types::{
-    Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, Level, MapVersion, Query, Receipt, RequestError,
-    ScanQuery, Slot, SnapshotToken, StalenessBasis, TraceContext,
+    Answer, Answered, Direction, GroupId, KeyRange, KeyspaceId, Level, MapVersion, NodeId, Receipt, RequestError,
+    Siblings, Slot, SnapshotToken, StalenessBasis, TraceContext, VersionedValue,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use merge::{Merge, Page, Read, Row, rank};
+use merge::{Merge, Page, Read, Row, RowValues, rank};
+use requests::ScanRequest;
 use std::collections::BTreeMap;
 use std::iter::once;
 use std::sync::Arc;
@@ -93,7 +95,7 @@ pub(crate) struct Scan {
     /// The map version by which the slots in `merge` are assigned.
     assigned_map: Option<MapVersion>,
     /// The receipt of each group's latest read.
-    receipts: BTreeMap<GroupId, Receipt>,
+    receipts: BTreeMap<GroupId, Box<Receipt>>,
     /// Number of rounds of reads so far.
     rounds: u64,
 }
@@ -208,10 +210,10 @@ impl Scan {
     }
 
     /// Adds the resume token and the receipts to the page that was filled last.
-    fn page_to_wire(&self, mut page: Page) -> v1::ScanPage {
+    fn page_to_wire(&mut self, mut page: Page) -> v1::ScanPage {
         let resume_token = match page.rows.last() {
             _ if self.merge.is_exhausted() => Bytes::new(),
-            Some((key, _)) => resume_token::after(self.keyspace.id, key),
+            Some(row) => resume_token::after(self.keyspace.id, &row.key),
             None => self.resume_token(),
         };
         let count = page.rows.len() as u64;
@@ -219,10 +221,12 @@ impl Scan {
             page.rows.clear();
         }
 
+        let receipts =
+            if self.merge.is_finished() { std::mem::take(&mut self.receipts) } else { self.receipts.clone() };
         v1::ScanPage {
-            rows: page.rows.into_iter().map(|(key, values)| values.into_row(key)).collect(),
+            rows: page.rows,
             resume_token,
-            receipts: self.receipts.values().cloned().map(Into::into).collect(),
+            receipts: receipts.into_values().map(|receipt| (*receipt).into()).collect(),
             count,
         }
     }
@@ -242,7 +246,8 @@ impl Scan {
         }
 
         // All reads of a round use one map, so that each slot is read from exactly one group.
-        let map = self.dispatch.table.view().map.clone();
+        let view = self.dispatch.table.view();
+        let map = &view.map;
         let keyspace = map.keyspace(self.keyspace.id);
         let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
         if self.assigned_map != Some(map.version()) {
@@ -250,36 +255,107 @@ impl Scan {
             self.assigned_map = Some(map.version());
         }
 
-        // Send the reads that the merge needs next.
-        let dispatch = &self.dispatch;
+        let reads = self.merge.plan();
+        self.run_reads(&view, keyspace, &reads, until, trace).await?;
+
+        if !self.dispatch.metrics.usage().is_on() || self.snapshot.is_some() {
+            return Ok(Round::new());
+        }
+        let call = |read: &Read| (read.group, access_of(self.kind(keyspace, read.group), keyspace.options.mode));
+        Ok(reads.iter().map(call).collect())
+    }
+
+    /// Sends the reads of a round, and buffers their rows.
+    async fn run_reads(
+        &mut self,
+        view: &RoutingView,
+        keyspace: &Arc<Keyspace>,
+        reads: &[Read],
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<(), RequestError> {
+        let began = Instant::now();
+        let dispatch = self.dispatch.clone();
         let mut responses = FuturesUnordered::new();
-        let mut round = Round::new();
-        for read in self.merge.plan() {
-            let request = self.read_request(keyspace.clone(), &read, until);
-            if dispatch.metrics.usage().is_on() && self.snapshot.is_none() {
-                round.push(call_of(&request));
-            }
-            responses.push(async move { (read, dispatch.ask(request, trace).await) });
+        for request in self.requests(view, keyspace, reads, until) {
+            responses.push(send(&dispatch, request, trace));
         }
 
-        // If the group of a read has split, the next round repeats it with the new map.
-        while let Some((read, response)) = responses.next().await {
-            let Answered { answer, mut receipt } = match response {
-                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,
+        while let Some((reads, node, response)) = responses.next().await {
+            let [read] = reads[..] else {
+                let silent_node = if matches!(response, Err(RequestError::Unreachable { .. })) { node } else { None };
+                for failed in self.add_pages(reads, response)? {
+                    let (mut request, reads) = self.group_request(keyspace, failed, until);
+                    request.failed_attempt = Some(Box::new(FailedAttempt { took: began.elapsed(), silent_node }));
+                    responses.push(send(&dispatch, (request, reads), trace));
+                }
+                continue;
+            };
+
+            // If the group of a read has split, the next round repeats it with the new map.
+            let Answered { answer, receipt } = match response {
+                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > view.map.version() => {
+                    continue;
+                }
                 response => response?,
             };
-            let (rows, next) = rows_of(answer, self.direction, &read.from)?;
-            self.merge.add(read.group, rows, next);
-
-            // The latest receipt also stands for earlier rows, which can come from sealed slots.
-            let had_no_bound = self.receipts.get(&read.group).is_some_and(|earlier| earlier.staleness.is_none());
-            if had_no_bound && receipt.achieved == Level::Eventual {
-                receipt.staleness = None;
-                receipt.basis = StalenessBasis::None;
+            match answer {
+                Answer::Rows { rows, next } => self.add_rows(read, rows_of(rows, Vec::new()), next, receipt)?,
+                Answer::ObjectRows { rows, next } => self.add_rows(read, rows_of(Vec::new(), rows), next, receipt)?,
+                other => return Err(unexpected_answer(&other)),
             }
-            self.receipts.insert(read.group, receipt);
         }
-        Ok(round)
+        Ok(())
+    }
+
+    /// Buffers the response to a node scan. Returns the reads that it has not served.
+    fn add_pages<'a>(
+        &mut self,
+        reads: Vec<&'a Read>,
+        response: Result<Answered, RequestError>,
+    ) -> Result<Vec<&'a Read>, RequestError> {
+        let (pages, shared) = match response {
+            Ok(Answered { answer: Answer::Pages(pages), receipt }) => (pages, receipt),
+            Ok(other) => return Err(unexpected_answer(&other.answer)),
+            Err(error) if ends_scan(&error) => return Err(error),
+            Err(_) => return Ok(reads),
+        };
+
+        let mut pages = pages.into_iter().peekable();
+        let mut failed = Vec::new();
+        for read in reads {
+            let Some(page) = pages.next_if(|page| page.group == read.group) else {
+                failed.push(read);
+                continue;
+            };
+            let receipt = page.receipt(&shared);
+            self.add_rows(read, rows_of(page.rows, page.object_rows), page.next, receipt)?;
+        }
+        Ok(failed)
+    }
+
+    /// Buffers the rows of one group. Its next read starts at `next`, which must lie beyond the start of this one.
+    /// Otherwise the scan would never end.
+    fn add_rows(
+        &mut self,
+        read: &Read,
+        rows: Vec<Row>,
+        next: Option<Bytes>,
+        mut receipt: Receipt,
+    ) -> Result<(), RequestError> {
+        if next.as_ref().is_some_and(|next| rank(self.direction, next) <= rank(self.direction, &read.from)) {
+            return Err(unexpected_answer(&Answer::Rows { rows: Vec::new(), next }));
+        }
+        self.merge.add(read, rows, next);
+
+        // The latest receipt also stands for earlier rows, which can come from sealed slots.
+        let had_no_bound = || self.receipts.get(&read.group).is_some_and(|earlier| earlier.staleness.is_none());
+        if receipt.achieved == Level::Eventual && had_no_bound() {
+            receipt.staleness = None;
+            receipt.basis = StalenessBasis::None;
+        }
+        self.receipts.insert(read.group, Box::new(receipt));
+        Ok(())
     }
 
     /// Tells the merge about the owners of the slots.
@@ -295,40 +371,6 @@ impl Scan {
         }
         Ok(())
     }
-
-    /// Builds the request for one read that the merge has planned.
-    fn read_request(&self, keyspace: Arc<Keyspace>, read: &Read, until: Instant) -> RoutedRequest {
-        let query = Query::Scan(ScanQuery {
-            range: self.range.rest(self.direction, read.from.clone()),
-            direction: self.direction,
-            keys_only: self.content != PageContent::KeysAndValues,
-            limit: read.limit,
-            max_bytes: read.max_bytes,
-        });
-        if let Some(snapshot) = &self.snapshot {
-            return request_at(snapshot, "scan", keyspace, read.group, Some(read.slots), query, until);
-        }
-
-        let operation = self.consistency.request_of_slots(&keyspace, read.group, read.slots, query);
-        let kind = RequestKind::of(&operation);
-        RoutedRequest {
-            fallback: self.fallback(read.group, until),
-            ..RoutedRequest::new("scan", kind, keyspace, read.group, operation, until)
-        }
-    }
-
-    /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
-    /// waits at most a third of the remaining time for a level, because further reads may follow.
-    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
-        let asked = self.consistency.fallback.as_ref()?;
-        let longest = until.saturating_duration_since(Instant::now()) / 3;
-        let within = asked.within.unwrap_or(longest).min(longest);
-        let lowered_to = match self.receipts.get(&group) {
-            Some(Receipt { achieved, lowered: Some(reason), .. }) => Some((*achieved, *reason)),
-            _ => None,
-        };
-        Some(Arc::new(Fallback { levels: asked.levels.clone(), within: Some(within), lowered_to }))
-    }
 }
 
 /// Ends a scan by sending the last page or an error. Ends the scan's span before sending, because the caller's span
@@ -340,22 +382,21 @@ async fn send_last_page(span: Span, page_count: u64, last: Result<v1::ScanPage, 
     let _ = pages.send(last.map_err(|error| status::error_to_status(&error))).await;
 }
 
-/// Returns the rows of a response, and the boundary at which the next read starts. It must lie beyond `from`, or the
-/// scan would never end.
-fn rows_of(answer: Answer, direction: Direction, from: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), RequestError> {
-    let advances =
-        |next: &Option<Bytes>| next.as_ref().is_none_or(|next| rank(direction, next) > rank(direction, from));
+/// Returns the response to a request, with the reads that it carries and the node of a node scan.
+async fn send<'a>(
+    dispatch: &Arc<Dispatch>,
+    (request, reads): ScanRequest<'a>,
+    trace: Option<TraceContext>,
+) -> (Vec<&'a Read>, Option<NodeId>, Result<Answered, RequestError>) {
+    (reads, request.only_node, dispatch.ask(request, trace).await)
+}
 
-    match answer {
-        Answer::Rows { rows, next } if advances(&next) => {
-            let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
-            Ok((rows.collect(), next))
-        }
-        Answer::ObjectRows { rows, next } if advances(&next) => {
-            let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
-            Ok((rows.collect(), next))
-        }
-        other => Err(unexpected_answer(&other)),
+/// Converts the rows of a group with a log, or of a `leaderless` group.
+fn rows_of(rows: Vec<(Bytes, VersionedValue)>, object_rows: Vec<(Bytes, Siblings)>) -> Vec<Row> {
+    if object_rows.is_empty() {
+        rows.into_iter().map(|(key, value)| (key, RowValues::Ordered(value))).collect()
+    } else {
+        object_rows.into_iter().map(|(key, siblings)| (key, RowValues::Leaderless(Box::new(siblings.into())))).collect()
     }
 }
 

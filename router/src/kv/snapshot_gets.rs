@@ -74,7 +74,7 @@ async fn plan(
 
     let reads = parts.into_iter().map(|(owner, positions)| {
         let query = Query::get(positions.iter().map(|position| keys[*position].clone()).collect());
-        (positions, request_at(&token, name, keyspace.clone(), owner, None, query, until))
+        (positions, request_at(&token, name, keyspace.clone(), owner, query, until))
     });
     Ok(reads.collect())
 }

@@ -3,7 +3,7 @@
 use foldhash::HashMap;
 use fulcrum_advice::{Access, Call, Layout, Path};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingView};
-use fulcrum_types::{GroupId, KeyspaceId, Level, NodeId};
+use fulcrum_types::{GroupId, KeyspaceId, Level, Mode, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -22,18 +22,23 @@ pub(crate) struct Sample {
 
 /// Returns the group of a request, and what the request needs from it.
 pub(crate) fn call_of(request: &RoutedRequest) -> (GroupId, Access) {
-    let needs_primary =
-        matches!(request.kind, RequestKind::ReadAtPrimary(_)) && request.keyspace.options.mode.is_ordered();
-    let access = match request.kind.read_level() {
+    match access_of(request.kind, request.keyspace.options.mode) {
+        Access::Linearizable if request.may_be_local => (request.group, Access::Local),
+        access => (request.group, access),
+    }
+}
+
+/// Returns what a request needs from its group, unless it can be a local read.
+pub(crate) fn access_of(kind: RequestKind, mode: Mode) -> Access {
+    let needs_primary = matches!(kind, RequestKind::ReadAtPrimary(_)) && mode.is_ordered();
+    match kind.read_level() {
         None => Access::Write,
-        Some(Level::Linearizable) if request.may_be_local => Access::Local,
         Some(Level::Linearizable) => Access::Linearizable,
         Some(Level::Bounded(_)) => Access::Bounded,
         Some(Level::Session) if needs_primary => Access::NewSession,
         Some(Level::Session) => Access::Session,
         Some(Level::Eventual) => Access::Eventual,
-    };
-    (request.group, access)
+    }
 }
 
 /// Returns the zones of a group's replicas. `None` if the group does not exist.

@@ -2,6 +2,7 @@
 //! work. The node lends them to one replica at a time.
 
 mod forks;
+mod node_scans;
 mod requests;
 mod rooms;
 mod settings;
@@ -18,7 +19,8 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message, ProposalId};
 use fulcrum_storage::Store;
 use fulcrum_types::budget::{Budget, Share};
-use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, NodeId, RequestError};
+use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, NodeId, NodeScan, RequestError};
+use node_scans::NodeScans;
 use requests::{PendingCalls, Requests};
 use rooms::RoomReports;
 use std::sync::Arc;
@@ -44,6 +46,7 @@ pub(crate) struct NodeContext {
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// Unanswered requests.
     pub(crate) requests: Requests,
+    node_scans: NodeScans,
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
     pub(crate) forks: Forks,
@@ -79,6 +82,7 @@ impl NodeContext {
             boot,
             map: None,
             requests: Default::default(),
+            node_scans: NodeScans::default(),
             calls: Default::default(),
             forks: Forks::default(),
             rejects_reader_pins: false,
@@ -164,10 +168,29 @@ impl NodeContext {
         self.emit(Output::Send { to, group, message: Message { header: Header::default(), body } });
     }
 
-    /// Answers a request, which then no longer has a deadline.
+    /// Answers a request, which then no longer has a deadline. The read of a node scan joins that scan's response.
     pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {
         self.requests.remove(id);
-        self.io.out.push(Output::Reply { id, result });
+        let Some(scan) = self.node_scans.of_read(id) else {
+            return self.io.out.push(Output::Reply { id, result });
+        };
+
+        scan.add(result, &self.read_results);
+        if scan.is_complete()
+            && let Some((response, share)) = self.node_scans.close(id)
+        {
+            self.io.out.push(response);
+            self.reply_shares.extend(share);
+        }
+    }
+
+    /// Registers a node scan with at least one group. Returns the ids for the reads of its groups.
+    pub(crate) fn open_scan(&mut self, id: RequestId, scan: &NodeScan) -> impl Iterator<Item = RequestId> + use<> {
+        let first = self.internal_ids + 1;
+        self.internal_ids += scan.groups.len() as u64;
+        let reads = (INTERNAL_ID_BIT | first)..=(INTERNAL_ID_BIT | self.internal_ids);
+        self.node_scans.open(id, scan, reads.clone());
+        reads.map(RequestId)
     }
 
     /// Returns a new id for a proposal or other internal work. No request has this id.

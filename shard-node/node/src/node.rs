@@ -54,7 +54,9 @@ use fulcrum_cluster::map::ClusterMap;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, RestoredState};
 use fulcrum_storage::{BatchDone, BatchId, Durability, Fetch, StorageError, Store};
-use fulcrum_types::{Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
+use fulcrum_types::{
+    Answered, BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, NodeScan, Now, Operation, RequestError,
+};
 use hosted::HostedReplica;
 use hosting::Hosting;
 use replicas::Replicas;
@@ -353,6 +355,9 @@ impl Node {
 
     /// Passes a request to its replica, unless it is rejected or must first wait for the disk.
     fn request(&mut self, now: Now, id: RequestId, request: GroupRequest, fetch: Fetch) {
+        if let GroupRequest { keyspace, group, map_version, deadline, operation: Operation::Scan(scan) } = request {
+            return self.scan(now, id, GroupRequest { keyspace, group, map_version, deadline, operation: *scan });
+        }
         if let Err(error) = self.admit(&request) {
             return self.context.reply(id, Err(error));
         }
@@ -360,6 +365,26 @@ impl Node {
         self.replicas.with_active(&mut self.context, now, request.group, |replica, node| {
             replica.request(node, now, id, request)
         });
+    }
+
+    /// Starts an ordinary read in each group of a node scan.
+    fn scan(&mut self, now: Now, id: RequestId, request: GroupRequest<NodeScan>) {
+        let GroupRequest { keyspace, map_version, deadline, operation: scan, .. } = request;
+        if !(1..=NodeScan::GROUPS_MAX).contains(&scan.groups.len()) {
+            let reason = format!("a node scan needs 1 to {} groups; nothing was read", NodeScan::GROUPS_MAX);
+            return self.context.reply(id, Err(RequestError::Invalid { reason }));
+        }
+
+        for (id, scanned) in self.context.open_scan(id, &scan).zip(scan.groups) {
+            // The previous read may have found a fault of the storage.
+            if let Some(reason) = self.replicas.fatal() {
+                self.context.reply(id, Err(RequestError::Stopped { reason: reason.to_owned() }));
+                continue;
+            }
+            let group = scanned.id;
+            let operation = scanned.into_read(scan.level, scan.quorum, scan.query.clone());
+            self.request(now, id, GroupRequest { keyspace, group, map_version, deadline, operation }, Fetch::default());
+        }
     }
 
     /// Checks that the node has room for a request, and a replica that may handle it.

@@ -168,7 +168,10 @@ impl EventLoop {
         let mut exit = None;
         let mut unreleased = 0;
         for submission in requests.drain(..) {
-            unreleased += submission.request.operation.requests();
+            unreleased += match &submission.request.operation {
+                Operation::Scan(scan) => scan.groups.len(),
+                operation => operation.requests(),
+            };
             self.handle_request(*now, submission);
 
             if unreleased >= REQUESTS_PER_RELEASE {

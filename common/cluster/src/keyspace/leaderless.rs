@@ -117,6 +117,7 @@ impl Keyspace {
     pub fn check_operation(&self, operation: &Operation) -> Result<(), RequestError> {
         match operation {
             Operation::Read(read) => self.check_read(read),
+            Operation::Scan(scan) => self.check_read_quorum(scan.level, scan.quorum),
             Operation::Write(requests) => {
                 requests.iter().try_for_each(|request| self.check_batch(&request.ops, request.quorum))
             }
@@ -169,17 +170,18 @@ impl Keyspace {
 
     /// Like [`Self::check_operation`], for a read.
     fn check_read(&self, read: &ReadRequest) -> Result<(), RequestError> {
+        if self.is_leaderless() && matches!(read.query, Query::Current(_) | Query::Changes(_)) {
+            return Err(needs_order(Feature::Watches));
+        }
+        self.check_read_quorum(read.level, read.quorum)
+    }
+
+    fn check_read_quorum(&self, level: Level, quorum: u32) -> Result<(), RequestError> {
         let options = &self.options;
         if options.mode.is_ordered() {
-            return self.reject_if(read.quorum != 0, Feature::Quorums);
+            return self.reject_if(quorum != 0, Feature::Quorums);
         }
-
-        match read.query {
-            Query::Current(_) | Query::Changes(_) => Err(needs_order(Feature::Watches)),
-            Query::Get { .. } | Query::Scan(_) => {
-                options.check_quorum("read_quorum", read.quorum, options.read_quorum_at(read.level))
-            }
-        }
+        options.check_quorum("read_quorum", quorum, options.read_quorum_at(level))
     }
 
     /// Rejects a feature that the keyspace's mode lacks.

@@ -15,6 +15,7 @@
 //! A write with a lost attempt is **in doubt**. If it fails later, the caller gets [`RequestError::Unknown`]. A
 //! **coalesced** request combines several operations of a client.
 
+use crate::combined::requires_split;
 use crate::distance::{nearest, rotate};
 use crate::replica_wait::ReplicaWait;
 use crate::request_kind::RequestKind;
@@ -45,21 +46,6 @@ const PREPARE_WAITS_FOR_SEAL: Duration = Duration::from_millis(100);
 /// Shortest pause before a `session` read asks a near replica again.
 const CATCH_UP_PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Returns whether a coalesced request must be split after this error, because the error may concern only one
-/// operation. The caller must then send each operation separately.
-#[must_use]
-pub fn requires_split(error: &RequestError) -> bool {
-    matches!(
-        error,
-        RequestError::Invalid { .. }
-            | RequestError::WrongGroup { .. }
-            | RequestError::SlotMoving
-            | RequestError::Locked { .. }
-            | RequestError::HistoryLost { .. }
-            | RequestError::DiskFull { .. }
-    )
-}
-
 /// The next step for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
@@ -77,6 +63,8 @@ pub struct Attempts {
     // The properties of the request.
     group: GroupId,
     kind: RequestKind,
+    /// Set if the request asks only this node. The caller handles its failure.
+    only_node: Option<NodeId>,
     /// Whether this is a coalesced request. See [`requires_split`].
     coalesced: bool,
     /// Whether the read can continue at a weaker level.
@@ -158,6 +146,7 @@ impl Attempts {
         Self {
             group,
             kind,
+            only_node: if let RequestKind::LocalRead(backup) = kind { Some(backup) } else { None },
             coalesced: false,
             has_fallback: false,
             is_prepare: false,
@@ -186,6 +175,20 @@ impl Attempts {
     #[must_use]
     pub fn coalesced(self) -> Self {
         Self { coalesced: true, ..self }
+    }
+
+    /// Makes a read ask only this node, and end with its first failure.
+    #[must_use]
+    pub fn only_at(self, node: NodeId) -> Self {
+        Self { only_node: Some(node), ..self }
+    }
+
+    /// Makes the first round skip a node that has not answered an earlier attempt.
+    #[must_use]
+    pub fn after_silence_of(mut self, node: NodeId) -> Self {
+        self.round.failed_nodes.push(node);
+        self.history.lost_attempts += 1;
+        self
     }
 
     /// Marks a read that can continue at a weaker level. It fails as soon as all replicas of a `leaderless` group have
@@ -282,8 +285,8 @@ impl Attempts {
 
     /// Returns the step after a failed attempt. `spent` is the time since the start of the request.
     pub fn after(&mut self, view: &impl ClusterView, node: NodeId, failure: AttemptError, spent: Duration) -> Next {
-        if self.kind.is_local() {
-            return self.after_local_failure(node, failure);
+        if self.only_node.is_some() {
+            return self.after_only_node(node, failure);
         }
         self.round.hint = None;
         self.reset_backoff_on_new_epoch(view);
@@ -302,8 +305,8 @@ impl Attempts {
         }
     }
 
-    /// Ends a local read, unless it only needs more memory for its response.
-    fn after_local_failure(&mut self, node: NodeId, failure: AttemptError) -> Next {
+    /// Ends a read that asks one node, unless it only needs more memory for its response.
+    fn after_only_node(&mut self, node: NodeId, failure: AttemptError) -> Next {
         match failure {
             AttemptError::Rejected(RequestError::Throttled { bytes }) if bytes as usize > self.history.needed_bytes => {
                 self.after_throttle(node, bytes as usize)
@@ -571,8 +574,8 @@ impl Attempts {
 
     /// Returns the replica to ask next, if one is left in this round.
     fn choose(&self, view: &impl ClusterView) -> Option<NodeId> {
-        if let RequestKind::LocalRead(backup) = self.kind {
-            return Some(backup);
+        if self.only_node.is_some() {
+            return self.only_node;
         }
         if let Some(hint) = self.round.hint
             && self.may_ask(hint)

@@ -9,6 +9,7 @@
 //!   `WrongGroup`, and its caller sends it to the new owner.
 
 mod attempts;
+mod combined;
 mod distance;
 pub mod levels;
 pub mod local_reads;
@@ -18,7 +19,8 @@ mod request_kind;
 pub mod timers;
 mod view;
 
-pub use attempts::{Attempts, Next, requires_split};
+pub use attempts::{Attempts, Next};
+pub use combined::{ends_scan, requires_split};
 pub use distance::rotate;
 pub use moved::{has_moved, home_slot};
 pub use replica_wait::ReplicaWait;

@@ -25,7 +25,7 @@ pub fn has_moved(map: &ClusterMap, to: Participant, operation: &Operation) -> bo
             Some(slot) => target.lacks_slot(slot),
             None => target.lacks_key_of_step(step),
         },
-        Operation::Cut(_) => false,
+        Operation::Cut(_) | Operation::Scan(_) => false,
     }
 }
 

@@ -26,6 +26,11 @@ impl RequestKind {
     pub fn of(operation: &Operation) -> Self {
         match operation {
             Operation::Read(read) => Self::of_read(read.level, read.seen),
+            // One group without a position makes a session read need the primary.
+            Operation::Scan(scan) => Self::of_read(
+                scan.level,
+                scan.groups.iter().map(|group| group.source.seen()).min_by_key(Option::is_some).flatten(),
+            ),
             Operation::Outcome { .. } => Self::ReadAtPrimary(Level::Linearizable),
             Operation::Write(requests) => {
                 Self::Write { idempotent: requests.iter().all(|request| request.idempotency.is_some()) }

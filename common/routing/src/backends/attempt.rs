@@ -84,5 +84,8 @@ impl Attempt {
 /// shows no fault.
 fn is_read_at_any_replica(request: &RoutedRequest) -> bool {
     !request.kind.needs_primary()
-        && matches!(request.operation, Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. }))
+        && matches!(
+            request.operation,
+            Operation::Scan(_) | Operation::Read(ReadRequest { query: Query::Get { .. } | Query::Scan(_), .. })
+        )
 }

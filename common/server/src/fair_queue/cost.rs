@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fulcrum_cluster::key::bytes_of;
 use fulcrum_types::window::{WINDOW_MIN, page_cost};
 use fulcrum_types::{
-    Answer, CutOperation, Level, Operation, Part, Query, Siblings, TransactionAnswer, TransactionOperation,
+    Answer, CutOperation, Level, Operation, Part, Query, ScanSource, Siblings, TransactionAnswer, TransactionOperation,
 };
 
 /// The work of any request. One key of a get counts 1.
@@ -16,6 +16,8 @@ pub(super) const REQUEST: u64 = 16;
 const WRITE: u64 = 5;
 /// The work of opening one range.
 const SCAN: u64 = 64;
+/// The work of opening a range in a further group with a log. Its replica limits the work of each iteration itself.
+const FURTHER_SCAN: u64 = 16;
 /// The work of a page that has no rows but continues. The replica has usually skipped as many records as it allows.
 const EMPTY_PAGE: u64 = 512;
 /// This many bytes of a response count 1.
@@ -68,6 +70,14 @@ impl Work {
             Operation::Read(read) => {
                 let path = if read.level == Level::Eventual { Path::LocalRead } else { Path::Read };
                 Self::of_query(&read.query, path)
+            }
+            Operation::Scan(scan) => {
+                let path = if scan.level == Level::Eventual { Path::LocalRead } else { Path::Read };
+                let further = scan.groups.iter().skip(1).map(|group| match group.source {
+                    ScanSource::Log(_) => FURTHER_SCAN,
+                    ScanSource::Leaderless(_) | ScanSource::Cut(..) => SCAN,
+                });
+                Some(Self::new(Class::Scans, path, SCAN + further.sum::<u64>()))
             }
             Operation::Write(requests) => {
                 let cost = requests.iter().flat_map(|request| &request.ops).map(bytes_of).map(write_cost).sum();
@@ -138,6 +148,14 @@ pub fn answer_cost(answer: &Answer) -> u64 {
         Answer::Objects(objects) => (0, objects.iter().map(size).sum()),
         Answer::Rows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| row.1.value.len()).sum()),
         Answer::ObjectRows { rows, next } => (page(rows.len(), next), rows.iter().map(|row| size(&row.1)).sum()),
+        Answer::Pages(pages) => {
+            // A page without rows is normal if the rows of other groups have reached the limit.
+            let rows = match pages.iter().map(|found| found.keys().count()).sum::<usize>() {
+                0 => pages.iter().map(|found| page(0, &found.next)).sum(),
+                rows => page(rows, &None),
+            };
+            (rows, answer.read_bytes())
+        }
         Answer::Transaction(TransactionAnswer::Observations(found)) => {
             (found.ranges.iter().map(|range| page(range.rows.len(), &None)).sum(), answer.read_bytes())
         }

@@ -74,6 +74,9 @@ impl ResponseShape {
                     ranges.iter().map(|query| if query.limit == 0 { MAX_RANGE_ROWS } else { query.limit as usize });
                 Some(Self { keys: keys.len() + ranges.len(), page_bytes: 0, page_rows: row_limits.sum() })
             }
+            Operation::Scan(scan) => {
+                Some(Self::of_page(scan.total_limit, scan.query.max_bytes.saturating_mul(scan.groups.len() as u32)))
+            }
             Operation::Cut(CutOperation::Read(read)) => Some(Self::of_query(&read.query)),
             _ => None,
         }

@@ -13,8 +13,8 @@ use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
 use fulcrum_routing::{Backends, RequestKind, RoutingTable};
 use fulcrum_types::{
-    Answer, Answered, Epoch, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError, WriteOp,
-    WriteRequest,
+    Answer, Answered, Epoch, KeyRange, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError,
+    ScanQuery, ScannedGroup, WriteOp, WriteRequest,
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -114,6 +114,34 @@ fn op(key: &'static str) -> WriteOp {
 fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> {
     let reply = Answered { answer: Answer::Values(Vec::new()), receipt: receipt.clone() };
     check(&table(request.keyspace.options.mode), request, &reply).err().map(|violation| violation.reason)
+}
+
+#[test]
+fn each_group_of_a_node_scan_has_its_own_checked_receipt() {
+    let group = |id| ScannedGroup { id: GroupId(id), slots: Box::default(), source: ScanSource::Log(Some(at(5, id))) };
+    let query = ScanQuery::new(KeyRange::default(), 1, 1);
+    let scan =
+        NodeScan { level: Level::Linearizable, quorum: 0, query, total_limit: 1, groups: vec![group(1), group(9)] };
+    let request = request(&keyspace(Mode::Sync), Operation::Scan(Box::new(scan)));
+    let first = receipt(GroupId(1), Level::Linearizable);
+    let page = |receipt: &Receipt| {
+        let answer = Answer::Rows { rows: Vec::new(), next: None };
+        let page = GroupPage::new(Answered { answer, receipt: receipt.clone() }, &first).unwrap();
+        assert_eq!(page.receipt(&first), *receipt);
+        page
+    };
+
+    let second = receipt(GroupId(9), Level::Linearizable);
+    for (second, expected) in [
+        (Receipt { epoch: Epoch(6), index: Index(9), staleness: None, ..second.clone() }, None),
+        (Receipt { index: Index(8), ..second.clone() }, Some(ViolationReason::Session)),
+        (Receipt { role: Role::Backup, ..second.clone() }, Some(ViolationReason::Proof)),
+        (Receipt { achieved: Level::Eventual, ..second }, Some(ViolationReason::Level)),
+        (first.clone(), Some(ViolationReason::Group)),
+    ] {
+        let reply = Answered { answer: Answer::Pages(vec![page(&first), page(&second)]), receipt: first.clone() };
+        assert_eq!(check(&table(Mode::Sync), &request, &reply).err().map(|violation| violation.reason), expected);
+    }
 }
 
 #[test]

@@ -182,6 +182,7 @@ pub(super) fn split(request: RoutedRequest, recipients: Vec<Recipient>) -> Vec<(
     let mut parts = Vec::with_capacity(operations.len());
     for (operation, recipient) in operations.into_iter().zip(recipients) {
         let part = RoutedRequest {
+            failed_attempt: None,
             keyspace: request.keyspace.clone(),
             operation,
             session: recipient.session.map(Arc::new),

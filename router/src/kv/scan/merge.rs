@@ -18,19 +18,20 @@
 
 use bytes::Bytes;
 use fulcrum_api::wire::kv::KeyValues;
-use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet};
+use fulcrum_api::wire::v1;
+use fulcrum_types::{Direction, GroupId, KeyRange, SlotSet, VersionedValue};
 use prost::Message;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 
 /// While the buffers hold this many bytes, the scan reads only the group at the frontier. One read of every group fills
 /// half of it.
 const BUFFER_BYTES: usize = 12 * 1024 * 1024;
 /// Limits of one read.
 const READ_ROWS: u64 = 512;
-const READ_BYTES: usize = 1024 * 1024;
-/// Byte limit of a group's first read if the scan needs fewer rows than there are groups.
-const PEEK_BYTES: usize = 256;
+pub(super) const READ_BYTES: usize = 1024 * 1024;
+/// Byte limit for each row of a group's first read, if the scan needs fewer rows than there are groups.
+const PEEK_BYTES: usize = 2048;
 /// A long scan expects at least so many rows of each group at first. Fewer would need many rounds for the first page.
 const FIRST_ROWS_PER_GROUP: usize = 4;
 /// Maximum number of reads at a time, except for the first read of each group. Each can return a row of any size.
@@ -46,39 +47,48 @@ const PAGE_BYTES: usize = 3 * 1024 * 1024;
 const ROW_BYTES: usize = 32;
 
 /// A key with its values.
-pub(super) type Row = (Bytes, KeyValues);
+pub(super) type Row = (Bytes, RowValues);
+
+/// The values of a buffered row. They have the size of one value, so the rows stay in the vector of their response.
+pub(super) enum RowValues {
+    Ordered(VersionedValue),
+    Leaderless(Box<KeyValues>),
+}
 
 /// Sorts keys and boundaries in the order in which a scan reaches them.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+pub(super) enum Rank<'a> {
     /// The empty boundary. A scan without a bound begins there, in both directions.
     Beginning,
-    Forward(Bytes),
-    Reverse(Reverse<Bytes>),
+    Forward(&'a [u8]),
+    Reverse(Reverse<&'a [u8]>),
 }
 
 /// Returns the place of a key or boundary in the order of a scan.
-pub(super) fn rank(direction: Direction, key: &Bytes) -> Rank {
+pub(super) fn rank(direction: Direction, key: &[u8]) -> Rank<'_> {
     match direction {
         _ if key.is_empty() => Rank::Beginning,
-        Direction::Forward => Rank::Forward(key.clone()),
-        Direction::Reverse => Rank::Reverse(Reverse(key.clone())),
+        Direction::Forward => Rank::Forward(key),
+        Direction::Reverse => Rank::Reverse(Reverse(key)),
     }
 }
 
 /// A request to one group.
 pub(super) struct Read {
     pub(super) group: GroupId,
-    pub(super) slots: SlotSet,
+    /// Index of the group's buffer. It is valid until the next [`Merge::assign`].
+    buffer: usize,
     /// The boundary at which the read starts.
     pub(super) from: Bytes,
     pub(super) limit: u32,
     pub(super) max_bytes: u32,
+    /// Whether this is the first read of these slots. All first reads of a round have the same limits.
+    pub(super) is_first: bool,
 }
 
 /// Rows for the client.
 pub(super) struct Page {
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<v1::scan_page::Row>,
     rows_max: usize,
     bytes: usize,
     /// The next row did not fit.
@@ -98,6 +108,7 @@ impl Page {
 
 /// The rows of one group that the scan has read and not returned yet.
 struct Buffer {
+    group: GroupId,
     slots: SlotSet,
     rows: VecDeque<Row>,
     /// Size of `rows`.
@@ -117,8 +128,16 @@ struct BufferedResponse {
 }
 
 impl Buffer {
-    fn new(slots: SlotSet, start: Bytes) -> Self {
-        Self { slots, rows: VecDeque::new(), bytes: 0, responses: VecDeque::new(), next: Some(start), was_read: false }
+    fn new(group: GroupId, slots: SlotSet, start: Bytes) -> Self {
+        Self {
+            group,
+            slots,
+            rows: VecDeque::new(),
+            bytes: 0,
+            responses: VecDeque::new(),
+            next: Some(start),
+            was_read: false,
+        }
     }
 
     /// Takes the first row. The last row of a response releases that response.
@@ -133,29 +152,20 @@ impl Buffer {
         }
         Some(row)
     }
-
-    /// Returns the rank of the first row, if that row lies before the frontier.
-    fn returnable_rank(&self, direction: Direction, frontier: Option<&Bytes>) -> Option<Rank> {
-        let (key, _) = self.rows.front()?;
-        if let Some(frontier) = frontier
-            && (frontier.is_empty() || !direction.has_covered(frontier, key))
-        {
-            return None;
-        }
-        Some(rank(direction, key))
-    }
 }
 
 /// A group that has further rows to read.
 struct OpenGroup<'a> {
     group: GroupId,
+    index: usize,
     from: &'a Bytes,
     buffer: &'a Buffer,
 }
 
 /// The state of a scan between its reads.
 pub(super) struct Merge {
-    buffers: BTreeMap<GroupId, Buffer>,
+    /// In ascending order of the groups.
+    buffers: Vec<Buffer>,
     direction: Direction,
     /// All rows before this boundary were returned.
     position: Bytes,
@@ -172,7 +182,7 @@ impl Merge {
     pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
         let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
         Self {
-            buffers: BTreeMap::new(),
+            buffers: Vec::new(),
             direction,
             position,
             rows_left: limit,
@@ -186,13 +196,24 @@ impl Merge {
     /// comes from exactly one group.
     pub(super) fn assign(&mut self, groups: impl Iterator<Item = (GroupId, SlotSet)>) {
         let mut before = std::mem::take(&mut self.buffers);
-        for (group, slots) in groups {
-            let buffer = match before.remove(&group) {
-                Some(buffer) if buffer.slots == slots => buffer,
-                _ => Buffer::new(slots, self.position.clone()),
-            };
-            self.buffers.insert(group, buffer);
-        }
+        let buffers = groups.map(|(group, slots)| {
+            let unread = Buffer::new(group, slots, self.position.clone());
+            match before.binary_search_by_key(&group, |buffer| buffer.group) {
+                Ok(index) if before[index].slots == slots => std::mem::replace(&mut before[index], unread),
+                _ => unread,
+            }
+        });
+        self.buffers = buffers.collect();
+        self.buffers.sort_unstable_by_key(|buffer| buffer.group);
+    }
+
+    /// The slots that a read covers.
+    pub(super) fn slots(&self, read: &Read) -> SlotSet {
+        self.buffers[read.buffer].slots
+    }
+
+    pub(super) fn rows_left(&self) -> u64 {
+        self.rows_left
     }
 
     pub(super) fn position(&self) -> &Bytes {
@@ -201,8 +222,7 @@ impl Merge {
 
     /// Whether the scan has returned all rows of its range.
     pub(super) fn is_exhausted(&self) -> bool {
-        let mut buffers = self.buffers.values();
-        buffers.all(|buffer| buffer.next.is_none() && buffer.rows.is_empty())
+        self.buffers.iter().all(|buffer| buffer.next.is_none() && buffer.rows.is_empty())
     }
 
     /// Whether the scan has reached its limit or the end of its range.
@@ -212,7 +232,7 @@ impl Merge {
 
     /// The memory of all responses that still have a row in a buffer.
     fn buffered_bytes(&self) -> usize {
-        let responses = self.buffers.values().flat_map(|buffer| &buffer.responses);
+        let responses = self.buffers.iter().flat_map(|buffer| &buffer.responses);
         responses.map(|response| response.bytes).sum()
     }
 
@@ -234,23 +254,24 @@ impl Merge {
         // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
         let at_first = PAGE_ROWS.max(FIRST_ROWS_PER_GROUP * open.len());
         let wanted = self.rows_left.min(self.rows_returned.max(at_first as u64));
-        let rows = self.rows_per_read(wanted.div_ceil(open.len() as u64));
+        let rows = self.rows_per_read(wanted, open.len() as u64);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
 
         // The scan cannot advance without the unread groups and the one at the frontier. Other groups read ahead.
-        let mut reads = Vec::new();
-        for &OpenGroup { group, from, buffer } in &open {
+        let last_needed = self.last_needed_row();
+        let mut reads = Vec::with_capacity(open.len());
+        for &OpenGroup { group, index, from, buffer } in &open {
             let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
             let has_room = free > 0 && (reads.len() as u64) < self.rows_left.min(PARALLEL_READS as u64);
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
-                // Only some groups will contribute a row, so just learn their first keys.
-                (1, PEEK_BYTES)
+                // Only some groups will contribute a row, so learn only the keys of large rows.
+                (rows, bytes.min(rows as usize * PEEK_BYTES))
             } else if !buffer.was_read {
                 (rows, bytes)
             } else if group == self.frontier_group {
                 (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)))
-            } else if is_low && has_room {
+            } else if is_low && has_room && last_needed.is_none_or(|key| !self.direction.has_covered(from, key)) {
                 (rows, bytes)
             } else {
                 continue;
@@ -258,33 +279,50 @@ impl Merge {
 
             reads.push(Read {
                 group,
-                slots: buffer.slots,
+                buffer: index,
                 from: from.clone(),
                 limit: limit.min(READ_ROWS).min(self.rows_left) as u32,
                 max_bytes: max_bytes.min(READ_BYTES) as u32,
+                is_first: !buffer.was_read,
             });
         }
         reads
     }
 
-    /// Returns how many rows to read from a group that is expected to contribute `share` rows.
-    fn rows_per_read(&self, share: u64) -> u64 {
+    /// Returns how many rows to read from each of so many groups, which must contribute `wanted` rows together.
+    fn rows_per_read(&self, wanted: u64, groups: u64) -> u64 {
         // Keys spread by hash, so a group's real share deviates by about its square root. Reading one such deviation
         // more saves most further rounds. A short scan adds two, because a second round would double its duration.
-        let is_short_scan = self.rows_returned == 0 && self.rows_left < PAGE_ROWS as u64;
-        let deviations: u64 = if is_short_scan { 2 } else { 1 };
-        let margin = (deviations.pow(2) * share.saturating_sub(1)).isqrt();
-        (share + margin).min(READ_ROWS)
+        if self.rows_returned == 0 && self.rows_left < PAGE_ROWS as u64 {
+            return (wanted + (4 * wanted * groups).isqrt()).div_ceil(groups).min(READ_ROWS);
+        }
+        let share = wanted.div_ceil(groups);
+        (share + share.saturating_sub(1).isqrt()).min(READ_ROWS)
+    }
+
+    /// Returns the key with which the buffered rows alone reach the limit. No row after it can be returned.
+    fn last_needed_row(&self) -> Option<&Bytes> {
+        let buffered: usize = self.buffers.iter().map(|buffer| buffer.rows.len()).sum();
+        if self.rows_left > buffered as u64 {
+            return None;
+        }
+        let (_, (key, _)) = rows_in_order(&self.buffers, self.direction).take(self.rows_left as usize).last()?;
+        Some(key)
     }
 
     /// Adds the response to a read. It covers the keys before `next`.
-    pub(super) fn add(&mut self, group: GroupId, rows: Vec<Row>, next: Option<Bytes>) {
-        let Some(buffer) = self.buffers.get_mut(&group) else { return };
+    pub(super) fn add(&mut self, read: &Read, rows: Vec<Row>, next: Option<Bytes>) {
+        let buffer = &mut self.buffers[read.buffer];
+        debug_assert_eq!(buffer.group, read.group, "the groups must not change during a round");
         if !rows.is_empty() {
             let bytes = rows.iter().map(row_bytes).sum();
             buffer.bytes += bytes;
             buffer.responses.push_back(BufferedResponse { rows_left: rows.len(), bytes });
-            buffer.rows.extend(rows);
+            if buffer.rows.is_empty() {
+                buffer.rows = rows.into();
+            } else {
+                buffer.rows.extend(rows);
+            }
         }
 
         // Copy the key, because it shares the memory of the whole response.
@@ -295,69 +333,90 @@ impl Merge {
     /// Moves the rows before the frontier into `page`, as far as they fit.
     pub(super) fn fill(&mut self, page: &mut Page) {
         let direction = self.direction;
-        let boundaries = self.buffers.values().filter_map(|buffer| buffer.next.as_ref());
-        let frontier = boundaries.min_by_key(|next| rank(direction, next)).cloned();
+        let boundaries = self.buffers.iter().filter_map(|buffer| buffer.next.as_ref());
+        let frontier = boundaries.min_by_key(|&next| rank(direction, next));
+        let mut position = frontier.cloned();
 
-        // The heap orders the buffers by their first rows.
-        let mut buffers: Vec<_> = self.buffers.values_mut().collect();
-        let mut heads = BinaryHeap::new();
-        for (index, buffer) in buffers.iter().enumerate() {
-            if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
-                heads.push(Reverse((rank, index)));
+        // Choose the rows, until the page is full or no row lies before the frontier.
+        let mut sources = Vec::new();
+        for (source, row) in rows_in_order(&self.buffers, direction) {
+            if frontier.is_some_and(|frontier| frontier.is_empty() || !direction.has_covered(frontier, &row.0)) {
+                break;
             }
-        }
-
-        // Take the first row of all buffers, until the page is full or no row lies before the frontier.
-        while let Some(Reverse((_, index))) = heads.pop() {
-            let buffer = &mut *buffers[index];
-            let Some(row) = buffer.rows.front() else { continue };
             let bytes = row_bytes(row);
-            let is_too_large = page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty();
-            page.is_full = self.rows_left == 0 || page.rows.len() == page.rows_max || is_too_large;
+            let rows = page.rows.len() + sources.len();
+            let is_too_large = page.bytes + bytes > PAGE_BYTES && rows > 0;
+            page.is_full = self.rows_left == 0 || rows == page.rows_max || is_too_large;
             if page.is_full {
-                self.position = direction.before(&row.0);
-                return;
+                position = Some(direction.before(&row.0));
+                break;
             }
 
-            page.rows.extend(buffer.pop());
+            sources.push(source);
             page.bytes += bytes;
             self.rows_left -= 1;
             self.rows_returned += 1;
-            if let Some(rank) = buffer.returnable_rank(direction, frontier.as_ref()) {
-                heads.push(Reverse((rank, index)));
-            }
         }
 
-        // All rows before the frontier are in the page.
-        if let Some(frontier) = frontier {
-            self.position = frontier;
+        page.rows.reserve(sources.len());
+        page.rows.extend(sources.into_iter().filter_map(|source| self.buffers[source].pop()).map(row_to_wire));
+        if let Some(position) = position {
+            self.position = position;
         }
+    }
+}
+
+/// Returns the buffered rows in the direction of the scan, each with the index of its buffer.
+fn rows_in_order(buffers: &[Buffer], direction: Direction) -> impl Iterator<Item = (usize, &Row)> {
+    let head = move |source: usize, index: usize| {
+        let (key, _) = buffers[source].rows.get(index)?;
+        Some(Reverse((rank(direction, key), source, index)))
+    };
+    let mut heads: BinaryHeap<_> = (0..buffers.len()).filter_map(|source| head(source, 0)).collect();
+    std::iter::from_fn(move || {
+        let Reverse((_, source, index)) = heads.pop()?;
+        if let Some(next) = head(source, index + 1) {
+            heads.push(next);
+        }
+        Some((source, &buffers[source].rows[index]))
+    })
+}
+
+fn row_to_wire((key, values): Row) -> v1::scan_page::Row {
+    match values {
+        RowValues::Ordered(value) => KeyValues::from(Some(value)).into_row(key),
+        RowValues::Leaderless(values) => values.into_row(key),
     }
 }
 
 /// Estimates the bytes of a row.
 fn row_bytes((key, values): &Row) -> usize {
+    let values = match values {
+        RowValues::Ordered(found) => return ROW_BYTES + key.len() + found.value.len(),
+        RowValues::Leaderless(values) => values,
+    };
     let siblings: usize = values.siblings.iter().map(Message::encoded_len).sum();
     let value = values.value.as_ref().map_or(0, |value| value.value.len());
     ROW_BYTES + key.len() + value + siblings + values.context.len()
 }
 
 /// Returns the groups that have further rows. The group at the frontier comes first.
-fn open_groups(buffers: &BTreeMap<GroupId, Buffer>, direction: Direction) -> Vec<OpenGroup<'_>> {
-    let mut open = Vec::new();
-    for (&group, buffer) in buffers {
+fn open_groups(buffers: &[Buffer], direction: Direction) -> Vec<OpenGroup<'_>> {
+    let mut open = Vec::with_capacity(buffers.len());
+    for (index, buffer) in buffers.iter().enumerate() {
         if let Some(from) = &buffer.next {
-            open.push(OpenGroup { group, from, buffer });
+            open.push(OpenGroup { group: buffer.group, index, from, buffer });
         }
     }
-    open.sort_by_cached_key(|group| rank(direction, group.from));
+    open.sort_by_key(|group| rank(direction, group.from));
     open
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Slot, Version, VersionedValue};
+    use fulcrum_types::{Slot, Version};
+    use std::collections::BTreeMap;
 
     const MIB: usize = 1024 * 1024;
 
@@ -379,6 +438,7 @@ mod tests {
     #[derive(Debug, Default)]
     struct Cost {
         rows: u64,
+        reads: u64,
         rounds: u64,
         most_buffered: usize,
     }
@@ -417,10 +477,10 @@ mod tests {
         }
 
         /// Responds like a shard-node that examines at most 100 deleted keys per read.
-        fn read(&self, read: &Read) -> (Vec<Row>, Option<Bytes>) {
+        fn read(&self, read: &Read, slots: SlotSet) -> (Vec<Row>, Option<Bytes>) {
             let start = read.from.first_chunk().map_or(0, |key| u64::from_be_bytes(*key));
             let start = if self.direction == Direction::Forward || read.from.is_empty() { start } else { !start };
-            let numbers = (start..self.keys).filter(|number| read.slots.contains(self.slot(*number)));
+            let numbers = (start..self.keys).filter(|number| slots.contains(self.slot(*number)));
             let mut rows = Vec::new();
             for (examined, number) in numbers.enumerate() {
                 let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
@@ -429,7 +489,7 @@ mod tests {
                     return (rows, Some(self.direction.before(&self.key(number))));
                 }
                 let value = VersionedValue { value: self.value.clone(), version: Version(1), expires_at_ms: 0 };
-                rows.extend((number >= self.deleted).then(|| (self.key(number), Some(value).into())));
+                rows.extend((number >= self.deleted).then(|| (self.key(number), RowValues::Ordered(value))));
             }
             (rows, None)
         }
@@ -443,7 +503,7 @@ mod tests {
                 let mut page = Page::new(1_024);
                 merge.fill(&mut page);
                 assert!(page.bytes <= PAGE_BYTES && page.rows.len() <= 1_024);
-                keys.extend(page.rows.iter().map(|(key, _)| key.clone()));
+                keys.extend(page.rows.iter().map(|row| row.key.clone()));
                 if page.is_full || merge.is_finished() {
                     continue;
                 }
@@ -453,9 +513,10 @@ mod tests {
                 }
                 cost.rounds += 1;
                 for read in merge.plan() {
-                    let (rows, next) = self.read(&read);
+                    let (rows, next) = self.read(&read, merge.slots(&read));
+                    cost.reads += 1;
                     cost.rows += rows.len() as u64;
-                    merge.add(read.group, rows, next);
+                    merge.add(&read, rows, next);
                 }
                 cost.most_buffered = cost.most_buffered.max(merge.buffered_bytes());
             }
@@ -492,8 +553,8 @@ mod tests {
         let mut page = Page::new(usize::MAX);
         for _ in 0..3 {
             for read in merge.plan() {
-                let (rows, next) = keyspace.read(&read);
-                merge.add(read.group, rows, next);
+                let (rows, next) = keyspace.read(&read, merge.slots(&read));
+                merge.add(&read, rows, next);
             }
             merge.fill(&mut page);
         }
@@ -514,6 +575,13 @@ mod tests {
         let rounds: u64 = (0..500).step_by(5).map(scan).sum();
         // With one standard deviation, 73 of these scans need further rounds.
         assert!(rounds <= 140, "100 scans took {rounds} rounds");
+    }
+
+    #[test]
+    fn a_short_scan_of_many_groups_rarely_reads_a_group_twice() {
+        let scan = |deleted| Keyspace { deleted, ..keyspace(2_000, 64, 100) }.scan(50, 0).reads;
+        let reads: u64 = (0..1_000).step_by(50).map(scan).sum();
+        assert!(reads <= 20 * 65, "20 scans took {reads} reads");
     }
 
     #[test]

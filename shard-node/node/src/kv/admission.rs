@@ -62,6 +62,7 @@ impl KeyValueService {
 
         match request.operation {
             Operation::Read(read) => self.admit_read(node, arrival, read),
+            Operation::Scan(_) => unreachable!("the node divides a node scan into reads"),
             Operation::Write(requests) => self.admit_writes(node, arrival, &requests),
             Operation::Transaction(operation) => self.admit_transaction(node, arrival, operation),
             Operation::Cut(CutOperation::Step(step)) => self.admit_cut_step(node, arrival, step),

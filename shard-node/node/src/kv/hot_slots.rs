@@ -222,9 +222,9 @@ impl RequestMeter<'_> {
             }
 
             (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, .. }) => {
-                let slot = self.replica.keyspace().slot_of_range(&scan.range);
+                let slot = || self.replica.keyspace().slot_of_range(&scan.range);
                 for (key, row) in rows {
-                    self.hot_slots.count_row(self.now, || (slot, key.len() + row.value.len()));
+                    self.hot_slots.count_row(self.now, || (slot(), key.len() + row.value.len()));
                 }
             }
             _ => {}

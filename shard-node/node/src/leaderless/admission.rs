@@ -125,6 +125,7 @@ impl LeaderlessService {
                 }
                 Err(error) => node.reply(id, Err(error)),
             },
+            Operation::Scan(_) => unreachable!("the node divides a node scan into reads"),
             Operation::Cut(_) | Operation::Transaction(_) | Operation::Outcome { .. } => {
                 node.reply(id, Err(self.no_log_error()))
             }

@@ -28,6 +28,8 @@ impl RequestLabels {
                 Query::Scan(_) | Query::Current(_) => (read.level.name(), "scan"),
                 Query::Changes(_) => (read.level.name(), "changes"),
             },
+            Operation::Scan(scan) if scan.reads_cut() => (NO_LEVEL, "cut_read"),
+            Operation::Scan(scan) => (scan.level.name(), "scan"),
             Operation::Write(_) => (NO_LEVEL, "write"),
             Operation::Outcome { .. } => (NO_LEVEL, "outcome"),
             Operation::Transaction(step) => (NO_LEVEL, step.name()),

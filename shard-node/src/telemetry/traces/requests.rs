@@ -317,7 +317,7 @@ fn is_client_write(operation: &Operation) -> bool {
     match operation {
         Operation::Write(_) => true,
         Operation::Transaction(step) => !step.is_read(),
-        Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) => false,
+        Operation::Read(_) | Operation::Scan(_) | Operation::Outcome { .. } | Operation::Cut(_) => false,
     }
 }
 
@@ -328,6 +328,7 @@ fn span_name(operation: &Operation) -> &'static str {
             Query::Scan(_) | Query::Current(_) => "scan",
             Query::Changes(_) => "watch",
         },
+        Operation::Scan(_) => "scan",
         Operation::Write(_) => "write",
         Operation::Outcome { .. } => "outcome",
         Operation::Cut(_) => "cut",

@@ -4,8 +4,8 @@ use crate::in_process::scale_load::{NAME, Scene};
 use crate::in_process::support::{TIMEOUT, connect, create, scrape, start};
 use bytes::Bytes;
 use fulcrum_client::{
-    Client, DeleteProgress, Keyspace, KeyspaceSpec, Mode, Mutation, Range, Row, Scan, Session, WatchEvent, WatchEvents,
-    WriteOp,
+    Client, DeleteProgress, Keyspace, KeyspaceSpec, Level, Mode, Mutation, Range, Row, Scan, Session, WatchEvent,
+    WatchEvents, WriteOp,
 };
 use fulcrum_cluster::placement::PlacementTimeouts;
 use fulcrum_test_support::eventually;
@@ -113,6 +113,61 @@ async fn every_mode_scans_in_reverse_counts_and_deletes_ranges() {
     assert!(metrics.contains("fulcrum_router_range_deleted_keys_total{keyspace=\"raft\"} 1304"));
     let mut events = client.keyspace("raft").watch().with_current().events();
     assert_eq!(next(&mut events).await, WatchEvent::CurrentComplete, "the keyspace is empty");
+}
+
+/// Checks short scans in both directions. Each page must have the receipts of 8 groups.
+async fn check_short_scans(scan: Scan, all: &[String]) {
+    for limit in [1, 50] {
+        let pages: Vec<_> = scan.clone().limit(limit as u64).pages().try_collect().await.unwrap();
+        assert!(pages.iter().flat_map(|page| &page.rows).map(|row| &row.key).eq(&all[..limit]));
+        assert!(pages.iter().all(|page| page.receipts.len() == 8));
+        assert!(keys(scan.clone().reverse().limit(limit as u64)).await.iter().eq(all.iter().rev().take(limit)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn groups_that_share_a_request_keep_sessions_and_snapshots_and_survive_their_node() {
+    for mode in [Mode::Raft, Mode::Leaderless] {
+        let mut cluster = start(3).await;
+        let client = connect(&cluster).await;
+        create(&client, NAME, mode, 8).await;
+        let keyspace = client.keyspace(NAME).in_session(&Session::new()).within(TIMEOUT);
+        let all = numbered(300);
+        fill(&keyspace, &[&all[..99], &all[102..]].concat()).await;
+        for key in &all[99..102] {
+            keyspace.put(key, vec![7; 1 << 20]).await.unwrap();
+        }
+        let snapshot = if mode.is_ordered() { Some(client.snapshot([NAME]).await.unwrap()) } else { None };
+        keyspace.delete_prefix("k/000").await.unwrap();
+
+        let first_node = cluster.nodes().next();
+        for crashed in [None, first_node] {
+            if let Some(node) = crashed {
+                assert!(cluster.crash_node(node).await);
+            }
+            check_short_scans(keyspace.scan(Range::all()), &all[100..]).await;
+            check_short_scans(keyspace.scan(Range::all()).at(Level::Session), &all[100..]).await;
+            if let Some(snapshot) = &snapshot {
+                check_short_scans(snapshot.keyspace(NAME).scan(Range::all()), &all).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_sealed_group_delays_a_scan_although_the_other_groups_of_its_node_respond() {
+    let scene = Scene::new(3, Mode::Sync, 8).await;
+    let keyspace = scene.client.keyspace(NAME).within(TIMEOUT);
+    let all = numbered(200);
+    fill(&keyspace, &all).await;
+    let held = scene.hold_seal().await;
+    let scan = keyspace.scan(Range::prefix("k/"));
+    let waiting = tokio::spawn(keys(scan.clone()));
+    assert!(scan.within(Duration::from_millis(300)).count().await.is_err());
+    scene.release_seal(&held).await;
+    assert_eq!(waiting.await.unwrap(), all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -394,25 +394,27 @@ async fn a_snapshot(client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// A scan asks every group. Each span names its group.
+/// A scan asks each node once. Each span names the first group of its request.
 async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     world.ok(&["keyspace", "create", "wide", "--groups", "2"]);
     eventually!("all nodes are ready", world.all_ready());
     let wide = client.keyspace("wide").within(TIMEOUT);
     wide.put("one", "row").await.unwrap();
-    let rows = || async { wide.scan(Range::all()).rows().collect::<Result<Vec<_>, _>>().await };
+    let pages = || async { wide.scan(Range::all()).pages().collect::<Result<Vec<_>, _>>().await };
     // Wait until both groups answer.
-    rows().await.unwrap();
-    let (id, rows) = in_a_trace(rows()).await;
-    assert_eq!(rows.unwrap().len(), 1);
+    pages().await.unwrap();
+    let (id, pages) = in_a_trace(pages()).await;
+    let page = pages.unwrap().remove(0);
+    assert_eq!((page.rows.len(), page.receipts.len()), (1, 2));
+    let nodes = if page.receipts[0].replica == page.receipts[1].replica { 1 } else { 2 };
     let call = "fulcrum.v1.Kv/Scan";
     let names = [
         ("test", "test", 1),
         ("test", call, 1),
         (ROUTER, call, 1),
-        (ROUTER, "forward", 2),
-        (NODE, "scan", 2),
-        (NODE, "queue", 2),
+        (ROUTER, "forward", nodes),
+        (NODE, "scan", nodes),
+        (NODE, "queue", nodes),
     ];
     let spans = seen(collector, id, &names).await;
     let served = one(&spans, ROUTER, call);
@@ -426,7 +428,8 @@ async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
         assert_eq!(forward.attribute("db.operation.name").as_deref(), Some("scan"));
         groups.push(scan.attribute("fulcrum.group"));
     }
-    assert_ne!(groups[0], groups[1]);
+    groups.dedup();
+    assert_eq!(groups.len(), nodes);
     id
 }
 

@@ -474,3 +474,13 @@ fn a_local_read_asks_its_backup_again_only_with_more_memory() {
         assert!(matches!(read.after(&view, backup, failure, EARLY), Next::Fail(_)));
     }
 }
+
+#[test]
+fn a_node_scan_ends_at_a_silent_node_and_its_groups_ask_other_replicas() {
+    let (view, group) = led_by(2);
+    let read = Attempts::new(group, RequestKind::ReadAtPrimary(Level::Linearizable), 0);
+    let mut scan = read.clone().only_at(NodeId(2));
+    let next = scan.after(&view, NodeId(2), AttemptError::Lost("silence".into()), EARLY);
+    assert!(matches!(next, Next::Fail(RequestError::Unreachable { .. })));
+    assert!(matches!(read.after_silence_of(NodeId(2)).next(&view), Next::Send(NodeId(1 | 3))));
+}

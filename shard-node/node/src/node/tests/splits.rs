@@ -1,6 +1,7 @@
 //! Splits on whole nodes. This file has the randomized test of leaderless groups, and the modules have single hazards.
 
 mod ledger;
+mod node_scans;
 mod old_disks;
 mod ordered;
 mod scenarios;

@@ -1,0 +1,133 @@
+//! Builds the requests for one round of a scan.
+//!
+//! The first reads of all groups ask for the same range, so the groups of one node share a [`NodeScan`]. It has one
+//! attempt. A group that it does not serve is then read alone, with the usual retries.
+
+use super::merge::{READ_BYTES, Read};
+use super::{PageContent, Scan};
+use crate::dispatch::RoutedRequest;
+use fulcrum_cluster::Keyspace;
+use fulcrum_routing::{Fallback, RequestKind, RoutingView};
+use fulcrum_types::{GroupId, Level, NodeId, NodeScan, Operation, Receipt, ScanQuery, ScanSource, ScannedGroup};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// A request, with the reads that it carries.
+pub(super) type ScanRequest<'a> = (RoutedRequest, Vec<&'a Read>);
+
+impl Scan {
+    /// Divides the reads of a round into requests.
+    pub(super) fn requests<'a>(
+        &self,
+        view: &RoutingView,
+        keyspace: &Arc<Keyspace>,
+        reads: &'a [Read],
+        until: Instant,
+    ) -> Vec<ScanRequest<'a>> {
+        // With acceptable levels, each group chooses its own level and replicas.
+        let may_share = reads.len() > 1 && self.consistency.fallback.is_none();
+        let mut requests = Vec::new();
+        let mut by_node: BTreeMap<NodeId, Vec<&Read>> = BTreeMap::new();
+        for read in reads {
+            if may_share
+                && read.is_first
+                && let Some(node) = self.dispatch.first_node(view, read.group, self.kind(keyspace, read.group))
+            {
+                by_node.entry(node).or_default().push(read);
+            } else {
+                requests.push(self.group_request(keyspace, read, until));
+            }
+        }
+
+        for (node, reads) in by_node {
+            let with_equal_ranges = reads.chunk_by(|left, right| left.from == right.from);
+            for reads in with_equal_ranges.flat_map(|reads| reads.chunks(NodeScan::GROUPS_MAX)) {
+                requests.push(match *reads {
+                    [read] => self.group_request(keyspace, read, until),
+                    _ => self.node_request(keyspace, node, reads, until),
+                });
+            }
+        }
+        requests
+    }
+
+    /// Builds the request for one read.
+    pub(super) fn group_request<'a>(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        read: &'a Read,
+        until: Instant,
+    ) -> ScanRequest<'a> {
+        let group = self.scanned_group(keyspace, read);
+        let operation = group.into_read(self.level(), self.consistency.quorum, self.query(read));
+        let kind = RequestKind::of(&operation);
+        let request = RoutedRequest::new("scan", kind, keyspace.clone(), read.group, operation, until);
+        (RoutedRequest { fallback: self.fallback(read.group, until), ..request }, vec![read])
+    }
+
+    /// Builds the request for several first reads. Together they return no more bytes than one read may.
+    fn node_request<'a>(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        node: NodeId,
+        reads: &[&'a Read],
+        until: Instant,
+    ) -> ScanRequest<'a> {
+        debug_assert!(reads.is_sorted_by_key(|read| read.group), "the pages arrive in this order");
+        let mut query = self.query(reads[0]);
+        query.max_bytes = query.max_bytes.min((READ_BYTES / reads.len()) as u32);
+        let total_limit = self.merge.rows_left().min(u64::from(query.limit) * reads.len() as u64) as u32;
+
+        let groups = reads.iter().map(|read| self.scanned_group(keyspace, read)).collect();
+        let scan = NodeScan { level: self.level(), quorum: self.consistency.quorum, query, total_limit, groups };
+        let operation = Operation::Scan(Box::new(scan));
+        let kind = RequestKind::of(&operation);
+        let request = RoutedRequest::new("scan", kind, keyspace.clone(), reads[0].group, operation, until);
+        (RoutedRequest { only_node: Some(node), ..request }, reads.to_vec())
+    }
+
+    fn level(&self) -> Level {
+        if self.snapshot.is_some() { Level::Eventual } else { self.consistency.level }
+    }
+
+    /// Returns which replicas of a group can serve its reads.
+    pub(super) fn kind(&self, keyspace: &Keyspace, group: GroupId) -> RequestKind {
+        RequestKind::of_read(self.level(), self.consistency.seen(keyspace, group))
+    }
+
+    fn query(&self, read: &Read) -> ScanQuery {
+        ScanQuery {
+            range: self.range.rest(self.direction, read.from.clone()),
+            direction: self.direction,
+            keys_only: self.content != PageContent::KeysAndValues,
+            limit: read.limit,
+            max_bytes: read.max_bytes,
+        }
+    }
+
+    fn scanned_group(&self, keyspace: &Keyspace, read: &Read) -> ScannedGroup {
+        let source = match &self.snapshot {
+            Some(token) => {
+                let cut = token.groups.get(&read.group).expect("the token contains each owner");
+                ScanSource::Cut(token.id, cut.clone())
+            }
+            None if keyspace.is_leaderless() => ScanSource::Leaderless(self.consistency.seen_clock(read.group)),
+            None => ScanSource::Log(self.consistency.seen(keyspace, read.group)),
+        };
+        ScannedGroup { id: read.group, slots: Box::new(self.merge.slots(read)), source }
+    }
+
+    /// A group stays at the level to which it was lowered, so that its latest receipt holds for all its rows. A read
+    /// waits at most a third of the remaining time for a level, because further reads may follow.
+    fn fallback(&self, group: GroupId, until: Instant) -> Option<Arc<Fallback>> {
+        let asked = self.consistency.fallback.as_ref()?;
+        let longest = until.saturating_duration_since(Instant::now()) / 3;
+        let within = asked.within.unwrap_or(longest).min(longest);
+        let lowered_to = match self.receipts.get(&group).map(Box::as_ref) {
+            Some(Receipt { achieved, lowered: Some(reason), .. }) => Some((*achieved, *reason)),
+            _ => None,
+        };
+        Some(Arc::new(Fallback { levels: asked.levels.clone(), within: Some(within), lowered_to }))
+    }
+}
