@@ -13,6 +13,8 @@ pub const UNRESERVED_BYTES: usize = 4 * 1024;
 const UNRESERVED_PER_KEY: usize = 128;
 /// The least size that a guess assumes for the value of a key.
 const GUESS_PER_KEY: usize = 1024;
+/// The least size that a guess assumes for a row of a page.
+const GUESS_PER_ROW: usize = 4 * 1024;
 /// Memory of a decoded row, without its key and value.
 const ROW_BYTES: usize = 192;
 /// Largest reservation for a response whose size is only a guess.
@@ -25,10 +27,14 @@ impl Account {
     /// recent responses. Returns `None` if the operation reads no values for a client.
     #[must_use]
     pub fn guess_allowance(&self, operation: &Operation) -> Option<Allowance> {
-        let recent = self.call()?.connection.recent_bytes_per_key();
+        let connection = &self.call()?.connection;
+        let recent = connection.recent_bytes_per_key();
         let shape = ResponseShape::of(operation)?;
         let per_key = GUESS_PER_KEY.max(recent + recent / 2);
-        let guess = GUESS_MAX.min(shape.page_bytes + shape.keys.saturating_mul(per_key));
+        // Whole pages for a few dozen short scans would fill the pool, and the nodes would throttle all further reads.
+        let per_row = GUESS_PER_ROW.max(4 * connection.recent_bytes_per_row());
+        let page_bytes = shape.page_bytes.min(shape.page_rows.saturating_mul(per_row));
+        let guess = GUESS_MAX.min(page_bytes + shape.keys.saturating_mul(per_key));
 
         // If the pool is tight, the read still gets the size that needs no reservation.
         let unreserved = UNRESERVED_BYTES + shape.keys * UNRESERVED_PER_KEY;
@@ -125,6 +131,9 @@ impl Allowance {
         if let Some(call) = self.account.call() {
             let bytes_per_key = response.len().saturating_sub(self.shape.page_bytes) / self.shape.keys.max(1);
             call.connection.record_response(bytes_per_key);
+            if let Some(bytes_per_row) = response.len().checked_div(self.shape.page_rows) {
+                call.connection.record_page(bytes_per_row);
+            }
         }
 
         let rows = self.shape.page_rows.min(response.len() / ENCODED_ROW_BYTES_MIN);
@@ -141,5 +150,25 @@ impl Allowance {
             return charge.attach(Bytes::copy_from_slice(&response));
         }
         charge.attach(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pools::Pools;
+    use fulcrum_types::{KeyRange, Level, ReadRequest, ScanQuery};
+
+    #[tokio::test]
+    async fn a_short_scan_reserves_memory_by_the_size_of_recent_rows() {
+        let pools = Pools::new(256 << 20);
+        let account = Account::open(&pools.connection(([127, 0, 0, 1], 1).into()));
+        let query = Query::Scan(ScanQuery::new(KeyRange::default(), 10, 1 << 20));
+        let scan = Operation::Read(ReadRequest::new(Level::Eventual, query));
+
+        let first = account.guess_allowance(&scan).unwrap();
+        assert!((40_000..50_000).contains(&first.bytes()), "{first:?}");
+        drop(first.settle(vec![0; 500_000].into()));
+        assert!(account.guess_allowance(&scan).unwrap().bytes() > 500_000);
     }
 }

@@ -27,6 +27,7 @@ pub struct ClientConnection {
     /// The task that reads and writes the socket.
     task: AtomicWaker,
     recent_bytes_per_key: AtomicUsize,
+    recent_bytes_per_row: AtomicUsize,
 }
 
 impl ClientConnection {
@@ -39,6 +40,7 @@ impl ClientConnection {
             is_evicted: AtomicBool::new(false),
             task: AtomicWaker::new(),
             recent_bytes_per_key: AtomicUsize::new(0),
+            recent_bytes_per_row: AtomicUsize::new(0),
         }
     }
 
@@ -64,6 +66,17 @@ impl ClientConnection {
     pub(super) fn record_response(&self, bytes_per_key: usize) {
         let decayed = self.recent_bytes_per_key() / 8 * 7;
         self.recent_bytes_per_key.store(bytes_per_key.max(decayed), Relaxed);
+    }
+
+    /// Size of the connection's recent pages, per row.
+    pub(super) fn recent_bytes_per_row(&self) -> usize {
+        self.recent_bytes_per_row.load(Relaxed)
+    }
+
+    /// Like [`Self::record_response`], for a page. Gets do not lower this estimate.
+    pub(super) fn record_page(&self, bytes_per_row: usize) {
+        let decayed = self.recent_bytes_per_row() / 8 * 7;
+        self.recent_bytes_per_row.store(bytes_per_row.max(decayed), Relaxed);
     }
 
     /// Makes the connection's task close the socket.
