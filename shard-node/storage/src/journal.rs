@@ -51,7 +51,7 @@ const READ_ORDER: [usize; 3] = [0, 1, 0];
 const MAGIC: &[u8; 8] = b"\xF7fulcrum";
 const HEADER_BYTES: usize = MAGIC.len() + 3 * size_of::<u64>() + 2 * CHECKSUM_BYTES;
 const CHECKSUM_BYTES: usize = size_of::<u32>();
-/// A file grows to a multiple of this many bytes.
+/// A small frame grows a file to a multiple of this many bytes.
 const GROWTH_BYTES: u64 = 128 * 1024;
 /// The frame buffer shrinks to this many bytes after a larger batch.
 const BUFFER_BYTES: usize = 2 * 1024 * 1024;
@@ -275,7 +275,9 @@ impl Journal {
         let written = end + HEADER_BYTES as u64;
         let padded = written.next_multiple_of(scaled(GROWTH_BYTES));
         *kept_length = padded.max(*kept_length);
-        if written > *length {
+        // After a large frame, the next one would probably grow the file again.
+        let is_small = (self.frame.len() as u64) < scaled(GROWTH_BYTES) / 2;
+        if written > *length && is_small {
             self.frame.put_bytes(0, (padded - written) as usize);
         }
 

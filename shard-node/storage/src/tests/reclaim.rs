@@ -273,3 +273,13 @@ fn a_merge_for_garbage_does_not_move_a_table_of_tombstones() {
     settle(&mut store, &done);
     eventually(&mut store, |store| store.state_bytes(GONE) == 0);
 }
+
+#[test]
+fn a_large_batch_grows_the_journal_without_zeros() {
+    let directory = files::temporary();
+    let (backend, _, done) = open_with(directory.path(), 1 << 30).unwrap();
+    let mut store = Store::new(Box::new(backend));
+    store.put(Space::State, key(GONE, 0), vec![1; 150 * KIB as usize].into());
+    settle(&mut store, &done);
+    assert_eq!(directory.path().join(files::JOURNALS[0]).metadata().unwrap().len() / KIB, 150);
+}
