@@ -2,7 +2,6 @@
 
 use crate::render::visible;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use memchr::memchr;
 use std::fmt::Write;
 
 /// Encoding of bytes as text.
@@ -64,40 +63,6 @@ fn from_hex(text: &str) -> Result<Vec<u8>, String> {
 
     let bytes = digits.chunks_exact(2).map(|pair| (pair[0] * 16 + pair[1]) as u8);
     Ok(bytes.collect())
-}
-
-/// Replaces the escape sequences `\\`, `\t`, `\n`, `\r` and `\x7f` with their bytes.
-pub(crate) fn unescape(mut text: &[u8]) -> Result<Vec<u8>, String> {
-    let mut plain = Vec::with_capacity(text.len());
-    while let Some(backslash) = memchr(b'\\', text) {
-        plain.extend_from_slice(&text[..backslash]);
-
-        let mut bytes = text[backslash + 1..].iter();
-        plain.push(match bytes.next() {
-            Some(b'\\') => b'\\',
-            Some(b't') => b'\t',
-            Some(b'n') => b'\n',
-            Some(b'r') => b'\r',
-            Some(b'x') => hexadecimal([bytes.next(), bytes.next()])?,
-            Some(other) => {
-                let found = other.escape_ascii();
-                return Err(format!("unknown escape '\\{found}': use \\\\, \\t, \\n, \\r or a form such as \\x7f"));
-            }
-            None => return Err("a backslash at the end: write it as \\\\".to_owned()),
-        });
-        text = bytes.as_slice();
-    }
-    plain.extend_from_slice(text);
-    Ok(plain)
-}
-
-/// Decodes the two hexadecimal digits after `\x`.
-fn hexadecimal(digits: [Option<&u8>; 2]) -> Result<u8, String> {
-    let digit = |digit: Option<&u8>| char::from(*digit?).to_digit(16);
-    match digits.map(digit) {
-        [Some(high), Some(low)] => Ok((high * 16 + low) as u8),
-        _ => Err("\\x needs two hexadecimal digits, as in \\x7f".to_owned()),
-    }
 }
 
 #[cfg(test)]

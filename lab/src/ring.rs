@@ -4,6 +4,7 @@
 
 use fulcrum_cluster::ring::{ring_position, split_slots};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError, SlotTable};
+use fulcrum_keys::text::show_key;
 use fulcrum_types::{Epoch, GroupId, SLOTS, Slot};
 use serde::Serialize;
 
@@ -38,7 +39,7 @@ struct Owners {
 
 impl Ring {
     /// Splits the largest group of the keyspace `name`, `added` times. Fails if the keyspace does not exist.
-    pub(crate) fn preview(mut map: ClusterMap, name: &str, key: String, added: u32) -> Result<Self, MapError> {
+    pub(crate) fn preview(mut map: ClusterMap, name: &str, key: &[u8], added: u32) -> Result<Self, MapError> {
         let mut before = find(&map, name)?;
         for _ in 0..added {
             before = find(&map, name)?;
@@ -48,16 +49,16 @@ impl Ring {
     }
 
     /// Compares two states of a keyspace.
-    pub(crate) fn between(before: &Keyspace, after: &Keyspace, key: String) -> Self {
+    pub(crate) fn between(before: &Keyspace, after: &Keyspace, key: &[u8]) -> Self {
         let mut slots = Vec::from_iter(0..SLOTS);
         slots.sort_by_cached_key(|slot| ring_position(Slot(*slot)));
 
-        let place = |key: String| PlacedKey { slot: after.slot_of(key.as_bytes()).0, key };
+        let place = |key: &[u8]| PlacedKey { slot: after.slot_of(key).0, key: show_key(key) };
         Self {
             groups: after.slots.sets().keys().copied().collect(),
             slots,
             key: place(key),
-            examples: (1..=EXAMPLES).map(|number| place(format!("u{number}"))).collect(),
+            examples: (1..=EXAMPLES).map(|number| place(format!("u{number}").as_bytes())).collect(),
             consistent: Owners { before: owners(&before.slots), after: owners(&after.slots) },
             modulo: Owners { before: owners_by_modulo(&before.slots), after: owners_by_modulo(&after.slots) },
         }
@@ -103,7 +104,7 @@ mod tests {
         let mut map = ClusterMap::new(ClusterId::of_number(1));
         map.set_node(NodeId(1), NodeInfo::new("n1"));
         let id = map.add_keyspace("shop", KeyspaceOptions { groups: 3, ..KeyspaceOptions::of(Mode::Raft, 1) }).unwrap();
-        let preview = |added| Ring::preview(map.clone(), "shop", "cart/{7}".to_owned(), added).unwrap();
+        let preview = |added| Ring::preview(map.clone(), "shop", b"cart/{7}", added).unwrap();
 
         let mut last = preview(0);
         assert_eq!(Some(last.consistent.after[usize::from(last.key.slot)]), map.group_of(id, b"7"));

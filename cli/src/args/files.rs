@@ -2,8 +2,8 @@
 
 use super::ReadArgs;
 use crate::records::Format;
-use crate::value::unescape;
 use clap::{Args, value_parser};
+use fulcrum_keys::text::unescape;
 use std::path::PathBuf;
 
 /// Arguments of `fulcrum import`.

@@ -5,7 +5,7 @@ use crate::args::GetArgs;
 use crate::render::{Paint, Table};
 use clap::{Args, FromArgMatches};
 use fastrand::Rng;
-use fulcrum_client::Partition;
+use fulcrum_client::{IntoBytes, Partition};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use std::process::Command;
 

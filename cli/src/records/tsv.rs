@@ -7,8 +7,8 @@
 
 use super::KeyValueRecord;
 use crate::key::{parse_tuple, resembles_tuple};
-use crate::value::unescape;
 use fulcrum_client::TupleKey;
+use fulcrum_keys::text::unescape;
 use memchr::memchr_iter;
 
 /// The start of the third field.

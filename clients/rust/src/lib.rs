@@ -79,6 +79,7 @@ pub use features::transaction::{
 };
 pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage};
 pub use features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
+pub use fulcrum_keys::{IntoBytes, InvalidTuple, KeyPart, Part, Partition, TupleKey};
 pub use handles::client::Client;
 pub use handles::keyspace::Keyspace;
 pub use requests::batch_write::BatchWrite;
@@ -90,10 +91,8 @@ pub use requests::write::Write;
 pub use values::answer::{BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, WriteResult};
 pub use values::codec::{Codec, CodecError, Json, Text};
 pub use values::error::Error;
-pub use values::into_bytes::IntoBytes;
 pub use values::session::Session;
 pub use values::siblings::SiblingsResult;
-pub use values::tuple_key::{KeyPart, Part, Partition, TupleKey};
 pub use values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 
 pub use bytes::Bytes;

@@ -10,8 +10,8 @@ mod sent_write;
 pub(crate) mod write;
 
 use crate::handles::keyspace::Keyspace;
-use crate::values::into_bytes::IntoBytes;
 use batch_write::BatchWrite;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Condition, Mutation, Version, WriteOp};
 use get::{BatchGet, Get};
 use scan::{Range, Scan};

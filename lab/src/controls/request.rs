@@ -132,6 +132,11 @@ impl LinksBody {
     }
 }
 
+/// Decodes a key in the form of the command line.
+pub(super) fn parse_key(text: &str) -> Result<Bytes, HttpError> {
+    fulcrum_keys::text::parse_key(text).map_err(|why| invalid(format!("the key is {why}")))
+}
+
 fn invalid(reason: impl Display) -> HttpError {
     let message = format!("invalid request: {reason}; nothing was changed");
     HttpError::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", message)

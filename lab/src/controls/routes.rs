@@ -7,7 +7,7 @@
 
 use super::request::{
     ADDED, CLIENTS, CLOCK_S, EventsBody, JsonBody, LinksBody, LoadBody, NodeAction, NodeBody, RecordBody, RingBody,
-    TopologyBody, UpBody, WriteBody, check_range,
+    TopologyBody, UpBody, WriteBody, check_range, parse_key,
 };
 use super::{Controls, return_primaries};
 use crate::lab::LabError;
@@ -150,21 +150,22 @@ async fn recorded_events(controls: State<Controls>, JsonBody(body): JsonBody<Eve
 /// Writes one key through the router, and returns the receipt.
 async fn write(controls: State<Controls>, JsonBody(body): JsonBody<WriteBody>) -> JsonResult {
     let keyspace = controls.lab.client().keyspace(body.keyspace);
-    let written = keyspace.put(body.key, body.value).await.map_err(|error| write_failed(&error))?;
+    let written = keyspace.put(parse_key(&body.key)?, body.value).await.map_err(|error| write_failed(&error))?;
     Ok(Json(json!({ "receipt": receipt(&written.receipt) })))
 }
 
 /// Shows where the slots of a keyspace would be after adding groups. Changes nothing.
 async fn ring(controls: State<Controls>, JsonBody(body): JsonBody<RingBody>) -> JsonResult {
     let added = check_range("added", body.added, &ADDED)?;
+    let key = parse_key(&body.key)?;
     if let Some([before, after]) = &*lock(&controls.lab.inner.shown_split)
         && after.name == body.keyspace
     {
-        return Ok(Json(json!(Ring::between(before, after, body.key))));
+        return Ok(Json(json!(Ring::between(before, after, &key))));
     }
 
     let map = controls.lab.map().await?;
-    match Ring::preview(ClusterMap::clone(&map), &body.keyspace, body.key, added) {
+    match Ring::preview(ClusterMap::clone(&map), &body.keyspace, &key, added) {
         Ok(ring) => Ok(Json(json!(ring))),
         Err(error) => Err(HttpError::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", error.to_string())),
     }

@@ -5,6 +5,7 @@
 
 use super::event::{Content, DottedValue, Kind, Pairing, Party, Replica, Traffic};
 use bytes::Bytes;
+use fulcrum_keys::text::show_key;
 use fulcrum_node::ReplicaView;
 use fulcrum_replication::Message;
 use fulcrum_replication::leaderless::{self, Outline, Purpose, VisibleValue};
@@ -57,7 +58,10 @@ fn with_keys<'a>(kind: Kind, keys: impl Iterator<Item = (&'a Bytes, String)>) ->
     let (workload, other): (Vec<_>, Vec<_>) = keys.partition(|(key, _)| is_workload(key));
     let is_background = other.is_empty() && !workload.is_empty();
     let (traffic, named) = if is_background { (Traffic::Workload, workload) } else { (Traffic::Foreground, other) };
-    Content { traffic, ..content(kind, list(named.into_iter().map(|(key, suffix)| truncated(key) + &suffix))) }
+    Content {
+        traffic,
+        ..content(kind, list(named.into_iter().map(|(key, suffix)| truncated(show_key(key).as_bytes()) + &suffix)))
+    }
 }
 
 /// The text that follows the key of a write, such as ` = tea`.
@@ -209,7 +213,7 @@ fn dotted_values(keys: &[(Bytes, Vec<VisibleValue>)]) -> Vec<DottedValue> {
             let VisibleValue { sibling, dot } = value;
             let dot = dot.unwrap_or_default();
             DottedValue {
-                key: truncated(key),
+                key: truncated(show_key(key).as_bytes()),
                 text: truncated(&sibling.value),
                 actor: dot.actor.to_string(),
                 counter: dot.counter,

@@ -3,11 +3,10 @@
 
 use crate::Inspector;
 use crate::json;
-use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_api::wire::v1::failover_report_response::{Certificate, LostEntry};
+use fulcrum_keys::text::{first_part, parse_key, show_key, tuple_prefixes};
 use fulcrum_server::auth::Caller;
 use fulcrum_types::{Level, Receipt, RequestError};
 use serde::Deserialize;
@@ -40,14 +39,9 @@ impl Parameters {
         text.parse().map(Some).map_err(|_| invalid(format!("`{name}` must be a number")))
     }
 
-    /// Decodes base64 with the standard or the URL-safe alphabet. A `+` that was not escaped arrives as a space.
-    fn bytes(&self, name: &str) -> Result<Option<Bytes>, RequestError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        let standard = text.trim_end_matches('=').replace(['-', ' '], "+").replace('_', "/");
-        match STANDARD_NO_PAD.decode(standard) {
-            Ok(bytes) => Ok(Some(bytes.into())),
-            Err(_) => Err(invalid(format!("`{name}` must be base64"))),
-        }
+    /// Decodes a key in the form of the command line.
+    fn key(&self, name: &str) -> Result<Option<Bytes>, RequestError> {
+        self.text(name).map(parse_key).transpose().map_err(|why| invalid(format!("the {name} is {why}")))
     }
 
     fn keyspace(&self) -> Result<String, RequestError> {
@@ -81,18 +75,35 @@ pub(crate) async fn advice(
 pub(crate) async fn keys(inspector: &dyn Inspector, caller: Caller, query: &Parameters) -> Result<Value, RequestError> {
     let request = v1::ScanRequest {
         keyspace: query.keyspace()?,
-        prefix: query.bytes("prefix")?.unwrap_or_default(),
+        prefix: query.key("prefix")?.unwrap_or_default(),
         limit: query.number("limit")?.unwrap_or(ROWS_DEFAULT).clamp(1, ROWS_MAX),
         options: query.read_options()?,
         ..v1::ScanRequest::default()
     };
-    let page = inspector.scan(caller, request, query.bytes("after")?).await?;
+    let page = inspector.scan(caller.clone(), request.clone(), query.key("after")?).await?;
+    if page.rows.is_empty() {
+        let suggestion = suggest_tuple(inspector, caller, request, query.text("prefix").unwrap_or_default()).await;
+        return Ok(json!({"rows": [], "next": null, "suggestion": suggestion}));
+    }
 
     // If the scan has more keys, the page continues after the last one. It passes `next` as `after`.
     let last = if page.resume_token.is_empty() { None } else { page.rows.last() };
     let rows: Vec<Value> =
         page.rows.iter().map(|found| row(&found.key, found.value.as_ref(), &found.siblings, PREVIEW_BYTES)).collect();
-    Ok(json!({"rows": rows, "next": last.map(|last| STANDARD.encode(&last.key))}))
+    Ok(json!({"rows": rows, "next": last.map(|last| show_key(&last.key))}))
+}
+
+/// Returns a prefix such as `("order")` if a tuple key begins with a text such as `order`.
+async fn suggest_tuple(inspector: &dyn Inspector, caller: Caller, scan: v1::ScanRequest, text: &str) -> Option<String> {
+    for prefix in tuple_prefixes(text) {
+        let request = v1::ScanRequest { prefix, limit: 1, ..scan.clone() };
+        // An error only omits the suggestion.
+        let page = inspector.scan(caller.clone(), request, None).await.ok()?;
+        if let Some(part) = page.rows.first().and_then(|row| first_part(&row.key)) {
+            return Some(show_key(&part));
+        }
+    }
+    None
 }
 
 /// Reads one value with its receipt.
@@ -101,7 +112,7 @@ pub(crate) async fn value(
     caller: Caller,
     query: &Parameters,
 ) -> Result<Value, RequestError> {
-    let key = query.bytes("key")?.unwrap_or_default();
+    let key = query.key("key")?.unwrap_or_default();
     let request = v1::GetRequest { keyspace: query.keyspace()?, key: key.clone(), options: query.read_options()? };
     let response = inspector.get(caller, request).await?;
 
@@ -114,7 +125,7 @@ pub(crate) async fn value(
 fn row(key: &[u8], value: Option<&v1::Value>, siblings: &[v1::Value], limit: usize) -> Value {
     let sibling = |sibling: &v1::Value| json::bytes(&sibling.value, limit / siblings.len());
     json!({
-        "key": json::bytes(key, key.len()),
+        "key": json::key(key, key.len()),
         "value": value.map(|value| json::bytes(&value.value, limit)),
         "siblings": (siblings.len() > 1).then(|| siblings.iter().map(sibling).collect::<Value>()),
         "version": value.map(|value| value.version),
@@ -169,7 +180,7 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
             Some(v1::write::Mutation::Put(put)) => Some(json::bytes(&put.value, PREVIEW_BYTES)),
             _ => None,
         };
-        json!({"key": json::bytes(&write.key, PREVIEW_BYTES), "value": value})
+        json!({"key": json::key(&write.key, PREVIEW_BYTES), "value": value})
     };
 
     let position = entry.position.unwrap_or_default();
@@ -187,11 +198,12 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fulcrum_keys::IntoBytes;
 
     fn certificate(entries: u64) -> Certificate {
         let entry = |index| LostEntry {
             position: Some(v1::LogPosition { epoch: 1, index }),
-            writes: vec![v1::Write { key: "k".into(), ..v1::Write::default() }],
+            writes: vec![v1::Write { key: ("k", 7).into_bytes(), ..v1::Write::default() }],
             ..LostEntry::default()
         };
         Certificate { entries: (0..entries).map(entry).collect(), ..Certificate::default() }
@@ -204,7 +216,7 @@ mod tests {
         assert_eq!((&page(0)["total"], &page(0)["pages"]), (&json!(210), &json!(2)));
         assert_eq!(page(0)["entries"].as_array().unwrap().len(), 200);
         assert_eq!(page(1)["entries"][0]["index"], 50);
-        assert_eq!(page(1)["entries"][0]["writes"][0]["key"]["text"], "k");
+        assert_eq!(page(1)["entries"][0]["writes"][0]["key"]["text"], r#"("k", 7)"#);
         assert_eq!(page(u64::MAX)["entries"], json!([]));
     }
 
@@ -217,15 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn a_query_accepts_both_alphabets_of_base64_and_rejects_other_text() {
+    fn a_query_accepts_readable_keys_and_rejects_malformed_parameters() {
         let parse = |query: &str| {
             axum::extract::Query::<Parameters>::try_from_uri(&format!("/?{query}").parse().unwrap()).unwrap()
         };
-        for query in ["key=%2B%2F8%3D", "key=+/8=", "a=b&key=-_8"] {
-            assert_eq!(parse(query).bytes("key").unwrap().unwrap(), [0xfb, 0xff][..]);
-        }
-        assert_eq!(parse("key=").bytes("key").unwrap(), None);
-        assert!(parse("key=%ff").bytes("key").is_err());
+        assert_eq!(parse("key=b%22%5Cxff%22").key("key").unwrap().unwrap(), [0xff][..]);
+        assert_eq!(parse("key=").key("key").unwrap(), None);
+        assert!(parse("key=(%22a").key("key").is_err());
         assert!(parse("limit=-1").number("limit").is_err());
         assert!(parse("level=strong").read_options().is_err());
     }

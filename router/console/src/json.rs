@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fulcrum_api::wire::types::micros;
+use fulcrum_keys::text::show_key;
 use fulcrum_types::Receipt;
 use serde_json::{Value, json};
 
@@ -22,6 +23,17 @@ pub fn bytes(all: &[u8], limit: usize) -> Value {
     if let Ok(text) = text {
         json["text"] = text.into();
     }
+    json
+}
+
+/// Like [`bytes()`], but `text` is the form that the command line prints and accepts.
+pub(crate) fn key(key: &[u8], limit: usize) -> Value {
+    let mut text = show_key(key);
+    if key.len() > limit {
+        text.truncate(text.floor_char_boundary(limit));
+    }
+    let mut json = bytes(key, limit);
+    json["text"] = text.into();
     json
 }
 

@@ -39,11 +39,11 @@ pub use typed::TypedTransaction;
 
 use crate::handles::client::Client;
 use crate::values::error::Error;
-use crate::values::into_bytes::IntoBytes;
 use crate::values::session::Session;
 use attempt::FinishedAttempt;
 use commit::CommitError;
 use controller::AttemptController;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Committed, InKeyspace, NamedKey, RangeRead, RequestError};
 use nested::Scope;
 use reader::{ReadMode, ReadSet};

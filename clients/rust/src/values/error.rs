@@ -1,10 +1,10 @@
 //! Client errors, and what the caller should do about them.
 
 use crate::values::siblings::SiblingsResult;
-use crate::values::tuple_key::TupleKey;
 use crate::values::unfinished::{UnfinishedTransaction, UnfinishedWrite};
 use bytes::Bytes;
 use fulcrum_api::wire::Malformed;
+use fulcrum_keys::{InvalidTuple, TupleKey};
 use fulcrum_types::{ErrorAction, RequestError};
 use thiserror::Error;
 
@@ -90,6 +90,12 @@ pub enum Error {
 
 fn show_key(key: &[u8]) -> String {
     TupleKey::decode(key).map_or_else(|| format!("'{}'", key.escape_ascii()), |tuple| tuple.to_string())
+}
+
+impl From<InvalidTuple> for Error {
+    fn from(error: InvalidTuple) -> Self {
+        Self::invalid(&error.to_string())
+    }
 }
 
 impl Error {

@@ -34,8 +34,6 @@ const browser = {
   latest: { page: 0, result: 0 },
 };
 
-const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
-
 /** The card, unless the console hides values. With the function `sendWrite`, it also has a form for writes. */
 export function keys(live, sendWrite = null) {
   if (!live.cluster.values) return null;
@@ -94,18 +92,18 @@ async function request(field, response) {
 async function list(cursors) {
   const { keyspace, level, prefix } = browser;
   browser.cursors = cursors;
-  const parameters = { keyspace, level, prefix: base64(prefix), after: cursors.at(-1), limit: PAGE_SIZE };
+  const parameters = { keyspace, level, prefix, after: cursors.at(-1), limit: PAGE_SIZE };
   const listed = await request("page", get("keys", parameters));
   if (listed && !browser.key && browser.page.rows.length) read(browser.page.rows[0].key);
 }
 
 function read(key) {
   Object.assign(browser, { key, result: null });
-  request("result", get("value", { keyspace: browser.keyspace, level: browser.level, key: key.base64 }));
+  request("result", get("value", { keyspace: browser.keyspace, level: browser.level, key: key.text }));
 }
 
 async function write(sendWrite, key, value) {
-  Object.assign(browser, { key: { text: key, base64: base64(key) }, result: null });
+  Object.assign(browser, { key: { text: key }, result: null });
   const written = sendWrite({ keyspace: browser.keyspace, key, value });
   const result = written.then(({ receipt }) => ({ receipt, value: { text: value }, written: true }));
   if (await request("result", result)) list(browser.cursors);
@@ -157,7 +155,7 @@ function keyList() {
 
   const entry = ({ key, value, siblings }) => {
     const preview = siblings ? plural(siblings.length, "sibling") : value && printable(value);
-    const attributes = { "aria-current": key.base64 === browser.key?.base64 && "true", onclick: () => read(key) };
+    const attributes = { "aria-current": key.text === browser.key?.text && "true", onclick: () => read(key) };
     return el("li", null, el("button", attributes, el("code", null, printable(key)), el("span", null, preview)));
   };
   return [

@@ -73,7 +73,7 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
         (response.status == 200).then_some(json(response).await)
     };
 
-    let path = "/api/keys?keyspace=orders&prefix=YQ%3D%3D&limit=2";
+    let path = "/api/keys?keyspace=orders&prefix=a&limit=2";
     let first = eventually!("the first page", read(path).await);
     assert_eq!(first["rows"][0]["value"]["text"], "<img onerror=alert(1)>");
     assert_eq!(first["rows"][1]["value"]["text"], long[..256]);
@@ -85,7 +85,7 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     let mut page = Page::of(get(&console, "/api/events").await);
     let state = page.until("the size", |state| state["keyspaces"][0]["keys"] == 4).await;
     assert!(find(&state["costs"], "level", "eventual").is_none());
-    let path = "/api/value?keyspace=orders&key=YTI&level=eventual";
+    let path = "/api/value?keyspace=orders&key=a2&level=eventual";
     let one = eventually!("the value", read(path).await);
     assert_eq!(one["value"]["text"], long[..65_536]);
     assert_eq!((&one["value"]["length"], &one["receipt"]["asked"]), (&json!(70_000), &json!("eventual")));
@@ -93,8 +93,14 @@ async fn keys_come_in_pages_and_their_reads_appear_in_the_costs() {
     let has_cost = |state: &Value| find(&state["costs"], "level", "eventual").is_some_and(is_measured);
     page.until("the cost of the read", has_cost).await;
 
-    assert_eq!(get(&console, "/api/value?keyspace=other&key=YQ").await.status, 404);
-    let invalid = get(&console, "/api/value?keyspace=orders&key=YQ&level=strong").await;
+    orders.put((7, "tea"), "").within(TIMEOUT).await.unwrap();
+    let tuples = eventually!("the tuple keys", read("/api/keys?keyspace=orders&prefix=(7)").await);
+    assert_eq!(tuples["rows"][0]["key"]["text"], r#"(7, "tea")"#);
+    let suggests = |page: Value| page["suggestion"] == "(7)";
+    eventually!("a suggestion", read("/api/keys?keyspace=orders&prefix=7").await.is_some_and(suggests));
+
+    assert_eq!(get(&console, "/api/value?keyspace=other&key=a").await.status, 404);
+    let invalid = get(&console, "/api/value?keyspace=orders&key=a&level=strong").await;
     assert_eq!(invalid.status, 400);
     assert_eq!(json(invalid).await["error"]["action"], "fix_request");
 }

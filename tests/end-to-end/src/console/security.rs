@@ -9,7 +9,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 const API: [&str; 4] =
-    ["/api/events", "/api/keys?keyspace=open", "/api/value?keyspace=open&key=aw", "/api/certificates/1"];
+    ["/api/events", "/api/keys?keyspace=open", "/api/value?keyspace=open&key=k", "/api/certificates/1"];
 
 #[tokio::test]
 async fn a_console_without_an_extension_has_no_lab_and_accepts_only_get() {
@@ -132,7 +132,7 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
         assert_eq!(with(&writer, path).await.status, 403, "{path}");
         eventually!(path, with(&reader, path).await.status == 200);
     }
-    for path in ["/api/keys?keyspace=secret", "/api/value?keyspace=secret&key=aw"] {
+    for path in ["/api/keys?keyspace=secret", "/api/value?keyspace=secret&key=k"] {
         assert_eq!(with(&reader, path).await.status, 403, "{path}");
     }
 

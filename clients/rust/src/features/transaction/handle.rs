@@ -4,8 +4,8 @@
 use super::attempt::Attempt;
 use crate::features::lock::Lock;
 use crate::values::error::Error;
-use crate::values::into_bytes::IntoBytes;
 use bytes::Bytes;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::{Condition, InKeyspace, Mutation, NamedKey, TransactionId, Version};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 use super::handle::named_key;
 use crate::handles::client::Client;
 use crate::values::error::Error;
-use crate::values::into_bytes::IntoBytes;
 use crate::values::unfinished::UnfinishedTransaction;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::TransactionOutcome;
 use futures::future::BoxFuture;
 use std::time::Duration;

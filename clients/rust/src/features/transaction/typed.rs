@@ -6,8 +6,8 @@ use crate::features::typed::{Typed, TypedKeyspace, decode, encode, forward};
 use crate::requests::scan::Range;
 use crate::values::codec::Codec;
 use crate::values::error::Error;
-use crate::values::into_bytes::IntoBytes;
 use bytes::Bytes;
+use fulcrum_keys::IntoBytes;
 use fulcrum_types::Condition;
 use futures::future::BoxFuture;
 

@@ -2,27 +2,31 @@
 //!
 //! The readable form is `("order", {"alice"}, 7, 0x00ff)`. Text in it is a JSON string.
 
-use crate::values::error::Error;
-use crate::values::tuple_key::{Part, TupleKey};
+use crate::tuple_key::{Part, TupleKey};
 use std::str::FromStr;
+
+/// The reason why parts or a text form no tuple key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidTuple(&'static str);
 
 impl TupleKey {
     /// Creates a key from parts that are known only at run time.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`](crate::RequestError::Invalid) without parts, or with more than one partition key.
-    pub fn new(parts: Vec<Part>) -> Result<Self, Error> {
+    /// Fails without parts, or with more than one partition key.
+    pub fn new(parts: Vec<Part>) -> Result<Self, InvalidTuple> {
         let reason = "a tuple key needs at least one part, and has at most one partition key";
-        Self::checked(parts).ok_or_else(|| Error::invalid(reason))
+        Self::checked(parts).ok_or(InvalidTuple(reason))
     }
 }
 
 impl FromStr for TupleKey {
-    type Err = Error;
+    type Err = InvalidTuple;
 
-    fn from_str(text: &str) -> Result<Self, Error> {
+    fn from_str(text: &str) -> Result<Self, InvalidTuple> {
         let reason = r#"not a tuple key; use the form ("text", {"partition key"}, 7, 0x00ff)"#;
-        Self::new(parse_parts(text).ok_or_else(|| Error::invalid(reason))?)
+        Self::new(parse_parts(text).ok_or(InvalidTuple(reason))?)
     }
 }
 

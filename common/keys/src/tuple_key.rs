@@ -3,7 +3,7 @@
 //! Each part starts with a tag for its kind. Text and bytes follow with [`ESCAPES`], and end with [`END`]. An integer
 //! follows as 16 hexadecimal digits. Braces enclose the partition key.
 
-use crate::values::into_bytes::IntoBytes;
+use crate::into_bytes::IntoBytes;
 use bytes::Bytes;
 use std::fmt;
 
@@ -26,8 +26,7 @@ const ESCAPES: [(u8, [u8; 2]); 5] =
 /// part nor choose the partition key.
 ///
 /// ```
-/// use fulcrum_client::{IntoBytes, Part, Partition, TupleKey};
-///
+/// # use fulcrum_keys::{IntoBytes, Part, Partition, TupleKey};
 /// let key = ("order", Partition("alice"), 7).into_bytes();
 /// assert!(key.starts_with(&("order",).into_bytes()));
 /// assert_eq!(TupleKey::decode(&key).unwrap()[2], Part::Integer(7));
@@ -276,7 +275,7 @@ mod tests {
 
     #[test]
     fn keys_match_the_shared_vectors() {
-        let vectors: Value = serde_json::from_str(include_str!("../../../keys.json")).unwrap();
+        let vectors: Value = serde_json::from_str(include_str!("../../../clients/keys.json")).unwrap();
         let mut previous = Bytes::new();
         for vector in vectors["ascending"].as_array().unwrap() {
             let tuple = TupleKey::new(vector["parts"].as_array().unwrap().iter().map(part).collect()).unwrap();
