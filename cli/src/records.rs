@@ -4,26 +4,31 @@
 //!
 //! - Tab-separated: `key<TAB>value`. Backslashes and control characters are escaped, so any bytes are allowed.
 //! - JSON Lines: `{"key":"k","value":"v"}`, with `key_base64` and `value_base64` for bytes that are not text.
-//! - CSV with a header: either the columns of an export, or any columns of which the user names one as the key.
+//! - CSV with a header.
+//!
+//! A [`Layout`] names the column or field of the key in a file that is not an export.
 //!
 //! In all formats, `expires_at_ms` marks values that expire. Input can be compressed with gzip, which the reader
 //! detects from the first bytes. The reader reports a malformed line with its number and the reason, and continues with
 //! the next line. Written files read back byte for byte.
 
+mod binary;
 mod csv_file;
+mod csv_rows;
 mod json_lines;
 mod reader;
 mod tsv;
 mod writer;
 
-pub use csv_file::CsvLayout;
 pub use reader::{ReadError, RecordReader};
 pub use writer::RecordWriter;
 
 use bytes::Bytes;
+use clap::{Args, ValueEnum};
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, MIN_EXPIRES_AT_MS};
+use fulcrum_keys::text::unescape;
+use serde::Serialize;
 use std::path::Path;
-use std::str::FromStr;
 use thiserror::Error;
 
 /// Maximum length of a record in a file, in bytes. It allows six characters for each byte of the key and value, because
@@ -78,7 +83,7 @@ impl KeyValueRecord {
 }
 
 /// A malformed line.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize)]
 #[error("line {line}: {reason}")]
 pub struct LineError {
     /// Line number, starting at 1.
@@ -88,14 +93,15 @@ pub struct LineError {
 }
 
 /// Format of a file of records.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Tab-separated: `key<TAB>value`.
     Tsv,
     /// One JSON object per line.
+    #[value(name = "jsonl")]
     JsonLines,
-    /// Comma-separated values with a header. Only the reader uses the layout.
-    Csv(CsvLayout),
+    /// Comma-separated values with a header.
+    Csv,
 }
 
 impl Format {
@@ -107,22 +113,44 @@ impl Format {
         match name.rsplit_once('.')?.1 {
             "tsv" | "tab" => Some(Format::Tsv),
             "jsonl" | "ndjson" | "json" => Some(Format::JsonLines),
-            "csv" => Some(Format::Csv(CsvLayout::default())),
+            "csv" => Some(Format::Csv),
             _ => None,
         }
     }
 }
 
-impl FromStr for Format {
-    type Err = String;
+/// Where a file has its keys and values. The default describes an export.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Layout {
+    /// Take the keys from this column of CSV or TSV with a header, or from this field of JSON Lines
+    #[arg(long, value_name = "NAME")]
+    pub key_column: Option<String>,
+    /// Take the values from this column or field [default: the whole row, as a JSON object]
+    #[arg(long, value_name = "NAME", requires = "key_column")]
+    pub value_column: Option<String>,
+    /// The character between columns, such as `;` or `\t` [default: a comma, or a tab in TSV]
+    #[arg(long, value_name = "CHARACTER", requires = "key_column", value_parser = parse_delimiter)]
+    pub delimiter: Option<u8>,
+    /// Accept quotes in columns that are otherwise an error
+    #[arg(long, requires = "key_column")]
+    pub quoting: Option<Quoting>,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "tsv" => Ok(Format::Tsv),
-            "jsonl" => Ok(Format::JsonLines),
-            "csv" => Ok(Format::Csv(CsvLayout::default())),
-            other => Err(format!("unknown format '{other}': use tsv, jsonl or csv")),
-        }
+/// An exception to the checks of quotes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Quoting {
+    /// Quotes are ordinary text
+    None,
+    /// A quote inside an unquoted field is ordinary text, as in `5" disk`
+    Inner,
+    /// A quoted field can contain lines that resemble rows
+    Multiline,
+}
+
+fn parse_delimiter(text: &str) -> Result<u8, String> {
+    match unescape(text.as_bytes())?[..] {
+        [byte] if byte.is_ascii() && !b"\"\r\n".contains(&byte) => Ok(byte),
+        _ => Err("must be one ASCII character other than a quote or a line break".to_owned()),
     }
 }
 
@@ -137,7 +165,7 @@ mod tests {
         assert_eq!(of("data/characters.tsv.gz"), Some(Format::Tsv));
         assert_eq!(of("x.JSONL"), Some(Format::JsonLines));
         assert_eq!(of("x.ndjson.gz"), Some(Format::JsonLines));
-        assert_eq!(of("x.csv"), Some(Format::Csv(CsvLayout::default())));
+        assert_eq!(of("x.csv"), Some(Format::Csv));
         assert_eq!(of("tsv"), None);
         assert_eq!(of("-"), None);
     }

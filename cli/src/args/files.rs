@@ -1,9 +1,8 @@
 //! Arguments of `fulcrum import` and `fulcrum export`.
 
 use super::ReadArgs;
-use crate::records::Format;
+use crate::records::{Format, Layout};
 use clap::{Args, value_parser};
-use fulcrum_keys::text::unescape;
 use std::path::PathBuf;
 
 /// Arguments of `fulcrum import`.
@@ -14,17 +13,14 @@ pub struct ImportArgs {
     /// File to import. `-` reads standard input
     pub file: PathBuf,
     /// File format: tsv, jsonl or csv [default: detected from the file name, else from the first bytes]
-    #[arg(long)]
+    #[arg(long, hide_possible_values = true)]
     pub format: Option<Format>,
-    /// Read CSV with a header, and take the keys from this column
-    #[arg(long, value_name = "NAME")]
-    pub key_column: Option<String>,
-    /// CSV: take the values from this column [default: the whole row, as a JSON object of strings]
-    #[arg(long, value_name = "NAME", requires = "key_column")]
-    pub value_column: Option<String>,
-    /// CSV: the character between fields, such as `;` or `\t` [default: a comma]
-    #[arg(long, value_name = "CHARACTER", requires = "key_column", value_parser = parse_delimiter)]
-    pub delimiter: Option<u8>,
+    /// Where the file has its keys and values
+    #[command(flatten)]
+    pub layout: Layout,
+    /// Check the whole file and show its first keys, without contacting the cluster
+    #[arg(long)]
+    pub dry_run: bool,
     /// Skip malformed and rejected records instead of stopping at the first one
     #[arg(long)]
     pub keep_going: bool,
@@ -39,13 +35,6 @@ pub struct ImportArgs {
     pub parallel: u64,
 }
 
-fn parse_delimiter(text: &str) -> Result<u8, String> {
-    match unescape(text.as_bytes())?[..] {
-        [byte] if byte.is_ascii() && !b"\"\r\n".contains(&byte) => Ok(byte),
-        _ => Err("must be one ASCII character other than a quote or a line break".to_owned()),
-    }
-}
-
 /// Arguments of `fulcrum export`.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
@@ -55,7 +44,7 @@ pub struct ExportArgs {
     #[arg(default_value = "-")]
     pub file: PathBuf,
     /// File format: tsv, jsonl or csv [default: detected from the file name, else tsv]
-    #[arg(long)]
+    #[arg(long, hide_possible_values = true)]
     pub format: Option<Format>,
     /// Only keys with this prefix
     #[arg(long)]

@@ -25,7 +25,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let range = prefix_range(args.prefix.as_deref())?;
     let source = ScanSource::open(context, &keyspace, args.snapshot).await?;
     let scan = source.scan(range, &args.read);
-    let format = args.format.clone().or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
+    let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
 
     // Copy the rows. After an error or a signal, dropping the writer removes its temporary file.

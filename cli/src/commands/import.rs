@@ -6,47 +6,63 @@
 //!
 //! The import omits and counts records that have expired. Writing them would remove the live values of their keys.
 
+mod repeats;
+
 use crate::args::ImportArgs;
-use crate::context::{CommandResult, Context, note, show_plan};
+use crate::context::{CommandResult, Context, note, print, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::key::{key_fields, show_key};
 use crate::loader::{BatchSender, LoadOptions, LoadResult, LoadedValues, NumberedRecord, Overwrite, load};
 use crate::outage::OUTAGE;
-use crate::records::{CsvLayout, Format, LineError, ReadError, RecordReader};
-use crate::render::{ProgressDisplay, count, number_of, rate, span, visible};
+use crate::records::{Format, LineError, ReadError, RecordReader};
+use crate::render::{ProgressDisplay, Table, count, number_of, rate, shorten, span, visible};
 use fulcrum_client::{Client, Error, KeyspaceInfo};
 use fulcrum_os::{Clock, SystemClock};
+use repeats::{KeyCounter, KeyCounts};
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Seek};
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Maximum number of bad records that are listed individually. The others are only counted.
 const LISTED_MAX: usize = 20;
+/// Number of records that a dry run shows, and the screen columns for each value.
+const SHOWN_RECORDS: usize = 5;
+const SHOWN_COLUMNS: usize = 80;
+/// A dry run updates its progress after so many records.
+const PROGRESS_RECORDS: u64 = 1000;
 /// Records per batch if the options of the keyspace cannot be read.
 const FALLBACK_BATCH: usize = 256;
 /// Batches queue behind each other, so their deadline grows with `--parallel`: one `--deadline` per this many batches.
 const BATCHES_PER_DEADLINE: u64 = 8;
 
-/// Errors that the reading thread found.
+/// What the input contained.
 #[derive(Default)]
-struct InputErrors {
-    /// The first malformed lines, at most `LISTED_MAX`.
-    malformed: Vec<LineError>,
+struct InputReport {
+    /// The first malformed or rejected lines, at most `LISTED_MAX`.
+    bad: Vec<LineError>,
     /// Number of all malformed lines.
-    malformed_total: u64,
+    malformed: u64,
+    /// Number of records that the cluster rejected.
+    refused: u64,
     /// Number of records that were omitted because they had expired.
     expired: u64,
+    /// `None` if the keys could not be counted.
+    keys: Option<KeyCounts>,
+    /// Reasons why the keyspace may get fewer keys than the input has records.
+    warnings: Vec<String>,
     /// The error that has ended the input early.
     failed: Option<ReadError>,
 }
 
 /// Imports a file.
 pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
-    let ImportInput { bytes, name, size } = open(&args.file)?;
-    let format = format_of(args)?;
+    let input = ImportInput::open(args)?;
+    if args.dry_run {
+        return dry_run(context, args, input);
+    }
+    let ImportInput { reader, name, progress } = input;
 
     // The options of the keyspace determine how records are written.
     let (client, session) = context.client_in_session().await?;
@@ -57,17 +73,16 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let retry_for = if is_reachable { OUTAGE } else { Duration::ZERO };
     let now_ms = cluster_clock(&client, is_reachable).await;
 
-    show_plan(format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace));
+    let plan = format!("write the records of {name} to keyspace '{}', and overwrite keys that exist", args.keyspace);
+    progress.display.hidden(|| show_plan(plan));
     let deadline = context.global.deadline.saturating_mul(args.parallel.div_ceil(BATCHES_PER_DEADLINE) as u32);
     let keyspace = session.attach(client.keyspace(&args.keyspace).within(deadline));
 
     // Another thread parses the input, while this task writes its batches.
-    let (sender, source) = BatchSender::new(records_per_batch(args, &target), values);
-    let keep_going = args.keep_going;
-    let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
-    let reader_progress = Arc::clone(&progress);
+    let (mut sender, source) = BatchSender::new(records_per_batch(args, &target), values);
+    let ImportArgs { keep_going, siblings, .. } = *args;
     let reading = tokio::task::spawn_blocking(move || {
-        read_records(bytes, format, sender, keep_going, now_ms, |consumed| reader_progress.read_so_far(consumed))
+        read_records(reader, keep_going, siblings, now_ms, move |record| sender.send(record))
     });
     let options = LoadOptions {
         parallel: usize::try_from(args.parallel).unwrap_or(1),
@@ -77,28 +92,52 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         retry_for,
     };
     let loaded = load(&keyspace, source, options, |records, _| progress.add(records)).await;
-    let errors = reading.await.or_fail("cannot read the input")?;
-    let took = progress.finish();
+    let mut report = reading.await.or_fail("cannot read the input")?;
+    let took = progress.display.finish();
     session.save()?;
 
     // The summary also precedes an error, because it says how much was written.
-    print_summary(context, &name, &errors, &loaded, took)?;
-    let bad_total = errors.malformed_total + loaded.refused.len() as u64;
-    exit_of_import(&name, keep_going, errors.failed, loaded.refused.first().map(|bad| &bad.error), bad_total)
+    report.add_rejected(&loaded);
+    let records = number_of(loaded.written, "record");
+    let summary = format!("imported {records} in {} ({}/s)", span(took), rate(loaded.written, took));
+    report.print(context, &name, &summary, json!({"imported": loaded.written, "seconds": took.as_secs_f64()}))?;
+    let first_refusal = loaded.refused.first().map(|bad| &bad.error);
+    exit_of_import(&name, keep_going, report.failed, first_refusal, report.malformed + report.refused)
 }
 
-/// Returns the format that the arguments select. `None` leaves the choice to the first bytes of the input.
-fn format_of(args: &ImportArgs) -> Result<Option<Format>, CliError> {
-    if args.key_column.is_none() {
-        return Ok(args.format.clone().or_else(|| Format::of_name(&args.file)));
-    }
-    if matches!(args.format, Some(Format::Tsv | Format::JsonLines)) {
-        return Err(CliError::usage("--key-column", "only CSV has named columns; omit --format"));
-    }
+/// Checks the whole input, and shows its first records.
+fn dry_run(context: &Context, args: &ImportArgs, input: ImportInput) -> CommandResult {
+    let ImportInput { reader, name, progress } = input;
+    let mut table = Table::new(&["line"]).whole("key").left(&["value"]);
+    let mut first = Vec::new();
+    let mut valid = 0_u64;
+    let now_ms = SystemClock.now().wall_ms;
+    let inspect = |NumberedRecord { line, record }| {
+        if first.len() < SHOWN_RECORDS {
+            table.row([count(line), show_key(&record.key), shorten(&visible(&record.value), SHOWN_COLUMNS)]);
+            key_fields(first.push_mut(json!({"line": line})), &record.key);
+        }
+        valid += 1;
+        if valid.is_multiple_of(PROGRESS_RECORDS) {
+            progress.add(PROGRESS_RECORDS);
+        }
+        true
+    };
+    let report = read_records(reader, true, args.siblings, || now_ms, inspect);
+    progress.display.finish();
 
-    let key_column = args.key_column.clone();
-    let value_column = args.value_column.clone();
-    Ok(Some(Format::Csv(CsvLayout { key_column, value_column, delimiter: args.delimiter })))
+    if !context.json() && !table.is_empty() {
+        print(table.render(context.paint))?;
+    }
+    let summary = format!("dry run, nothing was written: {}", number_of(valid, "valid record"));
+    report.print(context, &name, &summary, json!({"imported": 0, "valid": valid, "first": first}))?;
+    let what = format!("the check of {name} failed");
+    match report.failed {
+        Some(error) => Err(CliError::file(what, error)),
+        None if report.malformed == 0 => Ok(Exit::Ok),
+        None => Err(CliError::new(Exit::Failed, "MALFORMED", what, number_of(report.malformed, "malformed record"))
+            .remedy("correct the file, or import the other records with --keep-going")),
+    }
 }
 
 /// Returns a clock that shows the cluster's time in milliseconds, by which values expire. It shows the local time if
@@ -119,52 +158,66 @@ fn records_per_batch(args: &ImportArgs, target: &Result<KeyspaceInfo, Error>) ->
     }
 }
 
-/// Prints the totals, and the first lines that were malformed or rejected.
-fn print_summary(
-    context: &Context,
-    name: &str,
-    errors: &InputErrors,
-    loaded: &LoadResult,
-    took: Duration,
-) -> Result<(), CliError> {
-    // The reader has found the malformed lines, and the loader the rejected ones. Merge them by line number.
-    let mut listed = errors.malformed.clone();
-    listed.extend(loaded.refused.iter().map(|bad| LineError { line: bad.line, reason: bad.error.to_string() }));
-    listed.sort_by_key(|bad| bad.line);
-    listed.truncate(LISTED_MAX);
-
-    if context.json() {
-        let bad: Vec<Value> = listed.iter().map(|bad| json!({"line": bad.line, "reason": bad.reason})).collect();
-        return context.print_json(&json!({
-            "imported": loaded.written,
-            "malformed": errors.malformed_total,
-            "expired": errors.expired,
-            "refused": loaded.refused.len(),
-            "bad": bad,
-            "seconds": took.as_secs_f64(),
-            "input_error": errors.failed.as_ref().map(ToString::to_string),
-        }));
+impl InputReport {
+    fn add_rejected(&mut self, loaded: &LoadResult) {
+        let first = loaded.refused.iter().take(LISTED_MAX);
+        self.bad.extend(first.map(|bad| LineError { line: bad.line, reason: bad.error.to_string() }));
+        self.bad.sort_by_key(|bad| bad.line);
+        self.bad.truncate(LISTED_MAX);
+        self.refused = loaded.refused.len() as u64;
     }
 
-    // The text lists the bad lines, and ends with the totals.
-    for LineError { line, reason } in &listed {
-        note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
-    }
-    let bad_total = errors.malformed_total + loaded.refused.len() as u64;
-    let unlisted = bad_total - listed.len() as u64;
-    if unlisted > 0 {
-        note(format!("{name}: {} more lines were malformed or rejected", count(unlisted)));
+    /// Adds the warnings about expired records and repeated keys.
+    fn add_warnings(&mut self, keys: io::Result<KeyCounts>) {
+        if self.expired > 0 {
+            let expired = number_of(self.expired, "expired record");
+            self.warnings.push(format!("omitted {expired}, and left these keys unchanged"));
+        }
+        match &keys {
+            Ok(KeyCounts { first_repeat: None, .. }) => {}
+            Ok(KeyCounts { distinct, repeated, first_repeat: Some((line, earlier)) }) => self.warnings.push(format!(
+                "{} with a repeated key, leaving {}; line {line} repeats the key of line {earlier}; the last record \
+                 of a key wins",
+                number_of(*repeated, "record"),
+                number_of(*distinct, "distinct key")
+            )),
+            Err(error) => self
+                .warnings
+                .push(format!("cannot check for repeated keys: {error}; set TMPDIR to a folder with free space")),
+        }
+        self.keys = keys.ok();
     }
 
-    if errors.expired > 0 {
-        let expired = number_of(errors.expired, "expired record");
-        note(format!("warning: omitted {expired} of {name}, and left these keys unchanged"));
-    }
+    /// Prints the first bad lines, the warnings and the totals. They extend `summary` in text, and `totals` in JSON.
+    fn print(&self, context: &Context, name: &str, summary: &str, mut totals: Value) -> Result<(), CliError> {
+        if context.json() {
+            totals["malformed"] = json!(self.malformed);
+            totals["expired"] = json!(self.expired);
+            totals["refused"] = json!(self.refused);
+            totals["bad"] = json!(self.bad);
+            totals["keys"] = json!(self.keys);
+            totals["warnings"] = json!(self.warnings);
+            totals["input_error"] = json!(self.failed.as_ref().map(ToString::to_string));
+            return context.print_json(&totals);
+        }
 
-    let records = number_of(loaded.written, "record");
-    let speed = rate(loaded.written, took);
-    note(format!("imported {records} in {} ({speed}/s), {} malformed or rejected", span(took), count(bad_total)));
-    Ok(())
+        for LineError { line, reason } in &self.bad {
+            note(format!("{name}: line {line}: {}", visible(reason.as_bytes())));
+        }
+        let bad_total = self.malformed + self.refused;
+        let unlisted = bad_total - self.bad.len() as u64;
+        if unlisted > 0 {
+            note(format!("{name}: {} more lines were malformed or rejected", count(unlisted)));
+        }
+        for warning in &self.warnings {
+            note(format!("warning: {name}: {warning}"));
+        }
+        match self.failed {
+            Some(_) => note(format!("{summary}, before this error")),
+            None => note(format!("{summary}, {} malformed or rejected", count(bad_total))),
+        }
+        Ok(())
+    }
 }
 
 /// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
@@ -216,81 +269,115 @@ fn exit_of_import(
 
 /// The opened file, or standard input.
 struct ImportInput {
-    bytes: Box<dyn Read + Send>,
+    reader: RecordReader,
     /// The name of the input in messages.
     name: String,
-    /// File size in bytes, if the input is a regular file.
-    size: Option<u64>,
+    progress: InputProgress,
 }
 
-/// Opens the input. The path `-` means standard input.
-fn open(path: &Path) -> Result<ImportInput, CliError> {
-    if path == Path::new("-") {
-        return Ok(ImportInput { bytes: Box::new(std::io::stdin()), name: "standard input".to_owned(), size: None });
+/// Shows how much of the input was read.
+struct InputProgress {
+    display: ProgressDisplay,
+    /// A second handle of the file. It shares its offset with the handle of the reader.
+    file: Option<File>,
+}
+
+impl InputProgress {
+    fn add(&self, records: u64) {
+        let offset = self.file.as_ref().and_then(|mut file| file.stream_position().ok());
+        self.display.read_so_far(offset.unwrap_or(0));
+        self.display.add(records);
     }
-
-    let name = path.display().to_string();
-    let file = File::open(path).or_fail(format!("cannot open {name}"))?;
-    let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file);
-    Ok(ImportInput { bytes: Box::new(file), name, size: metadata.map(|metadata| metadata.len()) })
 }
 
-/// Reads records and sends them to the loader. Stops at the end of the input or when the loader has stopped. Without
-/// `keep_going`, also stops at the first malformed line.
-fn read_records(
-    input: Box<dyn Read + Send>,
-    format: Option<Format>,
-    mut sender: BatchSender,
-    keep_going: bool,
-    now_ms: impl Fn() -> u64,
-    report_bytes: impl Fn(u64),
-) -> InputErrors {
-    let mut errors = InputErrors::default();
-    let mut reader = match RecordReader::open(input, format) {
-        Ok(reader) => reader,
-        Err(error) => {
-            errors.failed = Some(error);
-            return errors;
-        }
-    };
+impl ImportInput {
+    /// Opens the input, and checks its first bytes and its header. The path `-` means standard input.
+    fn open(args: &ImportArgs) -> Result<Self, CliError> {
+        let (bytes, name, file): (Box<dyn io::Read + Send>, _, _) = if args.file == Path::new("-") {
+            (Box::new(io::stdin()), "standard input".to_owned(), None)
+        } else {
+            let name = args.file.display().to_string();
+            let file = File::open(&args.file).or_fail(format!("cannot open {name}"))?;
+            let second = file.try_clone().ok();
+            (Box::new(file), name, second)
+        };
 
-    // The outer error of an item ends the input. The inner error concerns only one line.
-    let consumed = reader.consumed();
+        let format = args.format.or_else(|| Format::of_name(&args.file));
+        let reader = RecordReader::open(bytes, format, args.layout.clone())
+            .map_err(|error| CliError::file(format!("nothing was imported from {name}"), error.source))?;
+        let metadata = file.as_ref().and_then(|file| file.metadata().ok()).filter(std::fs::Metadata::is_file);
+        let label = format!("{} {name}", if args.dry_run { "check" } else { "import" });
+        let display = ProgressDisplay::of_file(&label, metadata.map(|metadata| metadata.len()));
+        Ok(ImportInput { reader, name, progress: InputProgress { display, file } })
+    }
+}
+
+/// Passes the valid records to `send`, until it returns false or the input ends. Without `keep_going`, also stops at
+/// the first malformed line. With `siblings`, consecutive records of one key do not count as repeated.
+fn read_records(
+    mut reader: RecordReader,
+    keep_going: bool,
+    siblings: bool,
+    now_ms: impl Fn() -> u64,
+    mut send: impl FnMut(NumberedRecord) -> bool,
+) -> InputReport {
+    let mut report = InputReport::default();
+    let mut keys = KeyCounter::default();
+    let mut previous_key = None;
     while let Some(item) = reader.next() {
-        report_bytes(consumed.load(Ordering::Relaxed));
         match item {
-            Ok(Ok(record)) if record.has_expired(now_ms()) => errors.expired += 1,
+            Ok(Ok(record)) if record.has_expired(now_ms()) => report.expired += 1,
             Ok(Ok(record)) => {
-                if !sender.send(NumberedRecord { line: reader.line(), record }) {
+                let is_sibling = siblings && previous_key.replace(record.key.clone()).as_ref() == Some(&record.key);
+                if !is_sibling {
+                    keys.add(&record.key, reader.line());
+                }
+                if !send(NumberedRecord { line: reader.line(), record }) {
                     break;
                 }
             }
             Ok(Err(bad)) => {
-                errors.malformed_total += 1;
-                if errors.malformed.len() < LISTED_MAX {
-                    errors.malformed.push(bad);
+                report.malformed += 1;
+                if report.bad.len() < LISTED_MAX {
+                    report.bad.push(bad);
                 }
                 if !keep_going {
                     break;
                 }
             }
-            Err(error) => {
-                errors.failed = Some(error);
-                break;
-            }
+            Err(error) => report.failed = Some(error),
         }
     }
-    errors
+
+    // This sends the last batch, which need not wait for the count.
+    drop(send);
+    report.warnings.extend(reader.warning());
+    report.add_warnings(keys.finish());
+    report
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::Layout;
 
-    fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputErrors) {
-        let (sender, mut source) = BatchSender::new(100, LoadedValues::Single);
-        let errors = read_records(Box::new(text.as_bytes()), None, sender, keep_going, || 1_766_000_000_000, |_| {});
-        (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), errors)
+    fn reader(text: &'static str) -> RecordReader {
+        RecordReader::open(text.as_bytes(), None, Layout::default()).unwrap()
+    }
+
+    fn read_all(text: &'static str, keep_going: bool) -> (Vec<u64>, InputReport) {
+        let (mut sender, mut source) = BatchSender::new(100, LoadedValues::Single);
+        let send = move |record| sender.send(record);
+        let report = read_records(reader(text), keep_going, false, || 1_766_000_000_000, send);
+        (source.blocking_recv().unwrap().iter().map(|numbered| numbered.line).collect(), report)
+    }
+
+    #[test]
+    fn consecutive_siblings_are_not_repeated_keys() {
+        for (siblings, warning) in [(false, "line 2 repeats the key of line 1"), (true, "line 4 repeats")] {
+            let report = read_records(reader("a\t1\na\t2\nb\t3\na\t4\n"), false, siblings, || 0, |_| true);
+            assert!(report.warnings[0].contains(warning), "{:?}", report.warnings);
+        }
     }
 
     #[test]
@@ -298,10 +385,10 @@ mod tests {
         let text = "a\t1\nbroken\nb\t2\n\nc\t3\n";
         let (lines, errors) = read_all(text, true);
         assert_eq!(lines, [1, 3, 5]);
-        assert_eq!(errors.malformed_total, 2);
+        assert_eq!(errors.malformed, 2);
         let (lines, errors) = read_all(text, false);
         assert_eq!(lines, [1]);
-        assert_eq!(errors.malformed[0].line, 2);
+        assert_eq!(errors.bad[0].line, 2);
     }
 
     #[test]

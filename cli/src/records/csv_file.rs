@@ -1,30 +1,18 @@
-//! CSV format (RFC 4180) with a header. The crate `csv` splits and quotes the fields.
+//! CSV format (RFC 4180) with a header.
 //!
-//! An export has the columns of [`HEADER`]. For any other file, a [`CsvLayout`] names the column of the key. Keys have
+//! An export has the columns of [`HEADER`]. For any other file, a [`Layout`] names the column of the key. Keys have
 //! the same forms as in arguments.
 
-use super::{KeyValueRecord, MAX_LINE_BYTES, ParsedRecord};
+use super::csv_rows::{Row, RowReader};
+use super::{KeyValueRecord, Layout, ParsedRecord, Quoting};
 use crate::key::{is_literal, parse_key, show_key};
 use crate::value::Encoding;
-use csv::{ByteRecord, ReaderBuilder, StringRecord, WriterBuilder};
-use memchr::{memchr, memchr_iter};
 use serde::Serializer;
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, Read, Take};
+use std::io::{self, BufRead};
 
 /// The first line of an export.
 pub(super) const HEADER: &str = "key,value,value_base64,expires_at_ms";
-
-/// Describes a CSV file. The default describes an export.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CsvLayout {
-    /// The name of the column that has the key.
-    pub key_column: Option<String>,
-    /// The name of the column that has the value. Without it, the value is the row as a JSON object.
-    pub value_column: Option<String>,
-    /// The separator of fields, if it is not a comma.
-    pub delimiter: Option<u8>,
-}
 
 /// Where a row has its value.
 enum ValueSource {
@@ -35,37 +23,37 @@ enum ValueSource {
 
 /// Reads the rows of a file as records.
 pub(super) struct CsvReader {
-    rows: csv::Reader<LineFeeder>,
-    header: StringRecord,
+    pub(super) rows: RowReader,
+    header: Vec<String>,
     key_column: usize,
     value: ValueSource,
 }
 
 impl CsvReader {
     /// Reads the header, and finds the columns of the layout in it.
-    pub(super) fn open(input: Box<dyn BufRead + Send>, layout: &CsvLayout) -> io::Result<Self> {
-        let mut builder = ReaderBuilder::new();
-        builder.has_headers(false).flexible(true).delimiter(layout.delimiter.unwrap_or(b','));
-        let rows = builder.from_reader(LineFeeder::new(input));
-        let mut reader = CsvReader { rows, header: StringRecord::new(), key_column: 0, value: ValueSource::Export };
+    pub(super) fn open(input: Box<dyn BufRead + Send>, layout: &Layout, default_delimiter: u8) -> io::Result<Self> {
+        // The values of an export can contain any text.
+        let quoting = if layout.key_column.is_some() { layout.quoting } else { Some(Quoting::Multiline) };
+        let rows = RowReader::new(input, layout.delimiter.unwrap_or(default_delimiter), quoting);
+        let mut reader = CsvReader { rows, header: Vec::new(), key_column: 0, value: ValueSource::Export };
 
-        if let Some((_, header)) = reader.next_row()? {
+        if let Some(header) = reader.rows.next_row()? {
             reader.header = text_of(header).map_err(io::Error::other)?;
             reader.select_columns(layout).map_err(io::Error::other)?;
         }
         Ok(reader)
     }
 
-    fn select_columns(&mut self, layout: &CsvLayout) -> Result<(), String> {
+    fn select_columns(&mut self, layout: &Layout) -> Result<(), String> {
         let selected = [layout.key_column.as_deref(), layout.value_column.as_deref()];
         let mut used =
-            self.header.iter().filter(|name| layout.value_column.is_none() || selected.contains(&Some(*name)));
+            self.header.iter().filter(|name| layout.value_column.is_none() || selected.contains(&Some(name.as_str())));
         let mut seen = BTreeSet::new();
         if let Some(name) = used.find(|name| !seen.insert(*name)) {
             return Err(format!("the header has two columns with the name {name:?}; rename one"));
         }
 
-        let names: Vec<&str> = self.header.iter().collect();
+        let names = &self.header;
         let find = |wanted: &str| {
             let index = names.iter().position(|name| *name == wanted);
             index.ok_or_else(|| format!("no column {wanted:?} among {names:?}; check the name and --delimiter"))
@@ -84,39 +72,30 @@ impl CsvReader {
 
     /// Returns the next record and the number of its first line.
     pub(super) fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
-        Ok(self.next_row()?.map(|(line, row)| (line, self.parse(row))))
+        Ok(self.rows.next_row()?.map(|row| (row.first_line, self.parse(row))))
     }
 
-    fn next_row(&mut self) -> io::Result<Option<(u64, ByteRecord)>> {
-        let mut row = ByteRecord::new();
-        self.rows.get_mut().input.set_limit(MAX_LINE_BYTES as u64);
-        let has_row = self.rows.read_byte_record(&mut row)?;
-
-        let feeder = self.rows.get_ref();
-        if !feeder.has_ended {
-            let line_breaks = memchr_iter(b'\n', row.as_slice()).count() as u64;
-            return Ok(Some((feeder.line.saturating_sub(line_breaks), row)));
+    fn parse(&self, row: Row) -> ParsedRecord {
+        let Row { first_line, last_line, .. } = row;
+        let record = text_of(row).and_then(|fields| self.record_of(&fields));
+        if first_line == last_line {
+            return record;
         }
-        if has_row || feeder.input.limit() == 0 {
-            let why = format!("the next row lacks a closing quote, or is longer than {MAX_LINE_BYTES} bytes");
-            return Err(io::Error::other(why));
-        }
-        Ok(None)
+        record.map_err(|why| format!("{why} (quotes extend this row to line {last_line})"))
     }
 
-    fn parse(&self, row: ByteRecord) -> ParsedRecord {
+    fn record_of(&self, row: &[String]) -> ParsedRecord {
         if row.len() != self.header.len() {
             return Err(format!("the header has {} fields, but this row has {}", self.header.len(), row.len()));
         }
 
-        let row = text_of(row)?;
         let key = parse_key(&row[self.key_column], Encoding::Text).map_err(|why| format!("the key is {why}"))?;
         let value = match self.value {
-            ValueSource::Export => return parse_exported(key.into(), &row),
-            ValueSource::Column(index) => row[index].into(),
+            ValueSource::Export => return parse_exported(key.into(), row),
+            ValueSource::Column(index) => row[index].as_str().into(),
             ValueSource::WholeRow => {
                 let mut json = serde_json::Serializer::new(Vec::new());
-                json.collect_map(self.header.iter().zip(&row)).map_err(|error| error.to_string())?;
+                json.collect_map(self.header.iter().zip(row)).map_err(|error| error.to_string())?;
                 json.into_inner()
             }
         };
@@ -124,21 +103,23 @@ impl CsvReader {
     }
 }
 
-fn text_of(row: ByteRecord) -> Result<StringRecord, String> {
-    StringRecord::from_byte_record(row).map_err(|error| {
-        let field = error.utf8_error().field() + 1;
-        format!("field {field} is not UTF-8; convert the file, for example with `iconv -f WINDOWS-1252 -t UTF-8`")
-    })
+fn text_of(row: Row) -> Result<Vec<String>, String> {
+    if let Some(fault) = row.fault {
+        return Err(fault);
+    }
+    let remedy = "convert the file, for example with `iconv -f WINDOWS-1252 -t UTF-8`";
+    let texts = row.fields.into_iter().map(String::from_utf8).enumerate();
+    texts.map(|(index, text)| text.map_err(|_| format!("field {} is not UTF-8; {remedy}", index + 1))).collect()
 }
 
 /// Parses a row with the columns of [`HEADER`].
-fn parse_exported(key: Vec<u8>, row: &StringRecord) -> ParsedRecord {
-    let value = match (&row[1], &row[2]) {
+fn parse_exported(key: Vec<u8>, row: &[String]) -> ParsedRecord {
+    let value = match (row[1].as_str(), row[2].as_str()) {
         (text, "") => text.into(),
         ("", base64) => Encoding::Base64.decode(base64).map_err(|why| format!("value_base64: {why}"))?,
         _ => return Err("both value and value_base64 are set; use only one of them".to_owned()),
     };
-    let expires_at_ms = match &row[3] {
+    let expires_at_ms = match row[3].as_str() {
         "" => 0,
         number => number.parse().map_err(|error| format!("expires_at_ms: {error}"))?,
     };
@@ -146,19 +127,25 @@ fn parse_exported(key: Vec<u8>, row: &StringRecord) -> ParsedRecord {
 }
 
 /// Appends a record to `line`, without a final line break. The header precedes the first record.
-pub(super) fn write(record: &KeyValueRecord, is_first: bool, line: &mut Vec<u8>) -> io::Result<()> {
-    let mut writer = WriterBuilder::new().from_writer(line);
+pub(super) fn write(record: &KeyValueRecord, is_first: bool, line: &mut Vec<u8>) {
     if is_first {
-        writer.write_record(HEADER.split(','))?;
+        line.extend_from_slice(format!("{HEADER}\n").as_bytes());
     }
 
     let key = as_text(&record.key).filter(|text| is_literal(text));
-    writer.write_field(key.map_or_else(|| show_key(&record.key), str::to_owned))?;
     let value = as_text(&record.value);
-    writer.write_field(value.unwrap_or_default())?;
-    writer.write_field(if value.is_some() { String::new() } else { Encoding::Base64.encode(&record.value) })?;
-    writer.write_field(if record.expires_at_ms == 0 { String::new() } else { record.expires_at_ms.to_string() })?;
-    writer.flush()
+    let fields = [
+        key.map_or_else(|| quoted(&show_key(&record.key)), quoted),
+        quoted(value.unwrap_or_default()),
+        if value.is_some() { String::new() } else { Encoding::Base64.encode(&record.value) },
+        if record.expires_at_ms == 0 { String::new() } else { record.expires_at_ms.to_string() },
+    ];
+    line.extend_from_slice(fields.join(",").as_bytes());
+}
+
+/// Encloses a field in quotes if it needs them.
+fn quoted(text: &str) -> String {
+    if text.contains(['"', ',', '\n']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
 }
 
 /// Returns the bytes if they are text whose only control characters are tabs and line feeds. No tuple key is.
@@ -167,53 +154,19 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.contains(is_binary))
 }
 
-/// Passes the input to the parser line by line, and limits the size of a row.
-///
-/// The parser accepts a quote that is never closed, and would store the rest of the file as one field. The feeder
-/// appends a line break, so that only such a row reaches the end of the input. It also counts lines, because the
-/// positions of the parser are wrong after CRLF and empty lines.
-struct LineFeeder {
-    input: Take<Box<dyn BufRead + Send>>,
-    /// Number of the last line that the parser has received.
-    line: u64,
-    is_at_line_start: bool,
-    /// Whether the parser has reached the end of the input, or the limit of a row.
-    has_ended: bool,
-}
-
-impl LineFeeder {
-    fn new(input: Box<dyn BufRead + Send>) -> Self {
-        let input: Box<dyn BufRead + Send> = Box::new(input.chain(&b"\n"[..]));
-        LineFeeder { input: input.take(0), line: 0, is_at_line_start: true, has_ended: false }
-    }
-}
-
-impl Read for LineFeeder {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let available = self.input.fill_buf()?;
-        let mut line = memchr(b'\n', available).map_or(available, |end| &available[..=end]);
-        let count = line.read(buffer)?;
-        self.input.consume(count);
-
-        self.line += u64::from(self.is_at_line_start);
-        self.is_at_line_start = buffer[..count].ends_with(b"\n");
-        self.has_ended = count == 0;
-        Ok(count)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::records::{Format, ReadError, RecordReader};
+    use std::io::Read;
 
-    fn by_id() -> CsvLayout {
-        CsvLayout { key_column: Some("id".into()), ..CsvLayout::default() }
+    fn by_id() -> Layout {
+        Layout { key_column: Some("id".into()), ..Layout::default() }
     }
 
     /// Describes each record and each malformed row.
-    fn read(input: impl Read + Send + 'static, layout: CsvLayout) -> Result<Vec<String>, ReadError> {
-        let rows = RecordReader::open(input, Some(Format::Csv(layout)))?.map(|row| match row? {
+    fn read(input: impl Read + Send + 'static, layout: Layout) -> Result<Vec<String>, ReadError> {
+        let rows = RecordReader::open(input, Some(Format::Csv), layout)?.map(|row| match row? {
             Ok(record) => Ok(format!("{} = {}", show_key(&record.key), String::from_utf8_lossy(&record.value))),
             Err(error) => Ok(error.to_string()),
         });
@@ -225,8 +178,8 @@ mod tests {
         let rows = read("\u{feff}name,id\r\n\"a, \"\"b\"\"\nc\",007\r\n,\"8\"".as_bytes(), by_id()).unwrap();
         assert_eq!(rows, [r#"007 = {"name":"a, \"b\"\nc","id":"007"}"#, r#"8 = {"name":"","id":"8"}"#]);
 
-        let layout = CsvLayout { value_column: Some("price".into()), delimiter: Some(b';'), ..by_id() };
-        assert_eq!(read(&b"id;price;;\r(\"tea\", 7);1,50;;\r"[..], layout).unwrap(), [r#"("tea", 7) = 1,50"#]);
+        let layout = Layout { value_column: Some("price".into()), delimiter: Some(b';'), ..by_id() };
+        assert_eq!(read(&b"id;price;;\r\"(\"\"tea\"\", 7)\";1,50;;\r"[..], layout).unwrap(), [r#"("tea", 7) = 1,50"#]);
         assert!(read(io::empty(), by_id()).unwrap().is_empty());
     }
 
@@ -245,15 +198,55 @@ mod tests {
     #[test]
     fn a_wrong_header_or_an_open_quote_ends_the_input() {
         for (text, layout, why) in [
-            ("id,v\n1,a\n", CsvLayout::default(), r#"--key-column with one of ["id", "v"]"#),
+            ("id,v\n1,a\n", Layout::default(), r#"--key-column with one of ["id", "v"]"#),
             ("id;v\n1;a\n", by_id(), "--delimiter"),
             ("id,v,v\n1,a,b\n", by_id(), "two columns"),
-            ("id,v\n1,a\n2,\"b\n3,c\n", by_id(), "after line 2: the next row lacks a closing quote"),
+            ("id,v\n1,a\n2,\"b\n3,c\n", by_id(), "the quote on line 3 lacks its closing quote"),
+            ("id,v\r1,\"a\r2,b\r3,\"c\"\r", by_id(), "the quote on line 2 ends in the middle of a field on line 4"),
+            ("id,v\n1,\"a\n2,\"b\n", by_id(), "the quote on line 2 ends"),
+            ("id,v\n\"1\n\",\"a", by_id(), "the quote on line 3 lacks"),
+            ("id,\"v\"w\n", by_id(), "closing quote on line 1"),
         ] {
             let error = read(text.as_bytes(), layout).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
         let endless = b"id,v\n1,\"".chain(io::repeat(b'x'));
-        assert!(read(endless, by_id()).unwrap_err().to_string().contains("longer than"));
+        assert!(read(endless, by_id()).unwrap_err().to_string().contains("the quote on line 2 lacks"));
+    }
+
+    #[test]
+    fn misplaced_quotes_are_malformed_unless_quotes_are_text() {
+        let values = Layout { value_column: Some("v".into()), ..by_id() };
+        for field in [r#""a"b"#, r#""a" "#, r#" "a""#, r#"a""#, r#""a "b" c""#, r#""a\"b""#] {
+            let text = io::Cursor::new(format!("id,v\n1,{field}\n2,ok"));
+            let rows = read(text.clone(), values.clone()).unwrap();
+            assert!(rows[0].starts_with("line 2: ") && rows[0].contains("quote") && rows[1] == "2 = ok", "{rows:?}");
+            let literal = Layout { quoting: Some(Quoting::None), ..values.clone() };
+            assert_eq!(read(text, literal).unwrap()[0], format!("1 = {field}"));
+        }
+        let tabs = Layout { delimiter: Some(b'\t'), ..values };
+        assert_eq!(read(&b"id\tv\n1\t5\" disk"[..], tabs).unwrap(), ["1 = 5\" disk"]);
+    }
+
+    #[test]
+    fn inner_quotes_can_be_text_beside_quoted_fields() {
+        let text = &b"id,v\n1,5\" disk\n2,\"a, b\""[..];
+        assert!(read(text, by_id()).unwrap()[0].contains("--quoting inner"));
+        let inner = Layout { value_column: Some("v".into()), quoting: Some(Quoting::Inner), ..by_id() };
+        assert_eq!(read(text, inner).unwrap(), ["1 = 5\" disk", "2 = a, b"]);
+    }
+
+    #[test]
+    fn two_stray_quotes_that_enclose_rows_are_reported() {
+        let file = |inner: &str| io::Cursor::new(format!("id,title,price\n1,\"Tea, black,5\n{inner}9,Pipe 12\",5\n"));
+        let many = file(&"2,Item,5\r\n".repeat(8));
+        assert!(read(many.clone(), by_id()).unwrap_err().to_string().contains("from line 2 to line 11"));
+        assert_eq!(read(many, Layout { quoting: Some(Quoting::Multiline), ..by_id() }).unwrap().len(), 1);
+
+        for (inner, is_suspect) in [("", true), ("2,Item,5\n", true), ("ordinary text\n", false)] {
+            let mut reader = RecordReader::open(file(inner), None, by_id()).unwrap();
+            assert!(reader.next().unwrap().unwrap().is_ok());
+            assert_eq!(reader.warning().is_some(), is_suspect, "{inner}");
+        }
     }
 }

@@ -3,15 +3,19 @@
 //! The fields `key` and `value` hold text. The fields `key_base64` and `value_base64` hold binary data. A value that
 //! expires has `expires_at_ms`. If `value` is a number, an object or `null`, its JSON text is stored verbatim.
 //! A tuple key has its readable form in `key_tuple`.
+//!
+//! In any other file, the user names the field of the key. No number is parsed, so none is rounded.
 
-use super::KeyValueRecord;
+use super::{KeyValueRecord, ParsedRecord};
 use crate::key::parse_tuple;
 use crate::render::bytes_field;
 use crate::value::Encoding;
 use fulcrum_client::TupleKey;
+use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use serde_json::value::RawValue;
+use std::fmt;
 
 /// The fields of a line. Duplicate and unknown fields are errors.
 #[derive(Deserialize)]
@@ -32,14 +36,78 @@ fn null_as_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
+/// The fields of any object. A map would hide duplicate names.
+struct Fields<'a>(Vec<(String, &'a RawValue)>);
+
+impl<'a> Visitor<'a> for Fields<'a> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.0.push(field);
+        }
+        Ok(self)
+    }
+}
+
+impl<'a> Deserialize<'a> for Fields<'a> {
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Fields(Vec::new()))
+    }
+}
+
+impl Fields<'_> {
+    fn get(&self, wanted: &str) -> Result<&RawValue, String> {
+        let mut found = self.0.iter().filter(|(name, _)| name == wanted);
+        match (found.next(), found.next()) {
+            (Some((_, value)), None) => Ok(value),
+            (Some(_), Some(_)) => Err(format!("duplicate field {wanted:?}")),
+            (None, _) => {
+                let names: Vec<&String> = self.0.iter().map(|(name, _)| name).collect();
+                Err(format!("no field {wanted:?} among {names:?}"))
+            }
+        }
+    }
+}
+
+fn parse_object<'a, T: Deserialize<'a>>(line: &'a [u8]) -> Result<T, String> {
     let text = std::str::from_utf8(line).map_err(|error| format!("not UTF-8 at byte {}", error.valid_up_to()))?;
     // Reject anything but a JSON object here, because serde would also accept an array of the field values.
     if !text.trim_start().starts_with('{') {
-        return Err("not a JSON object".to_owned());
+        return Err(
+            "not a JSON object; convert an array of objects to lines, for example with `jq -c '.[]'`".to_owned()
+        );
     }
 
-    let fields: JsonRecord = serde_json::from_str(text).map_err(|error| format!("invalid JSON record: {error}"))?;
+    serde_json::from_str(text).map_err(|error| {
+        let why = error.to_string().replace(" at line 1 column ", " at column ");
+        let remedy =
+            if error.is_data() { "name the key's field with --key-column" } else { "write one object per line" };
+        format!("invalid JSON record: {why}; {remedy}")
+    })
+}
+
+/// Parses any object. Without `value_field`, the value is the line itself.
+pub(super) fn parse_by_name(line: &[u8], key_field: &str, value_field: Option<&str>) -> ParsedRecord {
+    let fields: Fields = parse_object(line)?;
+    let key = fields.get(key_field)?;
+    if !key.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9')) {
+        return Err(format!("the key in {key_field:?} is neither a string nor a number"));
+    }
+    let value = match value_field {
+        Some(name) => value_text(fields.get(name)?)?.into_bytes(),
+        None => line.trim_ascii().to_vec(),
+    };
+    KeyValueRecord::checked(value_text(key)?.into_bytes(), value, 0)
+}
+
+/// Parses a line of an export.
+pub(super) fn parse(line: &[u8]) -> ParsedRecord {
+    let fields: JsonRecord = parse_object(line)?;
     let key = match (fields.key_tuple, fields.key, fields.key_base64) {
         (None, plain, base64) => text_or_base64("key", plain, base64)?,
         (Some(tuple), None, None) => parse_tuple(&tuple).map_err(|why| format!("\"key_tuple\": {why}"))?,
@@ -56,7 +124,7 @@ fn value_text(value: &RawValue) -> Result<String, String> {
     if !text.starts_with('"') {
         return Ok(text.to_owned());
     }
-    serde_json::from_str(text).map_err(|error| format!("\"value\": {error}"))
+    serde_json::from_str(text).map_err(|error| format!("invalid JSON string: {error}"))
 }
 
 /// Decodes the field `name`, which must have exactly one of its two forms.
@@ -94,6 +162,20 @@ mod tests {
         assert_eq!((&record.key[..], &record.value[..]), (&b"\x00\x01"[..], &b"\xff\x00"[..]));
         let record = parse(br#"{"key":"k","value":{"a":[1,2]}}"#).unwrap();
         assert_eq!(record.value, r#"{"a":[1,2]}"#);
+    }
+
+    #[test]
+    fn named_fields_keep_their_text() {
+        let line = r#"{"z": 1.10, "id": 123456789012345678901, "name": "\u00e9", "none": null, "two": 1, "two": 2}"#;
+        let read = |key, value| parse_by_name(line.as_bytes(), key, value).map(|record| [record.key, record.value]);
+        assert_eq!(read("id", None).unwrap(), ["123456789012345678901", line]);
+        assert_eq!(read("name", Some("z")).unwrap(), ["é", "1.10"]);
+        for (key, value, why) in [("none", None, "neither"), ("two", None, "duplicate"), ("id", Some("x"), "no field")]
+        {
+            assert!(read(key, value).unwrap_err().contains(why), "{why}");
+        }
+        assert!(parse_by_name(br#"{"id":1}{"id":2}"#, "id", None).unwrap_err().contains("trailing"));
+        assert!(parse(line.as_bytes()).unwrap_err().contains("--key-column"));
     }
 
     #[test]

@@ -1,29 +1,24 @@
 //! Reads records from a file or from standard input with limited memory. Decompresses gzip.
 //!
-//! The input passes through these layers: a count of its bytes, a buffer, gzip if the first bytes show it, the split
-//! into lines, and the parser of the format. A malformed line is reported, and reading continues with the next one.
+//! The input passes through these layers: a buffer, gzip if the first bytes show it, the split into lines, and the
+//! parser of the format. A malformed line is reported, and reading continues with the next one.
 
-use super::csv_file::{self, CsvLayout, CsvReader};
-use super::{Format, KeyValueRecord, LineError, MAX_LINE_BYTES, ParsedRecord, json_lines, tsv};
+use super::binary::{NOT_UTF_8, check_text, has_wide_separator};
+use super::csv_file::{self, CsvReader};
+use super::{Format, KeyValueRecord, Layout, LineError, MAX_LINE_BYTES, ParsedRecord, json_lines, tsv};
+use crate::render::number_of;
 use flate2::read::MultiGzDecoder;
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
-use memchr::memchr_iter;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use thiserror::Error;
 
 const BUFFER_BYTES: usize = 64 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Byte order mark that some programs write before UTF-8 text. It is not part of the first key.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Byte order marks of UTF-16.
-const UTF_16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 /// So many bytes determine encoding and format. One line is not enough, because a character of UTF-16 can contain the
 /// byte of a tab or a line break.
 const START_BYTES: usize = 2 * MAX_KEY_BYTES + 2;
-const NOT_UTF_8: &str = "the text is UTF-16 or UTF-32; convert it, for example with `iconv -f UTF-16LE -t UTF-8`; \
-                         if it is UTF-8, escape its zero bytes";
 
 /// An error after which the input cannot be read any further.
 #[derive(Debug, Error)]
@@ -44,41 +39,22 @@ pub struct RecordReader {
     parser: Parser,
     /// Number of the line on which the last record began.
     line: u64,
-    /// Number of bytes that were read from the source.
-    consumed: Arc<AtomicU64>,
     /// Whether a read has failed. The iterator then ends.
     failed: bool,
 }
 
 enum Parser {
-    /// The input, and the function that parses one of its lines.
-    Lines(Box<dyn BufRead + Send>, fn(&[u8]) -> ParsedRecord),
+    Tsv(Box<dyn BufRead + Send>),
+    JsonLines(Box<dyn BufRead + Send>, Layout),
     Csv(Box<CsvReader>),
-}
-
-/// Counts the bytes that pass through it.
-struct CountingReader<R> {
-    inner: R,
-    consumed: Arc<AtomicU64>,
-}
-
-impl<R: Read> Read for CountingReader<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.inner.read(buffer)?;
-        self.consumed.fetch_add(count as u64, Ordering::Relaxed);
-        Ok(count)
-    }
 }
 
 impl RecordReader {
     /// Opens the input. Detects gzip compression from the first bytes. If `format` is `None`, detects the format from
     /// the first bytes too.
-    pub fn open(input: impl Read + Send + 'static, format: Option<Format>) -> Result<Self, ReadError> {
+    pub fn open(input: impl Read + Send + 'static, format: Option<Format>, layout: Layout) -> Result<Self, ReadError> {
         let read_error = |source| ReadError { line: 0, source };
-        let consumed = Arc::new(AtomicU64::new(0));
-        let counting_reader = CountingReader { inner: input, consumed: Arc::clone(&consumed) };
-        let raw = BufReader::with_capacity(BUFFER_BYTES, counting_reader);
-
+        let raw = BufReader::with_capacity(BUFFER_BYTES, input);
         let (magic, raw) = peek(raw, GZIP_MAGIC.len()).map_err(read_error)?;
         let text: Box<dyn BufRead + Send> = if magic == GZIP_MAGIC {
             Box::new(BufReader::with_capacity(BUFFER_BYTES, MultiGzDecoder::new(raw)))
@@ -88,18 +64,18 @@ impl RecordReader {
 
         // The first bytes of the uncompressed text show its encoding and format.
         let (start, mut input) = peek(text, START_BYTES).map_err(read_error)?;
-        if UTF_16_MARKS.iter().any(|mark| start.starts_with(mark)) || has_wide_separator(&start) {
-            return Err(read_error(io::Error::new(io::ErrorKind::InvalidData, NOT_UTF_8)));
-        }
+        check_text(&start).map_err(io::Error::other).map_err(read_error)?;
         let unmarked = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
         input.read_exact(&mut vec![0; start.len() - unmarked.len()]).map_err(read_error)?;
 
-        let parser = match format.unwrap_or_else(|| detect_format(unmarked)) {
-            Format::Tsv => Parser::Lines(input, tsv::parse),
-            Format::JsonLines => Parser::Lines(input, json_lines::parse),
-            Format::Csv(layout) => Parser::Csv(Box::new(CsvReader::open(input, &layout).map_err(read_error)?)),
+        let has_names = layout.key_column.is_some();
+        let parser = match format.unwrap_or_else(|| detect_format(unmarked, has_names)) {
+            Format::JsonLines => Parser::JsonLines(input, layout),
+            Format::Tsv if !has_names => Parser::Tsv(input),
+            Format::Tsv => Parser::Csv(Box::new(CsvReader::open(input, &layout, b'\t').map_err(read_error)?)),
+            Format::Csv => Parser::Csv(Box::new(CsvReader::open(input, &layout, b',').map_err(read_error)?)),
         };
-        Ok(RecordReader { parser, line: 0, consumed, failed: false })
+        Ok(RecordReader { parser, line: 0, failed: false })
     }
 
     /// Returns the number of the line on which the last record began.
@@ -108,24 +84,43 @@ impl RecordReader {
         self.line
     }
 
-    /// Returns the number of input bytes consumed so far, for progress displays. For gzip, this counts compressed
-    /// bytes.
+    /// Returns a warning if well-formed rows so far may have hidden other rows.
     #[must_use]
-    pub fn consumed(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.consumed)
+    pub fn warning(&self) -> Option<String> {
+        let Parser::Csv(reader) = &self.parser else { return None };
+        let (line, rows) = reader.rows.suspects?;
+        Some(format!(
+            "in {}, first on line {line}, quotes enclose lines that resemble rows; these lines count as one field, so \
+             check for stray quotes",
+            number_of(rows, "record")
+        ))
     }
 
     /// Returns the next record and the number of its first line.
     fn next_record(&mut self) -> io::Result<Option<(u64, ParsedRecord)>> {
-        match &mut self.parser {
-            Parser::Lines(input, parse) => Ok(next_line(input, *parse)?.map(|parsed| (self.line + 1, parsed))),
-            Parser::Csv(reader) => reader.next_record(),
+        loop {
+            let line = match &mut self.parser {
+                Parser::Csv(reader) => return reader.next_record(),
+                Parser::Tsv(input) | Parser::JsonLines(input, _) => next_line(input)?,
+            };
+            let Some(line) = line else { return Ok(None) };
+            self.line += 1;
+            let parsed = match (line, &self.parser) {
+                (Err(reason), _) => Err(reason),
+                (Ok(line), Parser::JsonLines(..)) if line.trim_ascii().is_empty() => continue,
+                (Ok(line), Parser::JsonLines(_, layout)) => match &layout.key_column {
+                    Some(name) => json_lines::parse_by_name(&line, name, layout.value_column.as_deref()),
+                    None => json_lines::parse(&line),
+                },
+                (Ok(line), _) => tsv::parse(&line),
+            };
+            return Ok(Some((self.line, parsed)));
         }
     }
 }
 
-/// Reads a line, and parses it without its line break.
-fn next_line(input: &mut impl BufRead, parse: fn(&[u8]) -> ParsedRecord) -> io::Result<Option<ParsedRecord>> {
+/// Returns a line without its line break, or the reason why it is malformed.
+fn next_line(input: &mut impl BufRead) -> io::Result<Option<Result<Vec<u8>, String>>> {
     // Read one byte more than the maximum, to detect a longer line without holding all of it.
     let mut line = Vec::new();
     input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
@@ -143,8 +138,9 @@ fn next_line(input: &mut impl BufRead, parse: fn(&[u8]) -> ParsedRecord) -> io::
     if has_wide_separator(&line) {
         return Ok(Some(Err(NOT_UTF_8.to_owned())));
     }
-    let line = line.strip_suffix(b"\n").unwrap_or(&line);
-    Ok(Some(parse(line.strip_suffix(b"\r").unwrap_or(line))))
+    line.pop_if(|last| *last == b'\n');
+    line.pop_if(|last| *last == b'\r');
+    Ok(Some(Ok(line)))
 }
 
 /// Returns the first `count` bytes of the input, or all if it is shorter, and a reader of the whole input.
@@ -159,27 +155,21 @@ fn peek(mut input: impl BufRead + Send + 'static, count: usize) -> io::Result<(V
     Ok((start, whole))
 }
 
-/// Returns whether a zero byte is next to a tab, a line break or `{`. Every record in UTF-16 or UTF-32 has such a pair,
-/// in either byte order. An export has none, because it escapes zero bytes.
-fn has_wide_separator(text: &[u8]) -> bool {
-    let is_separator = |index: usize| matches!(text.get(index), Some(b'\t' | b'\n' | b'{'));
-    memchr_iter(0, text).any(|zero| is_separator(zero + 1) || zero.checked_sub(1).is_some_and(is_separator))
-}
-
 /// Returns whether `RecordReader` would detect input that starts with these bytes as uncompressed tab-separated
 /// records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
-    let marks = [&GZIP_MAGIC[..], BYTE_ORDER_MARK, UTF_16_MARKS[0], UTF_16_MARKS[1]];
-    !marks.iter().any(|mark| start.starts_with(mark)) && detect_format(start) == Format::Tsv
+    let is_marked = start.starts_with(&GZIP_MAGIC) || start.starts_with(BYTE_ORDER_MARK);
+    !is_marked && check_text(start).is_ok() && detect_format(start, false) == Format::Tsv
 }
 
 /// Detects the format from the first two characters that are not white space. JSON Lines start with `{"` or `{}`, which
-/// is unlikely at the start of a tab-separated key. An export in CSV starts with its header.
-fn detect_format(start: &[u8]) -> Format {
+/// is unlikely at the start of a tab-separated key. An export in CSV starts with its header. An array of objects
+/// counts as JSON Lines, whose parser names the remedy.
+fn detect_format(start: &[u8], has_names: bool) -> Format {
     let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
     match (visible.next(), visible.next()) {
-        (Some(b'{'), Some(b'"' | b'}')) => Format::JsonLines,
-        _ if start.starts_with(csv_file::HEADER.as_bytes()) => Format::Csv(CsvLayout::default()),
+        (Some(b'{'), Some(b'"' | b'}')) | (Some(b'['), Some(b'{')) => Format::JsonLines,
+        _ if has_names || start.starts_with(csv_file::HEADER.as_bytes()) => Format::Csv,
         _ => Format::Tsv,
     }
 }
@@ -209,12 +199,13 @@ impl Iterator for RecordReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use fastrand::Rng;
     use flate2::{Compression, write::GzEncoder};
     use std::io::Write;
 
     fn read(bytes: Vec<u8>, format: Option<Format>) -> Vec<Result<KeyValueRecord, LineError>> {
-        let reader = RecordReader::open(Cursor::new(bytes), format).unwrap();
+        let reader = RecordReader::open(Cursor::new(bytes), format, Layout::default()).unwrap();
         reader.map(|line| line.unwrap()).collect()
     }
 
@@ -232,8 +223,6 @@ mod tests {
         let values: Vec<Bytes> = lines.into_iter().flatten().map(|record| record.value).collect();
         assert_eq!(values, ["1", "2", "3"]);
     }
-
-    use bytes::Bytes;
 
     #[test]
     fn the_first_bytes_determine_compression_and_format() {
@@ -266,7 +255,7 @@ mod tests {
                     text.chars().map(u32::from).flat_map(u32::to_be_bytes).collect(),
                 ];
                 for bytes in encodings.into_iter().flat_map(|bytes| [gzip(&bytes), bytes]) {
-                    let error = RecordReader::open(Cursor::new(bytes), None).err().unwrap();
+                    let error = RecordReader::open(Cursor::new(bytes), None, Layout::default()).err().unwrap();
                     assert!(error.to_string().contains("iconv"), "{error}");
                 }
             }
@@ -284,14 +273,15 @@ mod tests {
     fn a_truncated_compressed_file_is_an_error() {
         let mut bytes = gzip(&b"key\tvalue\n".repeat(10_000));
         bytes.truncate(bytes.len() - 20);
-        let reader = RecordReader::open(Cursor::new(bytes), None).unwrap();
+        let reader = RecordReader::open(Cursor::new(bytes), None, Layout::default()).unwrap();
         assert!(reader.last().unwrap().is_err());
     }
 
     #[test]
     fn an_endless_line_uses_no_more_memory_than_the_longest_record() {
         let long = io::repeat(b'x').take(3 * MAX_LINE_BYTES as u64);
-        let reader = RecordReader::open(long.chain(Cursor::new(b"\na\t1\n")), Some(Format::Tsv)).unwrap();
+        let reader =
+            RecordReader::open(long.chain(Cursor::new(b"\na\t1\n")), Some(Format::Tsv), Layout::default()).unwrap();
         let lines: Vec<_> = reader.map(|line| line.unwrap()).collect();
         assert!(lines[0].as_ref().unwrap_err().reason.contains("longer than"));
         assert_eq!(lines[1].as_ref().unwrap().key, "a");
@@ -306,7 +296,7 @@ mod tests {
             if length % 3 == 0 {
                 bytes.splice(0..0, [0x1f, 0x8b, 8, 0]);
             }
-            if let Ok(reader) = RecordReader::open(Cursor::new(bytes), None) {
+            if let Ok(reader) = RecordReader::open(Cursor::new(bytes), None, Layout::default()) {
                 reader.for_each(drop);
             }
         }

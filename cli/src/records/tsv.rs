@@ -18,7 +18,7 @@ const EXPIRY: &str = "expires_at_ms=";
 pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     let mut fields = fields(line);
     let key = fields.next().unwrap_or_default();
-    let value = fields.next().ok_or("no tab: expected key<TAB>value")?;
+    let value = fields.next().ok_or("no tab: expected key<TAB>value; for a file with a header, add --key-column")?;
 
     let expires_at_ms = match fields.next() {
         Some(field) => parse_expiry(field).ok_or_else(too_many_tabs)?,
@@ -52,7 +52,7 @@ fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn too_many_tabs() -> String {
-    format!("more than one tab: a tab inside a key or value must be escaped as \\t; a third field must be {EXPIRY}N")
+    format!("more than one tab: a third field must be {EXPIRY}N; write a tab as \\t, or add --key-column for a header")
 }
 
 fn parse_expiry(field: &[u8]) -> Option<u64> {

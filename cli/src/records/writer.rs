@@ -35,7 +35,7 @@ impl RecordWriter {
         match self.format {
             Format::Tsv => tsv::write(record, &mut self.line),
             Format::JsonLines => json_lines::write(record, &mut self.line),
-            Format::Csv(_) => csv_file::write(record, !self.has_begun, &mut self.line)?,
+            Format::Csv => csv_file::write(record, !self.has_begun, &mut self.line),
         }
         self.line.push(b'\n');
 
@@ -65,7 +65,7 @@ impl RecordWriter {
 mod tests {
     use super::*;
     use crate::key::tests::odd_keys;
-    use crate::records::RecordReader;
+    use crate::records::{Layout, RecordReader};
     use bytes::Bytes;
     use fulcrum_client::IntoBytes;
     use std::io::Cursor;
@@ -86,14 +86,18 @@ mod tests {
 
     fn written(records: &[KeyValueRecord], format: &str, gzip: bool) -> Vec<u8> {
         let file = SharedBuffer::default();
-        let mut writer = RecordWriter::new(Box::new(file.clone()), format.parse().unwrap(), gzip);
+        let mut writer =
+            RecordWriter::new(Box::new(file.clone()), clap::ValueEnum::from_str(format, false).unwrap(), gzip);
         records.iter().for_each(|record| writer.write(record).unwrap());
         writer.finish().unwrap();
         file.0.lock().unwrap().clone()
     }
 
     fn read(bytes: Vec<u8>) -> Vec<KeyValueRecord> {
-        RecordReader::open(Cursor::new(bytes), None).unwrap().map(|line| line.unwrap().unwrap()).collect()
+        RecordReader::open(Cursor::new(bytes), None, Layout::default())
+            .unwrap()
+            .map(|line| line.unwrap().unwrap())
+            .collect()
     }
 
     #[test]

@@ -22,6 +22,17 @@ fn records_are_unchanged_after_export_and_import() {
     devices_pipes_and_links_are_not_replaced(&dev, folder.path());
 }
 
+#[test]
+fn a_dry_run_checks_the_whole_input_without_a_cluster() {
+    let arguments = ["import", "users", "-", "--key-column", "id", "--dry-run"];
+    let checked = fulcrum("127.0.0.1:1", &arguments, b"{\"id\":\"ada\"}\n\n{}\n{\"id\":\"ada\"}\n{\"id\":null}\n");
+    assert!(checked.status.code() == Some(1) && text(&checked.stdout).contains("ada"), "{checked:?}");
+    for part in ["line 3: no field", "line 4 repeats the key of line 1", "line 5: ", "2 valid records"] {
+        assert!(text(&checked.stderr).contains(part), "{checked:?}");
+    }
+    assert!(fulcrum("127.0.0.1:1", &arguments, b"id,name\n7,Ada\n").status.success());
+}
+
 fn a_read_without_a_session_finds_the_last_write(dev: &DevProcess) {
     for number in 0..20 {
         let key = format!("k{number}");
@@ -71,7 +82,8 @@ fn values_are_imported_unchanged(dev: &DevProcess) {
     assert_eq!(dev.ok(&["get", "to", "n"]), "12345678901234567890.10\n");
 
     let lines: String = (0..500).map(|n| format!("same\t{n}\nother{n}\t{n}\n")).collect();
-    assert!(import(&lines).status.success());
+    let repeated = import(&lines);
+    assert!(repeated.status.success() && text(&repeated.stderr).contains("501 distinct keys"), "{repeated:?}");
     assert_eq!(dev.ok(&["get", "to", "same"]), "499\n", "the last line wins");
 }
 
