@@ -17,9 +17,9 @@ use super::scale;
 use crate::args::ApplyArgs;
 use crate::context::{CommandResult, Context, confirm, note, print};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
+use crate::render::span;
 use crate::stop_signals::StopSignals;
 use file::Declaration;
-use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo};
 use fulcrum_types::RequestError;
 use plan::{Action, Plan, Step};
@@ -88,7 +88,7 @@ fn ask_for_confirmation(context: &Context, plan: &Plan) -> Result<(), CliError> 
 }
 
 fn timeout_error(args: &ApplyArgs) -> CliError {
-    let what = format!("the keyspaces do not match the file after {}", duration::format(args.wait));
+    let what = format!("the keyspaces do not match the file after {}", span(args.wait));
     let why = "the cluster continues the changes that have begun (see `fulcrum status`)";
     CliError::new(Exit::Unknown, "UNFINISHED", what, why).remedy(REPEAT)
 }

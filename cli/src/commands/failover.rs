@@ -12,7 +12,7 @@ use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::{group_id, node_id};
 use crate::key::key_fields;
-use crate::render::{Table, bytes_field, words};
+use crate::render::{Table, bytes_field, span, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
 use fulcrum_types::{Mutation, WriteOp};
@@ -115,7 +115,7 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
             Mutation::Increment { by, at_least: Some(bound), .. } => {
                 format!("  increment {key} by {by}, at least {bound}\n")
             }
-            Mutation::Renew { ttl } => format!("  renew {key} for {} ms\n", ttl.as_millis()),
+            Mutation::Renew { ttl } => format!("  renew {key} for {}\n", span(*ttl)),
         };
         text.push_str(&line);
     }

@@ -8,7 +8,7 @@ use super::{advise, scale};
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
-use crate::render::{Table, bytes, keyspace_json, number_of, visible, words};
+use crate::render::{Table, bytes, keyspace_json, number_of, span, visible, words};
 use fulcrum_api::config::duration;
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_cluster::KeyspaceOptions;
@@ -169,7 +169,7 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
 
 /// The error of an alter that is still in progress after `waited`.
 fn timeout_error(name: &str, waited: Duration) -> CliError {
-    let what = format!("the change of keyspace '{name}' is not complete after {}", duration::format(waited));
+    let what = format!("the change of keyspace '{name}' is not complete after {}", span(waited));
     let reason = format!(
         "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
          it (see `fulcrum status {name}`)"

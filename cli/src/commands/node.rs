@@ -6,7 +6,7 @@ use crate::args::NodeCommand;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFailChange};
 use crate::ids::node_id;
-use crate::render::number_of;
+use crate::render::{number_of, span};
 use fulcrum_client::Admin;
 use fulcrum_client::v1::status_response::placement::Draining;
 use fulcrum_types::NodeId;
@@ -78,7 +78,7 @@ async fn await_drain(
     let time_left = within.saturating_sub(began.elapsed());
     let emptied = tokio::time::timeout(time_left, wait_until_empty(context, admin, node)).await;
     if emptied.is_err() {
-        let why = format!("the node is not empty after {} s; the drain continues", within.as_secs());
+        let why = format!("the node is not empty after {}; the drain continues", span(within));
         let failure = CliError::new(Exit::Unknown, "DRAIN_IN_PROGRESS", format!("{node} still has replicas"), why);
         return Err(failure.remedy(format!(
             "run `fulcrum status` to see its replicas, `fulcrum node drain {node}` to continue waiting, \

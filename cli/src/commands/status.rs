@@ -13,7 +13,7 @@ use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context};
 use crate::exit::OrFail;
 use crate::ids::group_names;
-use crate::render::{Paint, Table, bytes, count, latency, names, number_of, percent, visible};
+use crate::render::{Paint, Table, bytes, count, names, number_of, percent, span, visible};
 use crate::timers::LONG_SILENCE_MS;
 use fulcrum_api::wire::types::mode;
 use fulcrum_client::v1::status_response::UnreadableKeyspace;
@@ -326,7 +326,7 @@ fn worst_lag(group: &GroupStatus) -> String {
         }
         Some(worst) if worst.lag_entries > 0 => {
             let unit = if worst.lag_entries == 1 { "entry" } else { "entries" };
-            format!("n{}: {} {unit}, {}", worst.node, worst.lag_entries, latency(Duration::from_millis(worst.lag_ms)))
+            format!("n{}: {} {unit}, {}", worst.node, worst.lag_entries, span(Duration::from_millis(worst.lag_ms)))
         }
         _ => "none".to_owned(),
     }
@@ -523,7 +523,7 @@ users  1  1,200  3.0 MiB
 
 group  keyspace  mode  slots  keys  data  epoch  primary  in sync  commit  worst lag             state
 ──────────────────────────────────────────────────────────────────────────────────────────────────
-g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30.0ms  n3 unreachable
+g1     users     sync   1024      1,200  3.0 MiB  2  n1       n1 n2        40  n2: 3 entries, 30 ms  n3 unreachable
 
 under-replicated: g1
 g1 is being rebuilt on n4

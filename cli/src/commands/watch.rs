@@ -8,7 +8,7 @@ use crate::args::{ReadArgs, WatchArgs};
 use crate::context::{CommandResult, Context, key_from, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
-use crate::render::{Paint, bytes_field, json_line, latency, shorten, width};
+use crate::render::{Paint, bytes_field, json_line, shorten, span, width};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_api::wire::types::micros;
@@ -206,7 +206,7 @@ fn key_line(start: &str, mut value: String, version: Version, paint: Paint) -> S
 fn progress_line(progress: &WatchProgress, token: Option<&WatchToken>, paint: Paint) -> String {
     let index = progress.position.cursor.position.index.0;
     let staleness = match progress.staleness {
-        Some(bound) => format!("at most {} old", latency(bound)),
+        Some(bound) => format!("at most {} old", span(bound)),
         None => "age unknown".to_owned(),
     };
     let token = token.map(ToString::to_string).unwrap_or_default();

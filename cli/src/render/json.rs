@@ -1,6 +1,6 @@
 //! JSON output, and receipts as one line of text.
 
-use super::{is_harmful, latency, visible};
+use super::{is_harmful, span, visible};
 use crate::value::Encoding;
 use fulcrum_client::{KeyspaceInfo, v1};
 use fulcrum_types::{NodeId, Receipt, StalenessBasis};
@@ -84,7 +84,7 @@ pub fn read_receipt_line(receipt: &Receipt) -> String {
     // The basis says how the replica has proved the bound.
     let staleness = match (receipt.staleness, receipt.basis) {
         (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
-        (Some(bound), _) => format!("at most {} stale ({})", latency(bound), receipt.basis.name()),
+        (Some(bound), _) => format!("at most {} stale ({})", span(bound), receipt.basis.name()),
         (None, StalenessBasis::None) => "staleness unknown".to_owned(),
         (None, basis) => format!("staleness unknown ({})", basis.name()),
     };
@@ -122,7 +122,7 @@ fn origin(receipt: &Receipt) -> String {
 
 fn cost(receipt: &Receipt) -> String {
     let rounds = if receipt.rounds == 1 { "round" } else { "rounds" };
-    format!("{} {rounds} in {}", receipt.rounds, latency(receipt.elapsed))
+    format!("{} {rounds} in {}", receipt.rounds, span(receipt.elapsed))
 }
 
 fn nodes(nodes: &[NodeId]) -> String {
@@ -186,7 +186,7 @@ mod tests {
     fn a_receipt_line_states_level_replica_and_cost() {
         assert_eq!(
             read_receipt_line(&read()),
-            "linearizable read, n2 of g3 (primary, epoch 4), index 17, up to date (lease), 0 rounds in 120µs"
+            "linearizable read, n2 of g3 (primary, epoch 4), index 17, up to date (lease), 0 rounds in 120 µs"
         );
         let stale = Receipt {
             asked: Level::Bounded(Duration::from_millis(500)),
@@ -200,12 +200,12 @@ mod tests {
         };
         assert_eq!(
             read_receipt_line(&stale),
-            "eventual read (lowered from bounded:500ms by lag), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700ms stale (heartbeat_ack), 0 rounds in 120µs"
+            "eventual read (lowered from bounded:500ms by lag), n2 of g3 in zone b (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 µs"
         );
         let write = Receipt { acknowledged_by: vec![NodeId(1), NodeId(2)], durable: true, rounds: 1, ..read() };
         assert_eq!(
             write_receipt_line(&write),
-            "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120µs"
+            "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120 µs"
         );
     }
 
@@ -225,11 +225,11 @@ mod tests {
         };
         assert_eq!(
             read_receipt_line(&receipt),
-            "session read from n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, up to date (quorum), 0 rounds in 120µs"
+            "session read from n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, up to date (quorum), 0 rounds in 120 µs"
         );
         assert_eq!(
             write_receipt_line(&receipt),
-            "leaderless write, durable on n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, 0 rounds in 120µs"
+            "leaderless write, durable on n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, 0 rounds in 120 µs"
         );
     }
 

@@ -56,10 +56,14 @@ pub mod duration {
         serializer.serialize_str(&format(*time))
     }
 
-    /// Formats a duration without rounding, as in `1m 30s`. Also used for output to users.
+    /// Formats a setting without rounding, as one word that a flag accepts: `1300ms` or `10m`.
     #[must_use]
     pub fn format(time: Duration) -> String {
-        humantime::format_duration(time).to_string()
+        let units = [(86_400_000_u128, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
+        match units.into_iter().find(|(millis, _)| time.as_nanos().is_multiple_of(millis * 1_000_000)) {
+            Some((millis, unit)) if !time.is_zero() => format!("{}{unit}", time.as_millis() / millis),
+            _ => humantime::format_duration(time).to_string(),
+        }
     }
 
     /// Reads a duration.

@@ -271,7 +271,8 @@ mod tests {
             assert_eq!(duration::parse(text), Ok(time));
             assert_eq!(duration::parse(&duration::format(time)), Ok(time));
         }
-        assert_eq!(duration::format(Duration::from_secs(7 * 86_400)), "7days");
+        let times = [0, 1_300, 7 * 86_400_000].map(Duration::from_millis);
+        assert_eq!(times.map(duration::format), ["0s", "1300ms", "7d"]);
         for bad in
             ["", "5", "s", "-1s", "1m30", "5M", "500us", "1.5ms", "18446744073709551615s", "18446744073709551615h"]
         {

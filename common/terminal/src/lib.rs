@@ -12,4 +12,4 @@ pub use paint::Paint;
 pub use progress::ProgressDisplay;
 pub use table::Table;
 pub use text::{is_harmful, shorten, visible, visible_lines, width, wrap};
-pub use units::{bytes, count, latency, names, number_of, percent, rate, span, words};
+pub use units::{bytes, count, names, number_of, percent, rate, span, words};

@@ -40,23 +40,28 @@ pub fn rate(events: u64, elapsed: Duration) -> String {
     if rate < 10.0 { format!("{rate:.1}") } else { count(rate.round() as u64) }
 }
 
-/// Formats a short duration with one unit, so that a column of latencies is easy to compare: `47µs` or `2.74ms`.
-#[must_use]
-pub fn latency(time: Duration) -> String {
-    let decimals = match time.as_millis() {
-        0 | 100..1000 => 0,
-        1..10 | 1000..10_000 => 2,
-        _ => 1,
-    };
-    format!("{time:.decimals$?}")
-}
-
-/// Formats a duration with its two largest units, down to milliseconds: `1s 812ms` or `3h 20m`.
+/// Formats a measured time. Below a minute, it has up to three digits: `2.74 ms` or `13.5 s`. A longer time has up to
+/// two units: `3 h 20 min`.
 #[must_use]
 pub fn span(time: Duration) -> String {
-    let whole_millis = Duration::from_secs(time.as_secs()) + Duration::from_millis(time.subsec_millis().into());
-    let all_units = humantime::format_duration(whole_millis).to_string();
-    words(all_units.split(' ').take(2))
+    // Round before choosing the unit, so that 999.7 ms becomes 1 s.
+    let exact = time.as_micros();
+    let last_digit = 10_u128.pow(exact.max(100).ilog10() - 2).min(1_000_000);
+    let micros = (exact + last_digit / 2) / last_digit * last_digit;
+    let seconds = (micros + 500_000) / 1_000_000;
+    let two_units = |large, large_unit, small, small_unit| match small {
+        0 => format!("{large} {large_unit}"),
+        _ => format!("{large} {large_unit} {small} {small_unit}"),
+    };
+
+    match (micros, seconds) {
+        (1..1_000, _) => format!("{micros} µs"),
+        (1_000..1_000_000, _) => format!("{} ms", micros as f64 / 1e3),
+        (..60_000_000, _) => format!("{} s", micros as f64 / 1e6),
+        (_, ..3_600) => two_units(seconds / 60, "min", seconds % 60, "s"),
+        (_, ..86_400) => two_units(seconds / 3_600, "h", seconds / 60 % 60, "min"),
+        _ => two_units(seconds / 86_400, "d", seconds / 3_600 % 24, "h"),
+    }
 }
 
 /// Formats a fraction as a percentage. The result is rounded down, so only a fraction of 1 or more shows as 100 %.
@@ -91,11 +96,10 @@ mod tests {
             [0, 999, 1_000, 1_536, 20 << 20, 3 << 39, 5 << 50].map(bytes).join("; "),
             "0 B; 999 B; 1000 B; 1.5 KiB; 20.0 MiB; 1.5 TiB; 5.0 PiB"
         );
-        let us = [0, 999, 1_000, 1_234, 45_678, 456_789, 1_500_000, 12_345_678];
-        let shown = us.map(|us| latency(Duration::from_micros(us))).join("; ");
-        assert_eq!(shown, "0ns; 999µs; 1.00ms; 1.23ms; 45.7ms; 457ms; 1.50s; 12.3s");
-        assert_eq!(span(Duration::from_millis(812)), "812ms");
-        assert_eq!(span(Duration::from_millis(61_812)), "1m 1s");
+        let short = [0, 999, 1_234, 45_678, 999_700, 13_529_000].map(Duration::from_micros);
+        assert_eq!(short.map(span).join("; "), "0 s; 999 µs; 1.23 ms; 45.7 ms; 1 s; 13.5 s");
+        let long = [59_970, 61_812, 3_599_900, 12_000_000, 183_600_000].map(Duration::from_millis);
+        assert_eq!(long.map(span).join("; "), "1 min; 1 min 2 s; 1 h; 3 h 20 min; 2 d 3 h");
         assert_eq!(rate(50_000, Duration::from_secs(20)), "2,500");
         assert_eq!(rate(5, Duration::from_secs(2)), "2.5");
         assert_eq!(rate(5, Duration::ZERO), "-");

@@ -4,10 +4,7 @@ use fulcrum_client::{Error, GetResult, Receipt};
 use std::fmt::Display;
 use std::time::Duration;
 
-/// Formats a duration. Only one below 10 ms has microseconds.
-pub(super) fn span(time: Duration) -> String {
-    if time < Duration::from_millis(10) { fulcrum_terminal::latency(time) } else { fulcrum_terminal::span(time) }
-}
+pub(super) use fulcrum_terminal::span;
 
 /// Joins items with commas.
 pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {

@@ -37,11 +37,10 @@ def pattern(shown):
         r"\.\.\.": r".*",
         r"\bn\d\b": r"n\d",
         r"(?<=version )\d+|(?<=index )\d+|(?<=epoch )\d+": r"\d+",
-        r"[\d.]+ (?:us|ms|s)\b": r"[\d.]+ (?:us|ms|s)",
-        r"\b(?<!:)\d[\d.]*[µm]?s(?: \d+ms)?\b": r"[\d.]+[nµm]?s(?: \d+ms)?",
+        r"[\d.]+ [µm]?s\b": r"[\d.]+ [µm]?s",
         # The router selects the replica of a bounded read. A busy primary proves its lease with a round.
         r"backup|heartbeat_ack|lease": r"\w+",
-        r"0 rounds(?= in \d+µs)": r"\d rounds?",
+        r"0 rounds(?= in \d+ µs)": r"\d rounds?",
     }
     tokens = "|".join(f"({text})" for text in varying) + "|."
     replacements = list(varying.values())

@@ -2,7 +2,7 @@
 
 use super::store::ConsistencyStats;
 use crate::args::BenchArgs;
-use crate::render::{Paint, Table, count, latency, number_of, rate, span};
+use crate::render::{Paint, Table, count, number_of, rate, span};
 use fulcrum_api::wire::types::micros;
 use fulcrum_lab::ycsb::{Histogram, KeyDistribution, OperationOutcome, WorkloadOperation};
 use serde_json::{Value, json};
@@ -63,9 +63,9 @@ impl BenchReport {
         if staleness.count() > 0 {
             text.push_str(&format!(
                 "staleness bounds of reads: {} (p50), {} (p99), {} (max); {} reads had no bound\n",
-                latency(staleness.at(0.5)),
-                latency(staleness.at(0.99)),
-                latency(staleness.max()),
+                span(staleness.at(0.5)),
+                span(staleness.at(0.99)),
+                span(staleness.max()),
                 count(*reads_without_bound)
             ));
         }
@@ -109,8 +109,8 @@ impl BenchReport {
         for (operation, latencies) in &self.measurements.latencies {
             let mut cells =
                 vec![operation.name().to_owned(), count(latencies.count()), rate(latencies.count(), self.took)];
-            cells.extend(QUANTILES.map(|(_, quantile)| latency(latencies.at(quantile))));
-            cells.push(latency(latencies.max()));
+            cells.extend(QUANTILES.map(|(_, quantile)| span(latencies.at(quantile))));
+            cells.push(span(latencies.max()));
             cells.push(count(self.measurements.failures_of(*operation)));
             table.row(cells);
         }

@@ -7,7 +7,7 @@ use crate::args::TxnRunArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
-use crate::render::{Table, bytes_field, latency, number_of, receipt_json};
+use crate::render::{Table, bytes_field, number_of, receipt_json, span};
 use crate::script::{ScanOptions, ScriptCommand, ScriptEncodings, Verb, parse};
 use crate::value::Encoding;
 use bytes::Bytes;
@@ -178,7 +178,7 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
         attempts => format!("at attempt {attempts}"),
     };
     let writes = number_of(result.versions.len() as u64, "write");
-    note(format!("committed {attempts}: {writes} in {}, transaction {}", latency(result.took.committing), result.id));
+    note(format!("committed {attempts}: {writes} in {}, transaction {}", span(result.took.committing), result.id));
 
     for receipt in &result.receipts {
         // Only the receipt of a write lists acknowledging replicas.
