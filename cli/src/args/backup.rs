@@ -97,6 +97,9 @@ pub struct BackupRestoreArgs {
     /// Also restore into named keyspaces that contain data. Keys in the backup are overwritten, other keys stay
     #[arg(long)]
     pub over_existing: bool,
+    /// Do not ask for confirmation. Required without a terminal, if the restore overwrites data
+    #[arg(long)]
+    pub yes: bool,
     /// What a continued restore does with absent keys that it may have written before, and that clients may have deleted
     /// since: restore or skip [default: stop and name them]
     #[arg(long, value_name = "ACTION")]

@@ -46,7 +46,7 @@ pub enum KeyspaceCommand {
     Drop {
         /// Name of the keyspace
         name: String,
-        /// Confirm the deletion
+        /// Do not ask for confirmation. Required without a terminal
         #[arg(long)]
         yes: bool,
         /// Delete the data without finishing transactions. Keys in other keyspaces can stay locked until
@@ -201,7 +201,7 @@ pub struct ApplyArgs {
     /// Only show the difference
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
-    /// Apply the difference without asking. Required without a terminal
+    /// Do not ask for confirmation. Required without a terminal
     #[arg(long)]
     pub yes: bool,
     /// How long to wait until all changes are complete. The cluster continues those that have begun

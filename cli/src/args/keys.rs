@@ -165,6 +165,9 @@ pub struct DeleteRangeArgs {
     /// Delete every key of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
     pub all: bool,
+    /// Do not ask for confirmation. Required without a terminal, if the range holds every key of the keyspace
+    #[arg(long)]
+    pub yes: bool,
     /// Only show the plan and the number of keys in the range
     #[arg(long, conflicts_with = "resume")]
     pub dry_run: bool,

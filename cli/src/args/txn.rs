@@ -129,7 +129,7 @@ pub struct TxnResolveArgs {
     /// Home group of the transaction, for example g3 [default: as shown by `fulcrum txn list`]
     #[arg(long, value_name = "GROUP")]
     pub home: Option<String>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Required without a terminal
     #[arg(long)]
     pub yes: bool,
 }

@@ -52,8 +52,11 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
         return context.show(result, "dry run; nothing was changed\n");
     }
 
-    if !args.yes && plan.steps.iter().any(|step| matches!(step.action, Action::Create | Action::Change)) {
-        ask_for_confirmation(context, &plan)?;
+    if plan.steps.iter().any(|step| matches!(step.action, Action::Create | Action::Change)) {
+        if context.json() && io::stderr().is_terminal() {
+            note(&plan);
+        }
+        confirm(args.yes, "Apply these changes?").await?;
     }
 
     // A timeout or a signal ends only this command, not the changes in the cluster.
@@ -72,19 +75,6 @@ pub async fn run(context: &Context, args: &ApplyArgs) -> CommandResult {
         return context.show(result, format!("all changes have begun; see `{LIST}`\n"));
     }
     context.show(result, "the keyspaces match the file\n")
-}
-
-/// Asks the user on a terminal. Without a terminal, only `--yes` confirms.
-fn ask_for_confirmation(context: &Context, plan: &Plan) -> Result<(), CliError> {
-    let unconfirmed = || CliError::usage("nothing was applied", "the changes were not confirmed");
-    if !io::stdin().is_terminal() {
-        return Err(unconfirmed().remedy("confirm with --yes"));
-    }
-
-    if context.json() {
-        note(plan);
-    }
-    if confirm("Apply these changes?")? { Ok(()) } else { Err(CliError { exit: Exit::Failed, ..unconfirmed() }) }
 }
 
 fn timeout_error(args: &ApplyArgs) -> CliError {

@@ -4,8 +4,8 @@
 
 use super::prefix_hint::suggest_tuple;
 use super::scan::resume_token;
-use crate::args::{DeleteRangeArgs, ReadArgs};
-use crate::context::{CommandResult, Context, show_plan};
+use crate::args::{DeleteRangeArgs, RangeArgs, ReadArgs};
+use crate::context::{CommandResult, Context, confirm, key_from, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, receipt_json, visible};
 use crate::stop_signals::StopSignals;
@@ -32,6 +32,10 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
             hint.await;
         }
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
+    }
+
+    if args.all || (!args.yes && holds_every_key(&keyspace, &args.range).await?) {
+        confirm(args.yes, &format!("Delete every key of '{}'?", args.keyspace)).await?;
     }
 
     // Delete until the router has finished or a signal arrives. `ended` is `None` after a signal.
@@ -81,13 +85,31 @@ fn describe_plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
     let mut plan = format!("delete all keys of '{}'", args.keyspace);
     for (option, words, bound) in bounds {
         let Some(bound) = bound else { continue };
-        if bound.is_empty() {
+        if key_from(bound, false)?.is_empty() {
             let failure = CliError::usage("nothing was deleted", format!("{option} is empty"));
             return Err(failure.remedy(format!("give {option} a value")));
         }
         plan += &format!(" {words} '{}'", visible(bound.as_bytes()));
     }
     Ok(plan)
+}
+
+/// Whether the range holds the first and the last key of the keyspace, and therefore all its keys.
+async fn holds_every_key(keyspace: &Keyspace, range: &RangeArgs) -> Result<bool, CliError> {
+    let what = format!("nothing was deleted; without --yes, the command must first read '{}'", keyspace.name());
+    let bound = |text: &Option<String>| key_from(text.as_deref().unwrap_or_default(), false);
+    let prefix = bound(&range.prefix)?;
+    let start = bound(&range.start)?;
+    let end = bound(&range.end)?;
+
+    let first = keyspace.scan(Range::all()).keys_only().limit(1);
+    for scan in [first.clone(), first.reverse()] {
+        let Some(row) = std::pin::pin!(scan.rows()).try_next().await.or_fail(&what)? else { return Ok(false) };
+        if !row.key.starts_with(&prefix) || row.key < start || (!end.is_empty() && row.key >= end) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Counts the keys of the range, if a terminal shows the progress bar.

@@ -6,7 +6,7 @@
 
 use super::{advise, scale};
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceOptionArgs};
-use crate::context::{CommandResult, Context, note, show_plan};
+use crate::context::{CommandResult, Context, confirm, note, show_plan};
 use crate::exit::{CliError, OrFail, OrFailChange};
 use crate::render::{Table, bytes, keyspace_json, number_of, span, visible, words};
 use fulcrum_api::config::duration;
@@ -222,7 +222,7 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     context.show(keyspace_json(&keyspace), table.render(context.paint))
 }
 
-/// Drops a keyspace. Without `yes`, it only shows what the drop would do, and fails.
+/// Drops a keyspace, after a confirmation.
 async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) -> CommandResult {
     show_plan(format!("delete keyspace '{name}' with all its keys"));
     if force {
@@ -230,10 +230,7 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
             "discard its unresolved commits; their keys in other keyspaces stay locked until `fulcrum txn resolve`",
         );
     }
-    if !yes {
-        let why = "dropping it deletes all its data permanently";
-        return Err(CliError::usage(format!("keyspace '{name}' was not dropped"), why).remedy("confirm with --yes"));
-    }
+    confirm(yes, &format!("Drop keyspace '{name}'?")).await?;
 
     let admin = context.admin().await?;
     let dropped = if force { admin.force_drop_keyspace(name).await } else { admin.drop_keyspace(name).await };

@@ -2,10 +2,10 @@
 //!
 //! Any text can contain names and messages from the cluster, so these functions escape terminal control codes.
 
-use crate::exit::{CliError, OrFail};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::render::Paint;
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 
 /// Writes text to standard output.
@@ -37,11 +37,23 @@ pub fn show_plan(step: impl Display) {
     note(format!("plan: {step}"));
 }
 
-/// Asks a question on standard error. Returns whether the answer on standard input is yes.
-pub fn confirm(question: &str) -> Result<bool, CliError> {
-    let what = "cannot ask for confirmation";
+/// Fails unless the user confirms a step: with `--yes`, or by answering `question` on a terminal.
+///
+/// Every command that deletes or overwrites a whole keyspace's data calls this before it changes anything.
+pub async fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
+    if yes {
+        return Ok(());
+    }
+    let what = "nothing was changed";
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(CliError::usage(what, format!("no terminal to ask \"{question}\"")).remedy("confirm with --yes"));
+    }
+
+    // Another thread waits for the answer, so that connections and signal handlers keep running.
     write!(io::stderr(), "{} [y/N] ", Paint::for_stderr().harmless(question)).or_fail(what)?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).or_fail(what)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await.or_fail(what)?;
+    match answer {
+        Some(Ok(answer)) if matches!(answer.to_lowercase().trim(), "y" | "yes") => Ok(()),
+        _ => Err(CliError::new(Exit::Failed, "DECLINED", what, "the answer was not yes")),
+    }
 }

@@ -146,10 +146,10 @@ fn restored(dev: &DevProcess, backup: &Path, number: usize) {
     let again = dev.run(&restore[..restore.len() - 2]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     assert!(text(&again.stderr).contains("has data"), "{again:?}");
-    dev.ok(&[&restore[..restore.len() - 2], &["--over-existing"]].concat());
+    dev.ok(&[&restore[..restore.len() - 2], &["--over-existing", "--yes"]].concat());
     dev.ok(&["put", &even, "account 000", "0"]);
     dev.ok(&["put", &even, "extra", "0"]);
-    dev.ok(&[&restore[..restore.len() - 2], &["--over-existing"]].concat());
+    dev.ok(&[&restore[..restore.len() - 2], &["--over-existing", "--yes"]].concat());
     let values: Value = dev.json(&["get", &even, "account 000"]);
     assert_ne!(values["value"], "0", "{values}");
 }

@@ -211,7 +211,7 @@ fn a_killed_restore_continues_and_keeps_newer_writes() {
     dev.ok(&["put", "tags", "a", "before the restore"]);
     let restore = ["backup", "restore", &backup, "--as", "orders=again", "--keyspace", "tags", "--parallel", "1"];
     let (router, _) = stalling(&dev.router, MANY * VALUE as u64 / 2, u64::MAX);
-    let child = begin(&router, &[&restore[..], &["--over-existing"]].concat());
+    let child = begin(&router, &[&restore[..], &["--over-existing", "--yes"]].concat());
     until("the restore has stored a position", WITHIN, || {
         let plan = text(&dev.run(&[&restore[..], &["--dry-run"]].concat()).stderr);
         plan.contains("continue keyspace 'again'") && !plan.contains("'again' after 0 ")
@@ -260,7 +260,7 @@ fn a_killed_restore_brings_no_deleted_key_back_unless_the_user_asks_for_it() {
         signalled(child, Signal::KILL);
 
         // The deleted keys are the first ones. The key of a client keeps the keyspace from being empty.
-        dev.ok(&["delete-range", name, "--prefix", "cart "]);
+        dev.ok(&["delete-range", name, "--prefix", "cart ", "--yes"]);
         dev.ok(&["put", name, "live", "1"]);
         reported(&dev.run(&restore), 1, &["is absent", "--absent-keys"]);
         assert_eq!(dev.exit(&["get", name, "cart 0000"]), Some(3));

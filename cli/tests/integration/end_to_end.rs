@@ -242,7 +242,7 @@ fn outcomes_can_be_shown_and_resolved(dev: &DevProcess, id: &str) {
     let listed = dev.json(&["txn", "list", "stock", "--state", "all"]);
     assert_eq!(listed["silent_groups"], Value::Array(Vec::new()), "{listed}");
     let home = shown["parts"][0]["group"].to_string();
-    assert_eq!(dev.exit(&["txn", "resolve", &never, "--abort"]), Some(2), "--yes is required");
+    assert_eq!(dev.exit(&["txn", "resolve", &never, "--abort", "--home", &home]), Some(2), "--yes is required");
     assert_eq!(dev.exit(&["txn", "resolve", &never, "--abort", "--yes"]), Some(3), "the transaction is not in doubt");
     for group in 1..=3 {
         let group = group.to_string();
@@ -309,8 +309,20 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", "key/", "--resume", token]), "deleted 200 keys\n");
     assert_eq!(dev.ok(&["scan", "copy", "--prefix", "key/", "--count"]), "300\n");
     tuple_keys_and_touch(dev);
+    deleting_every_key_needs_a_confirmation(dev);
     dev.ok(&["keyspace", "drop", "copy", "--yes"]);
     exported
+}
+
+fn deleting_every_key_needs_a_confirmation(dev: &DevProcess) {
+    dev.ok(&["delete-range", "copy", "--all", "--yes"]);
+    dev.ok(&["txn", "run", "-e", "put copy k1 v", "-e", "put copy k2 v", "-e", "put copy k3 v"]);
+    for range in ["--all", "--prefix=k", "--prefix=b\"\"", "--start=k1", "--end=z"] {
+        assert_eq!(dev.exit(&["delete-range", "copy", range]), Some(2), "{range}");
+    }
+    assert_eq!(dev.ok(&["delete-range", "copy", "--start=k3"]), "deleted 1 key\n");
+    assert_eq!(dev.ok(&["delete-range", "copy", "--end=k2"]), "deleted 1 key\n");
+    assert_eq!(dev.ok(&["delete-range", "copy", "--prefix=k", "--yes"]), "deleted 1 key\n");
 }
 
 fn tuple_keys_and_touch(dev: &DevProcess) {

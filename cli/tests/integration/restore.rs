@@ -43,7 +43,7 @@ fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_t
     run("delete a2 least");
     run("increment a2 least 1");
     run("delete c2 k");
-    let failed = dev.run(&words(&format!("{restore} --over-existing")));
+    let failed = dev.run(&words(&format!("{restore} --over-existing --yes")));
     assert!(text(&failed.stderr).contains("not restored: a2\n"), "{failed:?}");
     assert_eq!(text(&failed.stdout).matches("no differences").count(), 2);
     assert_eq!((failed.status.code(), run("get c2 k")), (Some(1), "v\n".into()));
@@ -70,7 +70,7 @@ async fn restores_and_imports_outlast_missing_replicas_and_newer_leaderless_writ
     let [backup, records] = ["backup", "records.tsv"].map(|name| folder.path().join(name).display().to_string());
     std::fs::write(&records, "live\t1\nold\t1\n").unwrap();
     let leaderless = [("counter", "increment"), ("last_writer_wins", "put"), ("siblings", "put")];
-    let mut restore = format!("backup restore {backup} --no-verify --over-existing --keyspace strict");
+    let mut restore = format!("backup restore {backup} --no-verify --over-existing --yes --keyspace strict");
     for (name, _) in leaderless {
         run(&format!("keyspace create {name} --groups 1 --mode leaderless --conflicts {name}"));
         run(&format!("import {name} {records}"));
@@ -119,7 +119,8 @@ fn a_restore_changes_only_the_keyspaces_that_it_names() {
     run("put users k new");
     for (flags, code, said) in [
         ("--as orders=copy", 0, "plan: create keyspace 'copy'"),
-        ("--as orders=copy --over-existing", 0, "plan: overwrite data in keyspace 'copy'"),
+        ("--as orders=copy --over-existing", 2, "confirm with --yes"),
+        ("--as orders=copy --over-existing --yes", 0, "plan: overwrite data in keyspace 'copy'"),
         ("--over-existing", 1, "--keyspace orders --over-existing"),
         ("--keyspace dropped --keyspace users", 1, "'users' has data"),
         ("--keyspace dropped --keyspace users --over-existing --dry-run", 0, "plan: overwrite"),

@@ -98,7 +98,7 @@ fn a_restore_keeps_siblings_counters_and_options(dev: &DevProcess, folder: &Path
     dev.ok(&["backup", "verify", all]);
     let renamed = words("--as carts=carts2 --as stock=stock2 --as orders=orders2");
     // The second restore neither duplicates siblings nor adds to counters.
-    for flags in [&[][..], &["--over-existing"]] {
+    for flags in [&[][..], &["--over-existing", "--yes"]] {
         let restored = dev.ok(&[&["backup", "restore", all], &renamed[..], flags].concat());
         assert_eq!(restored.matches("no differences").count(), 3, "{restored}");
         assert_eq!(siblings(dev, "carts2", "bob"), siblings(dev, "carts", "bob"));

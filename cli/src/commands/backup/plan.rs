@@ -6,7 +6,7 @@
 //! | is empty | fill it |
 //! | holds an unfinished restore of this backup | continue after the stored position |
 //! | holds such a restore, but was emptied since | as `--absent-keys` says: fill it, or continue |
-//! | has other data | overwrite it, but only with `--over-existing` |
+//! | has other data | overwrite it, but only with `--over-existing` and a confirmation |
 
 use super::page_deadline;
 use super::progress::{Progress, ProgressStore};
@@ -15,7 +15,7 @@ use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::commands::keyspace::options_of;
 use crate::commands::scale::final_groups;
-use crate::context::{Context, note, show_plan};
+use crate::context::{Context, confirm, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::loader::LoadedValues;
 use crate::outage::retry;
@@ -81,7 +81,25 @@ pub(super) async fn make<'a>(
     Ok(targets)
 }
 
+/// Asks before the restore overwrites a keyspace, unless a plan that is already `confirmed` overwrites it too.
+pub(super) async fn confirm_overwrites(
+    yes: bool,
+    plan: &[Target<'_>],
+    confirmed: &[Target<'_>],
+) -> Result<(), CliError> {
+    for (position, target) in plan.iter().enumerate() {
+        if target.overwrites() && !confirmed.get(position).is_some_and(Target::overwrites) {
+            confirm(yes, &format!("Overwrite the data of '{}'?", target.keyspace.name())).await?;
+        }
+    }
+    Ok(())
+}
+
 impl Target<'_> {
+    fn overwrites(&self) -> bool {
+        matches!(self.action, Action::Overwrite)
+    }
+
     pub(super) fn is_continued(&self) -> bool {
         matches!(self.action, Action::Continue(_))
     }
@@ -119,7 +137,7 @@ impl Target<'_> {
     /// omitted if the backup has only one keyspace.
     fn check_consent(&self, args: &BackupRestoreArgs, manifest: &Manifest) -> Result<(), CliError> {
         let is_named = !selects_all(args) || manifest.keyspaces.len() == 1;
-        if !matches!(self.action, Action::Overwrite) || (args.over_existing && is_named) {
+        if !self.overwrites() || (args.over_existing && is_named) {
             return Ok(());
         }
 

@@ -107,12 +107,14 @@ async fn plan_and_restore(context: &Context, args: &BackupRestoreArgs, interrupt
     if args.dry_run {
         return context.show(json!({"plan": steps, "metadata": args.metadata}), "nothing was changed\n");
     }
+    plan::confirm_overwrites(args.yes, &targets, &[]).await?;
 
     // An interrupted restore has checked the backup already, and reading a block checks it again.
     if !targets.iter().all(Target::is_continued) || backup.first_problem_of_listing().is_some() {
         check_backup(&directory).await?;
         // The check can take minutes, in which a keyspace can get data.
-        targets = plan::make(context, &client, args, manifest).await?;
+        let confirmed = std::mem::replace(&mut targets, plan::make(context, &client, args, manifest).await?);
+        plan::confirm_overwrites(args.yes, &targets, &confirmed).await?;
     }
 
     interruption.has_begun.set(true);

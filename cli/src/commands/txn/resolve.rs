@@ -6,11 +6,10 @@
 
 use super::{outcome_in_words, outcome_json};
 use crate::args::TxnResolveArgs;
-use crate::context::{CommandResult, Context, confirm, note};
+use crate::context::{CommandResult, Context, confirm};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::group_id;
 use fulcrum_client::{Client, GroupId, ListInDoubt, TransactionId, TransactionOutcome};
-use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 /// Maximum number of transactions to list when looking for the home group.
@@ -20,12 +19,6 @@ const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResult {
     let named_home = args.home.as_deref().map(group_id).transpose()?;
-    if !args.yes && !io::stdin().is_terminal() {
-        let why = "the decision is final, and the client may still be waiting for the outcome";
-        return Err(
-            CliError::usage(format!("transaction {} was not changed", args.id), why).remedy("confirm with --yes")
-        );
-    }
 
     // Only the home group can decide. `--home` counts only if no group reports the transaction.
     let client = context.client().await?;
@@ -42,10 +35,8 @@ pub(super) async fn run(context: &Context, args: &TxnResolveArgs) -> CommandResu
         (HomeGroup::Unknown(why), None) => return Err(why),
     };
 
-    if !args.yes && !ask_for_confirmation(args, home)? {
-        note(format!("transaction {} was not changed", args.id));
-        return Ok(Exit::Failed);
-    }
+    let verdict = if args.commit { "Commit" } else { "Abort" };
+    confirm(args.yes, &format!("{verdict} transaction {} (home group {home})? This is final.", args.id)).await?;
 
     let what = format!("cannot resolve transaction {}", args.id);
     let outcome = client
@@ -108,10 +99,4 @@ async fn recorded_decision(client: &Client, id: TransactionId) -> Option<Transac
     let outcome = client.transaction_outcome(id).within(LOOK_UP_WITHIN).await.ok()?;
     let is_decided = matches!(outcome, TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_));
     if is_decided { Some(outcome) } else { None }
-}
-
-fn ask_for_confirmation(args: &TxnResolveArgs, home: GroupId) -> Result<bool, CliError> {
-    let verdict = if args.commit { "Commit" } else { "Abort" };
-    let id = args.id;
-    confirm(&format!("{verdict} transaction {id} (home group {home})? This is final."))
 }
