@@ -7,6 +7,7 @@ mod backup;
 mod cert;
 mod cluster;
 mod files;
+mod help;
 mod hints;
 mod keys;
 mod lab;
@@ -32,7 +33,7 @@ pub use txn::*;
 
 use crate::exit::EXIT_CODES;
 use crate::value::Encoding;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use fulcrum_api::config::duration;
 use fulcrum_types::Level;
@@ -53,7 +54,8 @@ pub(crate) fn positive(text: &str) -> Result<Duration, String> {
 
 /// Parses a command line. The error for a common mistake has a hint.
 pub fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(words).map_err(|error| hints::explain(error, words))
+    let matches = help::grouped().try_get_matches_from(words).map_err(|error| hints::explain(error, words))?;
+    Cli::from_arg_matches(&matches)
 }
 
 /// Heading of the global options for tokens and encryption.
@@ -68,8 +70,7 @@ First steps, after `fulcrum dev` in another terminal:
 
 `fulcrum COMMAND --help` shows the options of a command and an example.";
 
-/// Fulcrum: a sharded, replicated, transactional key-value store. Each response states the consistency that it
-/// achieved.
+/// Fulcrum: a sharded, replicated, transactional key-value store.
 #[derive(Debug, Parser)]
 #[command(
     name = "fulcrum",
@@ -208,25 +209,25 @@ pub struct KeyArgs {
     pub hex_key: bool,
 }
 
-/// The commands of `fulcrum`. `--help` lists them in this order.
+/// The commands of `fulcrum`. Each also needs a section in the module `help`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a demonstration: compare the modes in three zones, crash a node, and check every guarantee (about 50 s)
+    /// Compare modes, crash a node and check guarantees (50 s)
     #[command(after_help = "Example:\n  fulcrum demo --duration 15s\n\n-v also prints every check.")]
     Demo(DemoArgs),
     /// Run a whole cluster in this process until stopped
     #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]
     Dev(DevArgs),
-    /// Run a cluster in this process, with a web page on which you kill nodes, cut links and play scenarios
+    /// Kill nodes, cut links and play scenarios in a browser
     #[command(after_help = "Examples:\n  fulcrum lab --nodes 5\n  fulcrum lab run lose-a-write")]
     Lab(LabArgs),
-    /// Measure what each mode costs and gives up when its replicas are far apart (about 25 s)
+    /// Measure each mode across distant zones (25 s)
     #[command(after_help = "Example:\n  fulcrum tradeoff -o json")]
     Tradeoff(TradeoffArgs),
     /// Create, list, show, alter, scale and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
-    /// Predict what each mode and primary zone would cost a keyspace's recent traffic
+    /// Predict the cost of each mode and primary zone
     ///
     /// The command uses the round trips, fsync times and requests that the cluster has measured. It changes nothing,
     /// and sends no load.
@@ -280,7 +281,7 @@ pub enum Command {
     /// a token for `--resume`.
     #[command(after_help = "Example:\n  fulcrum delete-range users --prefix tenant/acme/")]
     DeleteRange(DeleteRangeArgs),
-    /// Print changes until stopped. Each change is printed once, in the log order of its shard group
+    /// Print each change, in the order of its shard group
     #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
     Watch(WatchArgs),
     /// Run a command while holding a lock
@@ -291,35 +292,35 @@ pub enum Command {
     #[command(after_help = "Examples:\n  fulcrum lock jobs backup -- ./backup.sh\n  \
                             fulcrum lock jobs scheduler --value host-7 --wait 30s -- ./scheduler")]
     Lock(LockArgs),
-    /// Run transactions, and list, show or resolve unfinished ones
+    /// Run transactions, and inspect or resolve unfinished ones
     #[command(subcommand, after_help = "Example:\n  fulcrum txn run -e 'if users alice exists' -e 'put users bob 1'")]
     Txn(TxnCommand),
-    /// Look up the outcome of a write after its response was lost
+    /// Look up a write whose response was lost
     #[command(after_help = "Example:\n  fulcrum outcome users alice --client 7 --sequence 1 --issued-at 1764073860123")]
     Outcome(OutcomeArgs),
-    /// Import records from a file in tab-separated, JSON Lines or CSV format, optionally compressed with gzip
+    /// Import records from a CSV, TSV or JSON Lines file
     #[command(after_help = "Examples:\n  fulcrum import users users.tsv.gz\n  \
                             fulcrum import users users.csv --key-column id")]
     Import(ImportArgs),
     /// Export all records to a file that `import` can read
     #[command(after_help = "Example:\n  fulcrum export users users.tsv.gz")]
     Export(ExportArgs),
-    /// Create, verify and restore consistent backups of all keyspaces
+    /// Create, verify and restore consistent backups
     #[command(subcommand, after_help = "Example:\n  fulcrum backup create ./backup")]
     Backup(BackupCommand),
-    /// Show nodes and groups: epochs, primaries, in-sync sets, lag
+    /// Show the state of the nodes and groups
     #[command(after_help = "Example:\n  fulcrum status users")]
     Status(StatusArgs),
     /// Drain or remove a node, or check that it can stop
     #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]
     Node(NodeCommand),
-    /// Show or change when replicas are rebuilt on other nodes and when primaries are rebalanced
+    /// Show or set when groups are rebuilt, balanced and split
     #[command(subcommand, after_help = "Example:\n  fulcrum placement show")]
     Placement(PlacementCommand),
-    /// Report failovers, replay lost writes, and change primaries by hand
+    /// Report and replay lost writes, or change a primary
     #[command(subcommand, after_help = "Example:\n  fulcrum failover report")]
     Failover(FailoverCommand),
-    /// Repair the metadata store after it was restored from a snapshot
+    /// Repair the metadata store after a rollback
     #[command(subcommand, after_help = "Example:\n  fulcrum metadata repair")]
     Metadata(MetadataCommand),
     /// Complete an upgrade to a newer release
@@ -328,7 +329,7 @@ pub enum Command {
     /// Create, list, change and revoke authentication tokens
     #[command(subcommand, after_help = "Example:\n  fulcrum token create app --right users:write")]
     Token(TokenCommand),
-    /// Write the certificates, secrets and settings of a secure cluster, in one folder for each machine
+    /// Write the files for each machine of a secure cluster
     #[command(subcommand, after_help = "Example:\n  fulcrum setup create cluster db1=a db2=b db3=c")]
     Setup(SetupCommand),
     /// Create certificates for development and tests
@@ -497,11 +498,11 @@ mod tests {
             "1-2-3",
         ];
         let mut rng = Rng::with_seed(5);
-        let mut command = <Cli as clap::CommandFactory>::command();
+        let mut command = Cli::command();
         for _ in 0..3_000 {
             let words = (0..rng.u64(..9)).map(|_| WORDS[rng.usize(..26)]).collect::<Vec<_>>();
             if let Ok(matches) = command.try_get_matches_from_mut(std::iter::once("fulcrum").chain(words)) {
-                let _ = <Cli as clap::FromArgMatches>::from_arg_matches(&matches);
+                let _ = Cli::from_arg_matches(&matches);
             }
         }
     }

@@ -78,9 +78,9 @@ Exit codes:
   2  wrong usage
   3  not found: the key has no value
   4  a condition of a write or transaction did not hold; nothing was applied
-  5  unknown outcome: the request may have been applied (the error shows how to check)
+  5  unknown outcome: the request may have been applied; see the error
   6  no server responded in time; nothing was applied
-  7  some records of an import were malformed or rejected; the others were written
+  7  some records of an import were rejected; the others were written
   8  the demo or a lab scenario found a broken guarantee
   9  a transaction was aborted at every attempt; nothing was applied
   10  the key has siblings: several values that were written concurrently

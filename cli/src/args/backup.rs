@@ -28,17 +28,18 @@ Examples:
 /// Subcommands of `fulcrum backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Back up all keyspaces as of one moment into a new directory. Each transaction is included completely or not at
-    /// all. Leaderless keyspaces are read key by key, not as of one moment
+    /// Back up all keyspaces as of one moment
+    ///
+    /// Each transaction is included completely or not at all. Leaderless keyspaces are read key by key.
     #[command(after_help = CREATE_HELP)]
     Create(BackupCreateArgs),
-    /// List the backups in a directory, and show which are complete. Needs no cluster
+    /// List the backups in a directory. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum backup list s3://backups/shop/")]
     List(BackupListArgs),
     /// Check every file of a backup. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum backup verify ./backup")]
     Verify(BackupVerifyArgs),
-    /// Restore a backup into a running cluster, which may have another number of shard groups
+    /// Restore a backup into a running cluster
     #[command(after_help = RESTORE_HELP)]
     Restore(BackupRestoreArgs),
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// Subcommands of `fulcrum cert`.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Create a certificate authority and certificates for development and tests
+    /// Create an authority and certificates for development and tests
     #[command(after_help = "Example:\n  fulcrum cert dev --dir ./certs --host db1.example.com")]
     Dev(CertDevArgs),
 }

@@ -16,8 +16,7 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
                             fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1")]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level, min_in_sync, wait_after_restart, primary zone, max_groups
-    /// or history of a keyspace while it serves requests
+    /// Change the options of a keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -59,7 +58,7 @@ pub enum KeyspaceCommand {
 /// Subcommands of `fulcrum metadata`.
 #[derive(Debug, Subcommand)]
 pub enum MetadataCommand {
-    /// Repair a metadata store that was restored from a snapshot. Writes back the newest state that the nodes know
+    /// Write the nodes' newest state back to a restored metadata store
     #[command(after_help = "Example:\n  fulcrum metadata repair")]
     Repair {
         /// Repair even if some nodes did not report. If such a node returns, it deletes the keyspaces that only it knew
@@ -71,7 +70,7 @@ pub enum MetadataCommand {
 /// Subcommands of `fulcrum upgrade`.
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
-    /// Activate the newest cluster version that all processes support. The older release can then no longer run
+    /// Activate the newest cluster version, and lock out older releases
     #[command(after_help = "Example:\n  fulcrum upgrade finalize")]
     Finalize,
 }
@@ -297,11 +296,10 @@ pub enum FailoverCommand {
         #[arg(long)]
         entries: bool,
     },
-    /// Restore the writes that a failover lost, for keys that have not been written since. Without --yes, the command
-    /// only shows what it would do
+    /// Restore lost writes, unless their keys have been written since
     #[command(after_help = "Example:\n  fulcrum failover replay g3 --yes")]
     Replay(ReplayArgs),
-    /// Accept lost writes without restoring them. Their alert ends, and their certificates stay
+    /// Accept lost writes: end their alert, and keep their certificates
     #[command(after_help = "Example:\n  fulcrum failover dismiss g3")]
     Dismiss {
         /// The groups, for example g3
@@ -311,7 +309,7 @@ pub enum FailoverCommand {
         #[arg(long, value_name = "N")]
         epoch: Option<u64>,
     },
-    /// Make another replica the primary. This is a planned change and loses nothing
+    /// Make another replica the primary, without losing a write
     #[command(after_help = "Example:\n  fulcrum failover promote g3 n2")]
     Promote {
         /// The group, for example g3
@@ -319,9 +317,10 @@ pub enum FailoverCommand {
         /// Node of the new primary, for example n2 [default: the most advanced backup]
         node: Option<String>,
     },
-    /// Start a group from one node's data after the group has lost in-sync members that it needs (sync, async) or a
-    /// majority of its voters (raft, paxos). A leaderless group merges the data that its members have left. Can lose
-    /// acknowledged writes
+    /// Start a group from one node's data. Can lose acknowledged writes
+    ///
+    /// Use it after a group has lost in-sync members that it needs (sync, async) or a majority of its voters (raft,
+    /// paxos). A leaderless group merges the data that its members have left.
     #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss\n  fulcrum failover force --all")]
     Force {
         /// The group, for example g3

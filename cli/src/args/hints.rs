@@ -114,7 +114,7 @@ pub(super) fn explain(mut error: Error, words: &[OsString]) -> Error {
         ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
             if command.get_name() == root.get_name() =>
         {
-            return Cli::command().try_get_matches_from(["fulcrum", "--help"]).err().unwrap_or(error);
+            return super::help::grouped().try_get_matches_from(["fulcrum", "--help"]).err().unwrap_or(error);
         }
         ErrorKind::InvalidSubcommand => known_mistake(command, &wrong).or_else(|| other_command(command, &wrong)),
         ErrorKind::UnknownArgument => known_mistake(command, &wrong).or_else(|| extra_word(command, &wrong)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Subcommands of `fulcrum node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Move all replicas and primaries from nodes to other nodes, a few at a time. Waits until the nodes are empty
+    /// Move all replicas away from nodes, and wait until they are empty
     #[command(after_help = "Example:\n  fulcrum node drain n2 --within 30m")]
     Drain {
         /// The nodes, for example n2 n3
@@ -22,8 +22,9 @@ pub enum NodeCommand {
         #[arg(long, default_value = "10m", value_parser = positive, value_name = "TIME")]
         within: Duration,
     },
-    /// Check that the cluster can spare a node: all other replicas of its groups are in sync, and the groups can fail
-    /// over. Exits with 4 otherwise
+    /// Check that the cluster can spare a node. Exits with 4 otherwise
+    ///
+    /// All other replicas of its groups must be in sync, and the groups must be able to fail over.
     #[command(after_help = "Example:\n  fulcrum node can-stop n2")]
     CanStop {
         /// The node, for example n2 [default: each node, one at a time]
@@ -32,7 +33,7 @@ pub enum NodeCommand {
         #[arg(long, value_name = "NAME", conflicts_with = "node")]
         machine: Option<String>,
     },
-    /// Remove a node from the cluster map. The node must be drained and stopped
+    /// Remove a drained and stopped node from the cluster map
     #[command(after_help = "Example:\n  fulcrum node remove n2")]
     Remove {
         /// The node, for example n2
@@ -46,7 +47,7 @@ pub enum PlacementCommand {
     /// Show the placement settings
     #[command(after_help = "Example:\n  fulcrum placement show")]
     Show,
-    /// Change the placement settings. Options that are not given keep their values
+    /// Change the given placement settings
     #[command(after_help = "Example:\n  fulcrum placement set --rebuild-after 15m")]
     Set(PlacementSetArgs),
 }

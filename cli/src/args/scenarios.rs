@@ -5,10 +5,10 @@ use clap::{Args, Subcommand};
 /// Subcommands of `fulcrum lab`.
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
-    /// List the scenarios by topic of "Distributed systems for fun and profit"
+    /// List the scenarios by topic
     #[command(after_help = "Example:\n  fulcrum lab list")]
     List,
-    /// Play scenarios on a new cluster in this process, and check that each shows its effect
+    /// Play scenarios on a new cluster, and check their effects
     #[command(after_help = "\
 Examples:
   fulcrum lab run lose-a-write

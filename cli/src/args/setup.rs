@@ -7,7 +7,7 @@ use std::path::PathBuf;
 /// Subcommands of `fulcrum setup`.
 #[derive(Debug, Subcommand)]
 pub enum SetupCommand {
-    /// Write a folder for each machine of a new cluster, and one for the first client
+    /// Write a folder for each machine of a new cluster, and for a client
     #[command(after_help = "Example:\n  fulcrum setup create cluster db1=a db2=b db3=c")]
     Create(SetupMachinesArgs),
     /// Write the folders of additional machines

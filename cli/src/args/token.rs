@@ -29,7 +29,7 @@ pub enum TokenCommand {
         /// Name or id of the token
         token: String,
     },
-    /// Generate the root token or the internal secret, for a file that services read. Needs no cluster
+    /// Generate the root token or the internal secret. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum token generate root")]
     Generate {
         /// Secret to create. Use `root` for auth.root_token_file and `internal` for auth.internal_secret_file

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 /// Subcommands of `fulcrum txn`.
 #[derive(Debug, Subcommand)]
 pub enum TxnCommand {
-    /// Run a script of reads, conditions and writes as one atomic transaction
+    /// Run a script of reads, conditions and writes as one transaction
     Run(TxnRunArgs),
     /// List unfinished transactions
     #[command(after_help = "Example:\n  fulcrum txn list --state all")]
@@ -16,7 +16,7 @@ pub enum TxnCommand {
     /// Show the outcome of a transaction
     #[command(after_help = "Example:\n  fulcrum txn show 1764073860123-7-42")]
     Show(TxnShowArgs),
-    /// Abort a transaction that is in doubt: prepared in a group that does not know the decision
+    /// End a transaction that is in doubt
     #[command(after_help = "Example:\n  fulcrum txn resolve 1764073860123-7-42 --abort")]
     Resolve(TxnResolveArgs),
 }

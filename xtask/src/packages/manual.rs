@@ -30,12 +30,11 @@ fn command(program: &Path, name: &str, words: &[&str], folder: &Path) -> Result<
     Ok(())
 }
 
-/// The names in the section `Commands:`, without `help`, which rejects `--help`. Descriptions are indented deeper than
-/// names.
+/// The names in the sections that begin with `Commands`, without `help`, which rejects `--help`. Descriptions are
+/// indented deeper than names.
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
-    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let section = section.take_while(|line| !line.is_empty());
-    let names = section.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let sections = help.split("\n\n").filter(|section| section.starts_with("Commands"));
+    let names = sections.flat_map(str::lines).filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !name.is_empty() && *name != "help")
 }
 
@@ -71,8 +70,8 @@ fn escaped(line: &str) -> String {
 mod tests {
     use super::*;
 
-    const HELP: &str = "Store\nkeys\n\nUsage: x <COMMAND>\n\nCommands:\n  get     Read\n          a key\n  put-all Write\n  \
-        help    Print help\n\nOptions:\n  -h, --help\n.end\n";
+    const HELP: &str = "Store\nkeys\n\nUsage: x <COMMAND>\n\nCommands:\n  get     Read\n          a key\n\n\
+        Commands to write:\n  put-all Write\n  help    Print help\n\nOptions:\n  -h, --help\n.end\n";
 
     #[test]
     fn finds_the_commands_in_a_help_text() {
