@@ -112,7 +112,7 @@ pub struct Global {
         hide_possible_values = true
     )]
     pub output: Output,
-    /// Print receipts. With -vv, also print log output
+    /// Print details such as receipts. With -vv, also print log output
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
     /// Maximum time for a request, including all retries

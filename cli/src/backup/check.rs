@@ -12,6 +12,7 @@ use super::local::PARTIAL;
 use super::manifest::{FORMAT, FileEntry, GroupEntry, MANIFEST, MANIFEST_SUM, Manifest, checksum};
 use super::reader::{DataFile, FileReader};
 use super::storage::{CLAIM, Directory, Entry, Listing};
+use crate::key::show_key;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
@@ -274,7 +275,7 @@ impl GroupCheckState {
         if let Some(last_key) = &self.last_key {
             let is_sibling = self.has_siblings && record.key == *last_key;
             if record.key <= *last_key && !is_sibling {
-                return Err(format!("the keys are out of order at '{}'", record.key.escape_ascii()));
+                return Err(format!("the keys are out of order at '{}'", show_key(&record.key)));
             }
         }
 

@@ -11,7 +11,7 @@ use crate::args::FailoverCommand;
 use crate::context::{CommandResult, Context, note, show_plan};
 use crate::exit::{CliError, Exit, OrFail, OrFailChange};
 use crate::ids::{group_id, node_id};
-use crate::key::key_fields;
+use crate::key::{key_fields, show_key};
 use crate::render::{Table, bytes_field, span, words};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
@@ -105,7 +105,7 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
     let kind = if entry.acknowledged { "may have been acknowledged" } else { "never acknowledged" };
     let mut text = format!("\n{} {} ({kind})\n", certificate.group, entry.position);
     for write in &entry.writes {
-        let key = write.key.escape_ascii();
+        let key = show_key(&write.key);
         let line = match &write.mutation {
             Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
                 format!("  put {key} = {}\n", value.escape_ascii())

@@ -1,4 +1,4 @@
-//! `fulcrum get`: prints only the value to standard output. With `-o json`, it also prints the version and the receipt.
+//! `fulcrum get`: prints only the value to standard output. `-v` adds the version, expiry and receipt.
 //!
 //! On a terminal, control characters are shown as escape sequences. A pipe or file receives the exact bytes.
 //!
@@ -7,19 +7,21 @@
 
 use crate::args::GetArgs;
 use crate::context::{CommandResult, Context, at_levels, note, print, print_raw};
-use crate::exit::{Exit, OrFail};
+use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, shell_word};
-use crate::render::{bytes_field, receipt_json, visible_lines};
+use crate::render::{bytes_field, receipt_json, span, visible_lines};
 use crate::value::Encoding;
-use fulcrum_client::{Sibling, SiblingsResult};
+use fulcrum_client::{Client, Sibling, SiblingsResult};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
+use std::time::Duration;
 
 /// Reads a key.
 pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     // A read of the siblings works in every mode. An ordered keyspace returns at most one value.
     let key = args.key.bytes()?;
-    let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
+    let (client, session) = context.client_in_session().await?;
+    let keyspace = session.attach(client.keyspace(&args.key.keyspace));
     let result = at_levels(keyspace.get(&key), &args.read)
         .siblings()
         .await
@@ -48,6 +50,12 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     }
 
     // Everything else goes to standard error.
+    if context.global.verbose > 0 {
+        let version = result.version.map(|version| format!("version {}, ", version.0)).unwrap_or_default();
+        for found in &result.values {
+            note(format!("{version}{}", expiry(&client, found).await?));
+        }
+    }
     let causal_context = Encoding::Hex.encode(&result.context);
     match exit {
         Exit::NotFound => note(format!("not found: {}", args.key.describe())),
@@ -64,6 +72,15 @@ pub async fn run(context: &Context, args: &GetArgs) -> CommandResult {
     }
     context.show_receipt(&result.receipt);
     Ok(exit)
+}
+
+/// Says when a value expires, by the cluster's clock.
+async fn expiry(client: &Client, found: &Sibling) -> Result<String, CliError> {
+    if found.expires_at_ms == 0 {
+        return Ok("no expiry".to_owned());
+    }
+    let now_ms = client.time_ms().await.or_fail("cannot read the cluster's time")?;
+    Ok(format!("expires in {}", span(Duration::from_millis(found.expires_at_ms.saturating_sub(now_ms)))))
 }
 
 /// Converts the result. A single value appears in the object itself. A leaderless key also lists all its siblings.

@@ -1,80 +1,59 @@
-//! The request rates and hottest slots of each keyspace, as `fulcrum status` shows them.
+//! The request rates and hot slots of each keyspace, as `fulcrum status` shows them.
 
 use crate::render::{Paint, Table, bytes, count};
 use fulcrum_client::{ClusterStatus, v1};
-use fulcrum_types::{GroupId, Rate, Slot, Traffic};
+use fulcrum_console::{HOT_REQUESTS, HOT_SHARE};
+use fulcrum_types::{GroupId, Rate, Traffic};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// The table lists this many slots by requests, and this many by bytes.
-const SLOTS_SHOWN: usize = 3;
+/// A slot with few requests can be hot from this many bytes per second on.
+const HOT_BYTES: u64 = 1 << 20;
 
-/// Table of the keyspaces that have requests, each with its hottest slots. Empty if all keyspaces are idle.
+/// Table of the keyspaces that have requests, each with its hot slots. Empty if all keyspaces are idle.
 pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
-    let mut table = Table::new(&["keyspace"]).right(&["hot slot"]).left(&["group"]).right(&["requests/s", "bytes/s"]);
+    let mut table = Table::new(&["load of", "slots"]).right(&["requests/s", "bytes/s"]);
     let names: BTreeSet<&str> = status.groups.iter().map(|group| group.keyspace.as_str()).collect();
 
     for name in names {
-        let KeyspaceTraffic { traffic, owners } = KeyspaceTraffic::new(status, name);
-        if traffic.total.requests == 0 {
-            continue;
+        let (traffic, owners) = traffic_of(status, name);
+        let cells = |slots, rate: &Rate| [name.to_owned(), slots, count(rate.requests), bytes(rate.bytes)];
+        if traffic.total.requests > 0 {
+            table.row(cells("all".to_owned(), &traffic.total));
         }
-        table.row(cells(name, "all", "-", &traffic.total));
-
-        let by_requests = traffic.ranked_by(|rate| rate.requests).into_iter().take(SLOTS_SHOWN);
-        let by_bytes = traffic.ranked_by(|rate| rate.bytes).into_iter().take(SLOTS_SHOWN);
-        let hottest: Vec<_> = by_requests.chain(by_bytes).collect();
-        for (slot, rate) in traffic.hot_slots.iter().filter(|hot| hottest.contains(hot)) {
-            let group = owners.get(slot).map(GroupId::to_string).unwrap_or_default();
-            table.row(cells(name, &slot.0.to_string(), &group, rate));
+        for ((slot, rate), group) in traffic.hot_slots.iter().zip(owners) {
+            table.row(cells(format!("hot slot {} in {group}", slot.0), rate));
         }
     }
 
     if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
 }
 
-fn cells(keyspace: &str, slot: &str, group: &str, rate: &Rate) -> [String; 5] {
-    [keyspace.to_owned(), slot.to_owned(), group.to_owned(), count(rate.requests), bytes(rate.bytes)]
-}
-
-/// The rates of a keyspace and of its hottest slots.
+/// The rates of a keyspace and of its hot slots.
 pub(super) fn as_json(status: &ClusterStatus, keyspace: &str) -> Value {
-    let KeyspaceTraffic { traffic, owners } = KeyspaceTraffic::new(status, keyspace);
+    let (traffic, owners) = traffic_of(status, keyspace);
     let mut document = json!(v1::Traffic::from(&traffic));
-    for (index, (slot, _)) in traffic.hot_slots.iter().enumerate() {
-        document["hot_slots"][index]["group"] = json!(owners.get(slot));
+    for (index, group) in owners.iter().enumerate() {
+        document["hot_slots"][index]["group"] = json!(group);
     }
     document
 }
 
-/// The traffic of all groups of a keyspace.
-struct KeyspaceTraffic {
-    traffic: Traffic,
-    /// The group of each hot slot.
-    owners: BTreeMap<Slot, GroupId>,
-}
+/// Returns the traffic of all groups of a keyspace, and the group of each hot slot.
+fn traffic_of(status: &ClusterStatus, keyspace: &str) -> (Traffic, Vec<GroupId>) {
+    let groups = status.groups.iter().filter(|group| group.keyspace == keyspace);
+    let by_group: Vec<_> = groups.map(|group| (GroupId(group.id), group.traffic())).collect();
+    let mut traffic = Traffic::sum(by_group.iter().map(|(_, traffic)| traffic));
 
-impl KeyspaceTraffic {
-    fn new(status: &ClusterStatus, keyspace: &str) -> Self {
-        let by_group: Vec<(GroupId, Traffic)> = status
-            .groups
-            .iter()
-            .filter(|group| group.keyspace == keyspace)
-            .map(|group| (GroupId(group.id), group.traffic()))
-            .collect();
-        let traffic = Traffic::sum(by_group.iter().map(|(_, traffic)| traffic));
+    // Nodes report their busiest slots, however small the load is.
+    let total = traffic.total;
+    let is_hot = |part: u64, whole: u64, minimum: u64| part >= minimum && part as f64 >= whole as f64 * HOT_SHARE;
+    traffic.hot_slots.retain(|(_, rate)| {
+        is_hot(rate.requests, total.requests, HOT_REQUESTS) || is_hot(rate.bytes, total.bytes, HOT_BYTES)
+    });
 
-        // Shortly after a split, two groups report the same slot. The one with more requests counts as its owner.
-        let mut owners = BTreeMap::new();
-        for (slot, _) in &traffic.hot_slots {
-            let busiest = by_group.iter().max_by_key(|(_, traffic)| {
-                let rate = traffic.of_slot(*slot);
-                (rate.requests, rate.bytes)
-            });
-            if let Some((group, _)) = busiest {
-                owners.insert(*slot, *group);
-            }
-        }
-        Self { traffic, owners }
-    }
+    // Shortly after a split, two groups report the same slot. The busier one counts as its owner.
+    let busiest = |slot| by_group.iter().max_by_key(|(_, traffic)| traffic.of_slot(slot).bytes);
+    let owners = traffic.hot_slots.iter().filter_map(|(slot, _)| Some(busiest(*slot)?.0)).collect();
+    (traffic, owners)
 }

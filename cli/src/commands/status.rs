@@ -549,20 +549,24 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
     }
 
     #[test]
-    fn the_hottest_slots_by_requests_and_by_bytes_are_shown() {
+    fn only_slots_with_a_large_share_of_a_real_load_are_hot() {
         let mut status = sample();
         let rate = |requests, bytes| Rate { requests, bytes };
-        let slots = (1..=7).map(|n| (Slot(n), rate(u64::from(n) * 100, u64::from(8 - n))));
-        status.groups[0].replicas[0].traffic = Some((&Traffic::new(rate(3000, 50), slots)).into());
+        let slots = [(Slot(7), rate(700, 1)), (Slot(6), rate(100, 2)), (Slot(5), rate(2, 2 << 20))];
+        status.groups[0].replicas[0].traffic = Some((&Traffic::new(rate(3000, 3 << 20), slots)).into());
         status.groups[0].replicas[1].traffic = Some((&Traffic::new(rate(50, 0), [(Slot(7), rate(50, 0))])).into());
         let shown = render(&status, Paint::plain());
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
-        let rows = "users all - 3,050 50 B users 7 g1 750 1 B users 6 g1 600 2 B users 5 g1 500 3 B users 3 g1 300 5 B";
+        let rows = "users all 3,050 3.0 MiB users hot slot 7 in g1 750 1 B users hot slot 5 in g1 2 2.0 MiB";
         assert!(shown.contains(rows), "{shown}");
         assert_eq!(
             as_json(&status)["keyspaces"][0]["traffic"]["hot_slots"][0],
             json!({"slot": 7, "group": 1, "requests_per_second": 750, "bytes_per_second": 1})
         );
+
+        let mut status = sample();
+        status.groups[0].replicas[0].traffic = Some((&Traffic::new(rate(3, 9), [(Slot(7), rate(3, 9))])).into());
+        assert!(!render(&status, Paint::plain()).contains("hot"));
     }
 
     #[test]

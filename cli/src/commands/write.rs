@@ -5,7 +5,7 @@
 use crate::args::{CasArgs, DeleteArgs, IncrementArgs, PutArgs, TouchArgs};
 use crate::context::{CommandResult, Context, SessionFile, note, print, value_from};
 use crate::exit::{CliError, Exit, OrFail};
-use crate::render::{number_of, receipt_json};
+use crate::render::{number_of, receipt_json, span};
 use crate::value::Encoding;
 use fulcrum_client::{Error, WriteResult};
 use fulcrum_types::{Condition, Version, WriteOutcome};
@@ -49,14 +49,8 @@ fn condition(args: &CasArgs) -> Result<Condition, CliError> {
         return Ok(Condition::VersionIs(Version(version)));
     }
 
-    match (args.expect_absent, args.expect_exists) {
-        (true, _) => Ok(Condition::Absent),
-        (_, true) => Ok(Condition::Exists),
-        _ => Err(CliError::usage(
-            "the condition is missing",
-            "use --expect, --expect-version, --expect-absent or --expect-exists",
-        )),
-    }
+    // The parser requires one of the four flags.
+    Ok(if args.expect_absent { Condition::Absent } else { Condition::Exists })
 }
 
 /// Deletes a key.
@@ -97,7 +91,8 @@ pub async fn touch(context: &Context, args: &TouchArgs) -> CommandResult {
     session.save()?;
 
     if exists {
-        return context.show(json!({"found": true}), "ok\n");
+        let text = format!("ok, kept for at least {}; touch never shortens or adds an expiry\n", span(args.ttl));
+        return context.show(json!({"found": true}), text);
     }
     if context.json() {
         context.print_json(&json!({"found": false}))?;
@@ -127,6 +122,7 @@ fn show(
     // A put leaves its own value, and a delete leaves none. Any other value was not covered by the context.
     let own_values = if verb == "put" { 1 } else { 0 };
     match written.outcome {
+        WriteOutcome::Applied { existed: false, .. } if verb == "delete" => print("ok, the key had no value\n")?,
         WriteOutcome::Applied { version, .. } => print(format!("ok, version {}\n", version.0))?,
         WriteOutcome::Incremented { value, .. } => print(format!("{value}\n"))?,
         WriteOutcome::Stored { siblings, .. } if siblings <= own_values => print("ok\n")?,
@@ -134,11 +130,13 @@ fn show(
             let left = number_of(siblings.into(), if siblings == 1 { "value" } else { "sibling" });
             print(format!("ok, the key now has {left}\n"))?;
         }
-        WriteOutcome::ConditionFailed { current: Some(version) } => {
-            note(format!("the condition does not hold: {subject} has version {}; nothing was changed", version.0));
-        }
-        WriteOutcome::ConditionFailed { current: None } => {
-            note(format!("the condition does not hold: {subject} has no value; nothing was changed"));
+        WriteOutcome::ConditionFailed { current } => {
+            let state = match current {
+                _ if verb == "increment" => "would be below --at-least".to_owned(),
+                Some(version) => format!("has a value of version {}", version.0),
+                None => "has no value".to_owned(),
+            };
+            note(format!("the condition does not hold: {subject} {state}; nothing was changed"));
         }
         // The client reports these outcomes as errors.
         WriteOutcome::NotIncremented { .. } | WriteOutcome::TooManySiblings => {}

@@ -238,7 +238,7 @@ fn outcomes_can_be_shown_and_resolved(dev: &DevProcess, id: &str) {
     let never = format!("{begun}-1-1");
     assert_eq!(dev.exit(&["txn", "show", &never]), Some(3));
 
-    assert_eq!(dev.ok(&["txn", "list"]), "none\n");
+    assert_eq!(dev.ok(&["txn", "list"]), "no unfinished transactions match\n");
     let listed = dev.json(&["txn", "list", "stock", "--state", "all"]);
     assert_eq!(listed["silent_groups"], Value::Array(Vec::new()), "{listed}");
     let home = shown["parts"][0]["group"].to_string();
@@ -349,10 +349,12 @@ fn tuple_keys_and_touch(dev: &DevProcess) {
 
     let before = dev.json(&["get", "copy", key]);
     assert_eq!(before["key_tuple"], key);
-    assert_eq!(dev.ok(&["touch", "copy", key, "--ttl", "1h"]), "ok\n");
+    assert!(dev.ok(&["touch", "copy", key, "--ttl", "90m"]).starts_with("ok, kept for at least 1 h 30 min;"));
+    assert!(text(&dev.run(&["get", "copy", key, "-v"]).stderr).contains(", expires in 1 h "));
     assert!(dev.json(&["get", "copy", key])["expires_at_ms"].as_u64() > before["expires_at_ms"].as_u64());
     assert_eq!(dev.ok(&["delete-range", "copy", "--prefix", prefix]), "deleted 1 key\n");
     assert_eq!(dev.exit(&["touch", "copy", key, "--ttl", "1h"]), Some(3));
+    assert_eq!(dev.ok(&["delete", "copy", key]), "ok, the key had no value\n");
 }
 
 #[test]

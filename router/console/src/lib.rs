@@ -36,4 +36,5 @@ mod testing;
 
 pub use inspector::Inspector;
 pub use options::{ConsoleOptions, Extension};
+pub use poll::slots::{HOT_REQUESTS, HOT_SHARE};
 pub use server::{Console, RunningConsole};

@@ -18,6 +18,7 @@ use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::GroupRecords;
 use crate::backup::storage::Directory;
 use crate::exit::CliError;
+use crate::key::show_key;
 use crate::outage::retry;
 use crate::render::{ProgressDisplay, count, number_of};
 use bytes::Bytes;
@@ -76,7 +77,7 @@ impl Differences {
 
     fn add_example(&mut self, key: &Bytes, difference: &str) {
         if self.examples.len() < LISTED_MAX {
-            self.examples.push(format!("'{}' {difference}", key.escape_ascii()));
+            self.examples.push(format!("'{}' {difference}", show_key(key)));
         }
     }
 
@@ -211,7 +212,7 @@ impl MergedRecords {
         let Some(head) = self.groups[number].next_record()? else { return Ok(()) };
         match self.heads.insert(head.key.clone(), (number, head)) {
             None => Ok(()),
-            Some((_, other)) => Err(format!("two groups of the backup contain the key '{}'", other.key.escape_ascii())),
+            Some((_, other)) => Err(format!("two groups of the backup contain the key '{}'", show_key(&other.key))),
         }
     }
 

@@ -51,7 +51,7 @@ fn name_of(pending: PendingTransaction) -> &'static str {
 /// Formats a table with one row for each transaction and group.
 fn render(context: &Context, listed: &InDoubt) -> String {
     if listed.transactions.is_empty() {
-        return "none\n".to_owned();
+        return "no unfinished transactions match\n".to_owned();
     }
 
     let mut table = Table::new(&["transaction", "group", "state"])

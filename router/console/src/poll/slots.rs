@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 /// Maximum number of hot slots per keyspace.
 const SLOTS_SHOWN: usize = 3;
 /// A slot is hot from this share of its keyspace's requests on. Even traffic gives each slot about 0.001.
-const HOT_SHARE: f64 = 0.05;
+pub const HOT_SHARE: f64 = 0.05;
 /// A slot with fewer requests per second is never hot.
-const HOT_REQUESTS: u64 = 50;
+pub const HOT_REQUESTS: u64 = 50;
 
 /// Remembers since when each keyspace has been waiting for a split.
 #[derive(Default)]

@@ -14,6 +14,7 @@ use crate::commands::backup::progress::Progress;
 use crate::commands::backup::{LISTED_MAX, blocking};
 use crate::context::note;
 use crate::exit::{CliError, Exit};
+use crate::key::show_key;
 use crate::loader::{BatchSender, LoadedValues, NumberedRecord};
 use crate::outage::retry;
 use crate::render::number_of;
@@ -101,7 +102,7 @@ impl LastBatches {
         }
 
         for key in self.absent.iter().take(LISTED_MAX) {
-            note(format!("'{}' is absent", key.escape_ascii()));
+            note(format!("'{}' is absent", show_key(key)));
         }
         let what = format!("cannot continue the restore of keyspace '{}'", target.keyspace.name());
         let why = format!(
