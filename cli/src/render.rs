@@ -1,6 +1,6 @@
 //! Output formats: aligned tables, JSON, and numbers with suitable units.
 
-mod json;
+pub(crate) mod json;
 
 pub use fulcrum_terminal::*;
 pub use json::{

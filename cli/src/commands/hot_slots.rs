@@ -25,8 +25,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             table.row(cells(format!("hot slot {} in {group}", slot.0), rate));
         }
     }
-
-    if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
+    super::status::section(&table, paint)
 }
 
 /// The rates of a keyspace and of its hot slots.

@@ -181,30 +181,11 @@ fn show(context: &Context, args: &ScanArgs, result: &ScanResult, values: Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Epoch, Index, LoweredBy, MapVersion, Mode, NodeId, Role, StalenessBasis};
-    use std::time::Duration;
+    use fulcrum_types::LoweredBy;
 
     fn receipt_at(achieved: Level) -> Receipt {
-        Receipt {
-            mode: Mode::Sync,
-            asked: Level::Linearizable,
-            achieved,
-            lowered: (achieved != Level::Linearizable).then_some(LoweredBy::Silence),
-            group: GroupId(1),
-            replica: NodeId(1),
-            zone: None,
-            role: Role::Primary,
-            epoch: Epoch(1),
-            index: Index(1),
-            acknowledged_by: Vec::new(),
-            durable: false,
-            staleness: None,
-            basis: StalenessBasis::None,
-            map_version: MapVersion(1),
-            rounds: 0,
-            elapsed: Duration::ZERO,
-            quorum: None,
-        }
+        let lowered = (achieved != Level::Linearizable).then_some(LoweredBy::Silence);
+        Receipt { achieved, lowered, group: GroupId(1), ..crate::render::json::tests::read() }
     }
 
     #[test]

@@ -61,9 +61,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     }
 
     // The data.
-    text.push('\n');
     text.push_str(&keyspace_table(status, paint));
-    text.push('\n');
     text.push_str(&group_table(status, paint));
     text.push_str(&history::render(status, paint));
     text.push_str(&disk_use::render(status, paint));
@@ -148,15 +146,17 @@ fn machine_table(status: &ClusterStatus, paint: Paint) -> String {
             machines.entry(machine).or_default().push(node.id);
         }
     }
-    if machines.is_empty() {
-        return String::new();
-    }
 
     let mut table = Table::new(&["machine", "nodes"]);
     for (machine, nodes) in machines {
         table.row([visible(machine.as_bytes()), names('n', &nodes)]);
     }
-    format!("\n{}", table.render(paint))
+    section(&table, paint)
+}
+
+/// Formats a table after an empty line. A table without rows is omitted.
+pub(super) fn section(table: &Table, paint: Paint) -> String {
+    if table.is_empty() { String::new() } else { format!("\n{}", table.render(paint)) }
 }
 
 /// Total data size of a node's replicas. Includes only keyspaces that the caller may see.
@@ -181,7 +181,7 @@ fn keyspace_table(status: &ClusterStatus, paint: Paint) -> String {
     for (name, KeyspaceTotals { groups, data }) in by_keyspace(status) {
         table.row([name.to_owned(), groups.to_string(), count(data.keys), bytes(data.bytes)]);
     }
-    table.render(paint)
+    section(&table, paint)
 }
 
 /// The sums over the groups of a keyspace.
@@ -314,7 +314,7 @@ fn group_table(status: &ClusterStatus, paint: Paint) -> String {
             group_state(group, status, paint),
         ]);
     }
-    table.render(paint)
+    section(&table, paint)
 }
 
 /// Names the replica that is furthest behind, with its lag. A leaderless replica lags by writes, not by log entries.

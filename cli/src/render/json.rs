@@ -154,12 +154,12 @@ pub fn keyspace_json(keyspace: &KeyspaceInfo) -> Value {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode, QuorumReceipt, Role};
     use serde_json::Map;
 
-    fn read() -> Receipt {
+    pub(crate) fn read() -> Receipt {
         Receipt {
             mode: Mode::Sync,
             asked: Level::Linearizable,

@@ -23,7 +23,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             bytes(used.state_bytes),
         ]);
     }
-    format!("\n{}", table.render(paint))
+    super::section(&table, paint)
 }
 
 #[cfg(test)]

@@ -16,9 +16,6 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             keyspaces.entry(&group.keyspace).or_default().push((group, longest));
         }
     }
-    if keyspaces.is_empty() {
-        return String::new();
-    }
 
     let mut table = Table::new(&["history of"]).right(&["size", "oldest change"]).left(&["shortest", "state"]);
     for (name, mut groups) in keyspaces {
@@ -33,7 +30,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
             state(&groups, paint),
         ]);
     }
-    format!("\n{}", table.render(paint))
+    super::section(&table, paint)
 }
 
 fn state(groups: &[(&GroupStatus, History)], paint: Paint) -> String {

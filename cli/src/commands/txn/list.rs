@@ -4,8 +4,8 @@
 //! in its home group, which stores the decision, until all participants have applied the commit.
 
 use crate::args::{TxnListArgs, TxnState};
-use crate::context::{CommandResult, Context, note, print};
-use crate::exit::{Exit, OrFail};
+use crate::context::{CommandResult, Context, note};
+use crate::exit::OrFail;
 use crate::render::{Table, span, words};
 use fulcrum_api::wire::types::millis;
 use fulcrum_client::{GroupId, InDoubt, ListInDoubt, PendingTransaction, TransactionInfo};
@@ -17,19 +17,10 @@ pub(super) async fn run(context: &Context, args: &TxnListArgs) -> CommandResult 
     let mut listed = context.admin().await?.in_doubt(request).await.or_fail("cannot list transactions")?;
     listed.transactions.retain(|(_, info)| is_wanted(info, args.state));
 
-    if context.json() {
-        context.print_json(&as_json(&listed))?;
-        return Ok(Exit::Ok);
+    if !listed.silent.is_empty() && !context.json() {
+        note(format!("the list lacks the transactions of groups that did not respond: {}", words(&listed.silent)));
     }
-
-    print(render(context, &listed))?;
-    if !listed.silent.is_empty() {
-        note(format!(
-            "these groups did not respond, so their transactions are missing from the list: {}",
-            words(&listed.silent)
-        ));
-    }
-    Ok(Exit::Ok)
+    context.show(as_json(&listed), render(context, &listed))
 }
 
 /// Whether `--state` selects this transaction.
