@@ -130,8 +130,8 @@ impl Metrics {
     pub(crate) fn request(&self, completed: &CompletedRequest<'_>, result: &Result<Reply, RequestError>) {
         let CompletedRequest { keyspace, kind, operation, .. } = *completed;
         let level = kind.read_level().map_or("write", Level::name);
-        // The polls of watches (`changes`) do not count as reads for the staleness.
-        let is_read = kind.read_level().is_some() && operation != "changes";
+        // The polls of watches (`changes`) and the reads of snapshots do not count for the staleness.
+        let is_read = kind.read_level().is_some_and(|level| level != Level::Snapshot) && operation != "changes";
         let staleness = match result {
             Ok(reply) if is_read => Some(staleness_seconds(completed, reply)),
             _ => None,

@@ -228,7 +228,7 @@ impl KeyspaceUsage {
                 }
             }
             Some(Level::Bounded(bound)) => self.bounds.add(count, Some(bound)),
-            Some(Level::Session | Level::Eventual) => {}
+            Some(Level::Session | Level::Eventual | Level::Snapshot) => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{is_harmful, span, visible};
 use crate::value::Encoding;
 use fulcrum_client::{KeyspaceInfo, v1};
-use fulcrum_types::{NodeId, Receipt, StalenessBasis};
+use fulcrum_types::{Level, NodeId, Receipt, StalenessBasis};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::time::Duration;
@@ -85,6 +85,7 @@ pub fn read_receipt_line(receipt: &Receipt) -> String {
     let staleness = match (receipt.staleness, receipt.basis) {
         (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
         (Some(bound), _) => format!("at most {} stale ({})", span(bound), receipt.basis.name()),
+        _ if receipt.achieved == Level::Snapshot => "up to date when the snapshot began".to_owned(),
         (None, StalenessBasis::None) => "staleness unknown".to_owned(),
         (None, basis) => format!("staleness unknown ({})", basis.name()),
     };
@@ -156,7 +157,7 @@ pub fn keyspace_json(keyspace: &KeyspaceInfo) -> Value {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode, QuorumReceipt, Role};
+    use fulcrum_types::{Epoch, GroupId, Index, MapVersion, Mode, QuorumReceipt, Role};
     use serde_json::Map;
 
     pub(crate) fn read() -> Receipt {

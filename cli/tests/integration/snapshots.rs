@@ -20,7 +20,8 @@ fn an_export_of_a_snapshot_lacks_the_writes_during_it() {
     assert!(text(&exported.stderr).contains("exported 100 records"), "{}", text(&exported.stderr));
 
     assert_eq!(dev.ok(&["scan", "big", "--snapshot", "--count"]), "101\n");
-    let last = dev.run(&["scan", "big", "--snapshot", "--reverse", "--limit", "1"]);
+    let last = dev.run(&["scan", "big", "--snapshot", "--reverse", "--limit", "1", "-v"]);
+    assert!(text(&last.stderr).contains("snapshot read") && !text(&last.stderr).contains("unknown"), "{last:?}");
     assert!(text(&last.stdout).contains("later") && text(&last.stderr).contains("raise --limit"), "{last:?}");
     assert!(text(&dev.run(&["scan", "big", "--snapshot", "--resume", "61"]).stderr).contains("cannot be used with"));
 

@@ -550,6 +550,7 @@ type Consistency struct {
 	//	*Consistency_BoundedMs
 	//	*Consistency_Session_
 	//	*Consistency_Eventual_
+	//	*Consistency_Snapshot_
 	Level         isConsistency_Level `protobuf_oneof:"level"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -628,6 +629,15 @@ func (x *Consistency) GetEventual() *Consistency_Eventual {
 	return nil
 }
 
+func (x *Consistency) GetSnapshot() *Consistency_Snapshot {
+	if x != nil {
+		if x, ok := x.Level.(*Consistency_Snapshot_); ok {
+			return x.Snapshot
+		}
+	}
+	return nil
+}
+
 type isConsistency_Level interface {
 	isConsistency_Level()
 }
@@ -652,6 +662,11 @@ type Consistency_Eventual_ struct {
 	Eventual *Consistency_Eventual `protobuf:"bytes,4,opt,name=eventual,proto3,oneof"`
 }
 
+type Consistency_Snapshot_ struct {
+	// The state of a snapshot, as Kv.BeginSnapshot defines it. Only in receipts: requests set `ReadOptions.snapshot`.
+	Snapshot *Consistency_Snapshot `protobuf:"bytes,5,opt,name=snapshot,proto3,oneof"`
+}
+
 func (*Consistency_Linearizable_) isConsistency_Level() {}
 
 func (*Consistency_BoundedMs) isConsistency_Level() {}
@@ -659,6 +674,8 @@ func (*Consistency_BoundedMs) isConsistency_Level() {}
 func (*Consistency_Session_) isConsistency_Level() {}
 
 func (*Consistency_Eventual_) isConsistency_Level() {}
+
+func (*Consistency_Snapshot_) isConsistency_Level() {}
 
 // Epoch and index of an entry in a group's log.
 type LogPosition struct {
@@ -2667,6 +2684,42 @@ func (*Consistency_Eventual) Descriptor() ([]byte, []int) {
 	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{0, 2}
 }
 
+type Consistency_Snapshot struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consistency_Snapshot) Reset() {
+	*x = Consistency_Snapshot{}
+	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consistency_Snapshot) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consistency_Snapshot) ProtoMessage() {}
+
+func (x *Consistency_Snapshot) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consistency_Snapshot.ProtoReflect.Descriptor instead.
+func (*Consistency_Snapshot) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{0, 3}
+}
+
 type Condition_Absent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2675,7 +2728,7 @@ type Condition_Absent struct {
 
 func (x *Condition_Absent) Reset() {
 	*x = Condition_Absent{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2740,7 @@ func (x *Condition_Absent) String() string {
 func (*Condition_Absent) ProtoMessage() {}
 
 func (x *Condition_Absent) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2711,7 +2764,7 @@ type Condition_Exists struct {
 
 func (x *Condition_Exists) Reset() {
 	*x = Condition_Exists{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2723,7 +2776,7 @@ func (x *Condition_Exists) String() string {
 func (*Condition_Exists) ProtoMessage() {}
 
 func (x *Condition_Exists) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +2806,7 @@ type Write_Put struct {
 
 func (x *Write_Put) Reset() {
 	*x = Write_Put{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2765,7 +2818,7 @@ func (x *Write_Put) String() string {
 func (*Write_Put) ProtoMessage() {}
 
 func (x *Write_Put) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2810,7 +2863,7 @@ type Write_Delete struct {
 
 func (x *Write_Delete) Reset() {
 	*x = Write_Delete{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2822,7 +2875,7 @@ func (x *Write_Delete) String() string {
 func (*Write_Delete) ProtoMessage() {}
 
 func (x *Write_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2906,7 @@ type Write_Increment struct {
 
 func (x *Write_Increment) Reset() {
 	*x = Write_Increment{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2865,7 +2918,7 @@ func (x *Write_Increment) String() string {
 func (*Write_Increment) ProtoMessage() {}
 
 func (x *Write_Increment) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +2967,7 @@ type Write_Renew struct {
 
 func (x *Write_Renew) Reset() {
 	*x = Write_Renew{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2926,7 +2979,7 @@ func (x *Write_Renew) String() string {
 func (*Write_Renew) ProtoMessage() {}
 
 func (x *Write_Renew) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2960,7 +3013,7 @@ type WriteOutcome_Applied struct {
 
 func (x *WriteOutcome_Applied) Reset() {
 	*x = WriteOutcome_Applied{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2972,7 +3025,7 @@ func (x *WriteOutcome_Applied) String() string {
 func (*WriteOutcome_Applied) ProtoMessage() {}
 
 func (x *WriteOutcome_Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3065,7 @@ type WriteOutcome_ConditionFailed struct {
 
 func (x *WriteOutcome_ConditionFailed) Reset() {
 	*x = WriteOutcome_ConditionFailed{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3024,7 +3077,7 @@ func (x *WriteOutcome_ConditionFailed) String() string {
 func (*WriteOutcome_ConditionFailed) ProtoMessage() {}
 
 func (x *WriteOutcome_ConditionFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +3112,7 @@ type WriteOutcome_Stored struct {
 
 func (x *WriteOutcome_Stored) Reset() {
 	*x = WriteOutcome_Stored{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3071,7 +3124,7 @@ func (x *WriteOutcome_Stored) String() string {
 func (*WriteOutcome_Stored) ProtoMessage() {}
 
 func (x *WriteOutcome_Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3113,7 +3166,7 @@ type WriteOutcome_Incremented struct {
 
 func (x *WriteOutcome_Incremented) Reset() {
 	*x = WriteOutcome_Incremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3125,7 +3178,7 @@ func (x *WriteOutcome_Incremented) String() string {
 func (*WriteOutcome_Incremented) ProtoMessage() {}
 
 func (x *WriteOutcome_Incremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3165,7 +3218,7 @@ type WriteOutcome_NotIncremented struct {
 
 func (x *WriteOutcome_NotIncremented) Reset() {
 	*x = WriteOutcome_NotIncremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3177,7 +3230,7 @@ func (x *WriteOutcome_NotIncremented) String() string {
 func (*WriteOutcome_NotIncremented) ProtoMessage() {}
 
 func (x *WriteOutcome_NotIncremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3208,7 +3261,7 @@ type WriteOutcome_TooManySiblings struct {
 
 func (x *WriteOutcome_TooManySiblings) Reset() {
 	*x = WriteOutcome_TooManySiblings{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3220,7 +3273,7 @@ func (x *WriteOutcome_TooManySiblings) String() string {
 func (*WriteOutcome_TooManySiblings) ProtoMessage() {}
 
 func (x *WriteOutcome_TooManySiblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3248,7 +3301,7 @@ type WatchPosition_LoadingSlots struct {
 
 func (x *WatchPosition_LoadingSlots) Reset() {
 	*x = WatchPosition_LoadingSlots{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3260,7 +3313,7 @@ func (x *WatchPosition_LoadingSlots) String() string {
 func (*WatchPosition_LoadingSlots) ProtoMessage() {}
 
 func (x *WatchPosition_LoadingSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3301,7 +3354,7 @@ type WatchToken_Included struct {
 
 func (x *WatchToken_Included) Reset() {
 	*x = WatchToken_Included{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3366,7 @@ func (x *WatchToken_Included) String() string {
 func (*WatchToken_Included) ProtoMessage() {}
 
 func (x *WatchToken_Included) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3348,17 +3401,20 @@ var File_fulcrum_v1_types_proto protoreflect.FileDescriptor
 const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\n" +
 	"\x16fulcrum/v1/types.proto\x12\n" +
-	"fulcrum.v1\"\xa7\x02\n" +
+	"fulcrum.v1\"\xf3\x02\n" +
 	"\vConsistency\x12J\n" +
 	"\flinearizable\x18\x01 \x01(\v2$.fulcrum.v1.Consistency.LinearizableH\x00R\flinearizable\x12\x1f\n" +
 	"\n" +
 	"bounded_ms\x18\x02 \x01(\x04H\x00R\tboundedMs\x12;\n" +
 	"\asession\x18\x03 \x01(\v2\x1f.fulcrum.v1.Consistency.SessionH\x00R\asession\x12>\n" +
-	"\beventual\x18\x04 \x01(\v2 .fulcrum.v1.Consistency.EventualH\x00R\beventual\x1a\x0e\n" +
+	"\beventual\x18\x04 \x01(\v2 .fulcrum.v1.Consistency.EventualH\x00R\beventual\x12>\n" +
+	"\bsnapshot\x18\x05 \x01(\v2 .fulcrum.v1.Consistency.SnapshotH\x00R\bsnapshot\x1a\x0e\n" +
 	"\fLinearizable\x1a\t\n" +
 	"\aSession\x1a\n" +
 	"\n" +
-	"\bEventualB\a\n" +
+	"\bEventual\x1a\n" +
+	"\n" +
+	"\bSnapshotB\a\n" +
 	"\x05level\"9\n" +
 	"\vLogPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x14\n" +
@@ -3642,7 +3698,7 @@ func file_fulcrum_v1_types_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_fulcrum_v1_types_proto_goTypes = []any{
 	(Role)(0),                            // 0: fulcrum.v1.Role
 	(Mode)(0),                            // 1: fulcrum.v1.Mode
@@ -3675,75 +3731,77 @@ var file_fulcrum_v1_types_proto_goTypes = []any{
 	(*Consistency_Linearizable)(nil),     // 28: fulcrum.v1.Consistency.Linearizable
 	(*Consistency_Session)(nil),          // 29: fulcrum.v1.Consistency.Session
 	(*Consistency_Eventual)(nil),         // 30: fulcrum.v1.Consistency.Eventual
-	nil,                                  // 31: fulcrum.v1.SessionToken.GroupsEntry
-	nil,                                  // 32: fulcrum.v1.SessionToken.ClocksEntry
-	(*Condition_Absent)(nil),             // 33: fulcrum.v1.Condition.Absent
-	(*Condition_Exists)(nil),             // 34: fulcrum.v1.Condition.Exists
-	(*Write_Put)(nil),                    // 35: fulcrum.v1.Write.Put
-	(*Write_Delete)(nil),                 // 36: fulcrum.v1.Write.Delete
-	(*Write_Increment)(nil),              // 37: fulcrum.v1.Write.Increment
-	(*Write_Renew)(nil),                  // 38: fulcrum.v1.Write.Renew
-	(*WriteOutcome_Applied)(nil),         // 39: fulcrum.v1.WriteOutcome.Applied
-	(*WriteOutcome_ConditionFailed)(nil), // 40: fulcrum.v1.WriteOutcome.ConditionFailed
-	(*WriteOutcome_Stored)(nil),          // 41: fulcrum.v1.WriteOutcome.Stored
-	(*WriteOutcome_Incremented)(nil),     // 42: fulcrum.v1.WriteOutcome.Incremented
-	(*WriteOutcome_NotIncremented)(nil),  // 43: fulcrum.v1.WriteOutcome.NotIncremented
-	(*WriteOutcome_TooManySiblings)(nil), // 44: fulcrum.v1.WriteOutcome.TooManySiblings
-	(*WatchPosition_LoadingSlots)(nil),   // 45: fulcrum.v1.WatchPosition.LoadingSlots
-	nil,                                  // 46: fulcrum.v1.WatchToken.GroupsEntry
-	(*WatchToken_Included)(nil),          // 47: fulcrum.v1.WatchToken.Included
+	(*Consistency_Snapshot)(nil),         // 31: fulcrum.v1.Consistency.Snapshot
+	nil,                                  // 32: fulcrum.v1.SessionToken.GroupsEntry
+	nil,                                  // 33: fulcrum.v1.SessionToken.ClocksEntry
+	(*Condition_Absent)(nil),             // 34: fulcrum.v1.Condition.Absent
+	(*Condition_Exists)(nil),             // 35: fulcrum.v1.Condition.Exists
+	(*Write_Put)(nil),                    // 36: fulcrum.v1.Write.Put
+	(*Write_Delete)(nil),                 // 37: fulcrum.v1.Write.Delete
+	(*Write_Increment)(nil),              // 38: fulcrum.v1.Write.Increment
+	(*Write_Renew)(nil),                  // 39: fulcrum.v1.Write.Renew
+	(*WriteOutcome_Applied)(nil),         // 40: fulcrum.v1.WriteOutcome.Applied
+	(*WriteOutcome_ConditionFailed)(nil), // 41: fulcrum.v1.WriteOutcome.ConditionFailed
+	(*WriteOutcome_Stored)(nil),          // 42: fulcrum.v1.WriteOutcome.Stored
+	(*WriteOutcome_Incremented)(nil),     // 43: fulcrum.v1.WriteOutcome.Incremented
+	(*WriteOutcome_NotIncremented)(nil),  // 44: fulcrum.v1.WriteOutcome.NotIncremented
+	(*WriteOutcome_TooManySiblings)(nil), // 45: fulcrum.v1.WriteOutcome.TooManySiblings
+	(*WatchPosition_LoadingSlots)(nil),   // 46: fulcrum.v1.WatchPosition.LoadingSlots
+	nil,                                  // 47: fulcrum.v1.WatchToken.GroupsEntry
+	(*WatchToken_Included)(nil),          // 48: fulcrum.v1.WatchToken.Included
 }
 var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	28, // 0: fulcrum.v1.Consistency.linearizable:type_name -> fulcrum.v1.Consistency.Linearizable
 	29, // 1: fulcrum.v1.Consistency.session:type_name -> fulcrum.v1.Consistency.Session
 	30, // 2: fulcrum.v1.Consistency.eventual:type_name -> fulcrum.v1.Consistency.Eventual
-	31, // 3: fulcrum.v1.SessionToken.groups:type_name -> fulcrum.v1.SessionToken.GroupsEntry
-	32, // 4: fulcrum.v1.SessionToken.clocks:type_name -> fulcrum.v1.SessionToken.ClocksEntry
-	11, // 5: fulcrum.v1.VersionVector.dots:type_name -> fulcrum.v1.Dot
-	1,  // 6: fulcrum.v1.Receipt.mode:type_name -> fulcrum.v1.Mode
-	8,  // 7: fulcrum.v1.Receipt.asked:type_name -> fulcrum.v1.Consistency
-	8,  // 8: fulcrum.v1.Receipt.achieved:type_name -> fulcrum.v1.Consistency
-	0,  // 9: fulcrum.v1.Receipt.role:type_name -> fulcrum.v1.Role
-	4,  // 10: fulcrum.v1.Receipt.basis:type_name -> fulcrum.v1.StalenessBasis
-	14, // 11: fulcrum.v1.Receipt.quorum:type_name -> fulcrum.v1.QuorumReceipt
-	5,  // 12: fulcrum.v1.Receipt.lowered:type_name -> fulcrum.v1.LoweredBy
-	11, // 13: fulcrum.v1.QuorumReceipt.clock:type_name -> fulcrum.v1.Dot
-	33, // 14: fulcrum.v1.Condition.absent:type_name -> fulcrum.v1.Condition.Absent
-	34, // 15: fulcrum.v1.Condition.exists:type_name -> fulcrum.v1.Condition.Exists
-	16, // 16: fulcrum.v1.Write.condition:type_name -> fulcrum.v1.Condition
-	35, // 17: fulcrum.v1.Write.put:type_name -> fulcrum.v1.Write.Put
-	36, // 18: fulcrum.v1.Write.delete:type_name -> fulcrum.v1.Write.Delete
-	37, // 19: fulcrum.v1.Write.increment:type_name -> fulcrum.v1.Write.Increment
-	38, // 20: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
-	39, // 21: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
-	40, // 22: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
-	41, // 23: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
-	42, // 24: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
-	43, // 25: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
-	44, // 26: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
-	6,  // 27: fulcrum.v1.Error.action:type_name -> fulcrum.v1.ErrorAction
-	9,  // 28: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
-	8,  // 29: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
-	1,  // 30: fulcrum.v1.Error.mode:type_name -> fulcrum.v1.Mode
-	24, // 31: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
-	25, // 32: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
-	9,  // 33: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
-	45, // 34: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
-	46, // 35: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
-	47, // 36: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
-	9,  // 37: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
-	17, // 38: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
-	24, // 39: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
-	7,  // 40: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
-	24, // 41: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
-	9,  // 42: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
-	12, // 43: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
-	21, // 44: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	31, // 3: fulcrum.v1.Consistency.snapshot:type_name -> fulcrum.v1.Consistency.Snapshot
+	32, // 4: fulcrum.v1.SessionToken.groups:type_name -> fulcrum.v1.SessionToken.GroupsEntry
+	33, // 5: fulcrum.v1.SessionToken.clocks:type_name -> fulcrum.v1.SessionToken.ClocksEntry
+	11, // 6: fulcrum.v1.VersionVector.dots:type_name -> fulcrum.v1.Dot
+	1,  // 7: fulcrum.v1.Receipt.mode:type_name -> fulcrum.v1.Mode
+	8,  // 8: fulcrum.v1.Receipt.asked:type_name -> fulcrum.v1.Consistency
+	8,  // 9: fulcrum.v1.Receipt.achieved:type_name -> fulcrum.v1.Consistency
+	0,  // 10: fulcrum.v1.Receipt.role:type_name -> fulcrum.v1.Role
+	4,  // 11: fulcrum.v1.Receipt.basis:type_name -> fulcrum.v1.StalenessBasis
+	14, // 12: fulcrum.v1.Receipt.quorum:type_name -> fulcrum.v1.QuorumReceipt
+	5,  // 13: fulcrum.v1.Receipt.lowered:type_name -> fulcrum.v1.LoweredBy
+	11, // 14: fulcrum.v1.QuorumReceipt.clock:type_name -> fulcrum.v1.Dot
+	34, // 15: fulcrum.v1.Condition.absent:type_name -> fulcrum.v1.Condition.Absent
+	35, // 16: fulcrum.v1.Condition.exists:type_name -> fulcrum.v1.Condition.Exists
+	16, // 17: fulcrum.v1.Write.condition:type_name -> fulcrum.v1.Condition
+	36, // 18: fulcrum.v1.Write.put:type_name -> fulcrum.v1.Write.Put
+	37, // 19: fulcrum.v1.Write.delete:type_name -> fulcrum.v1.Write.Delete
+	38, // 20: fulcrum.v1.Write.increment:type_name -> fulcrum.v1.Write.Increment
+	39, // 21: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
+	40, // 22: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
+	41, // 23: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
+	42, // 24: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
+	43, // 25: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
+	44, // 26: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
+	45, // 27: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
+	6,  // 28: fulcrum.v1.Error.action:type_name -> fulcrum.v1.ErrorAction
+	9,  // 29: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
+	8,  // 30: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
+	1,  // 31: fulcrum.v1.Error.mode:type_name -> fulcrum.v1.Mode
+	24, // 32: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
+	25, // 33: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
+	9,  // 34: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
+	46, // 35: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
+	47, // 36: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
+	48, // 37: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
+	9,  // 38: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
+	17, // 39: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
+	24, // 40: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
+	7,  // 41: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
+	24, // 42: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
+	9,  // 43: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
+	12, // 44: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
+	21, // 45: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_types_proto_init() }
@@ -3756,6 +3814,7 @@ func file_fulcrum_v1_types_proto_init() {
 		(*Consistency_BoundedMs)(nil),
 		(*Consistency_Session_)(nil),
 		(*Consistency_Eventual_)(nil),
+		(*Consistency_Snapshot_)(nil),
 	}
 	file_fulcrum_v1_types_proto_msgTypes[5].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[8].OneofWrappers = []any{
@@ -3789,15 +3848,15 @@ func file_fulcrum_v1_types_proto_init() {
 	}
 	file_fulcrum_v1_types_proto_msgTypes[17].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[19].OneofWrappers = []any{}
-	file_fulcrum_v1_types_proto_msgTypes[29].OneofWrappers = []any{}
-	file_fulcrum_v1_types_proto_msgTypes[32].OneofWrappers = []any{}
+	file_fulcrum_v1_types_proto_msgTypes[30].OneofWrappers = []any{}
+	file_fulcrum_v1_types_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_types_proto_rawDesc), len(file_fulcrum_v1_types_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

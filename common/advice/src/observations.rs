@@ -198,7 +198,7 @@ impl Request {
             Some(Level::Linearizable) => Self::Linearizable,
             Some(Level::Bounded(_)) => Self::Bounded,
             Some(Level::Session) => Self::Session,
-            Some(Level::Eventual) => Self::Eventual,
+            Some(Level::Eventual | Level::Snapshot) => Self::Eventual,
         }
     }
 }

@@ -94,6 +94,9 @@ pub enum Level {
     Session,
     /// The current state of the nearest replica. The receipt still contains the staleness bound.
     Eventual,
+    /// The state of a snapshot: each write that was acknowledged before it began, and only whole transactions. In
+    /// `async`, it lacks the writes that a failover has lost. Receipts state this level, but a read cannot request it.
+    Snapshot,
 }
 
 impl Level {
@@ -116,7 +119,7 @@ impl fmt::Display for Level {
 impl FromStr for Level {
     type Err = String;
 
-    /// Parses the output of `Display`. A bound can also have another unit, as in `bounded:2s`.
+    /// Parses a level that a read can request. A bound can also have another unit, as in `bounded:2s`.
     fn from_str(s: &str) -> Result<Self, String> {
         match s {
             "linearizable" => return Ok(Level::Linearizable),

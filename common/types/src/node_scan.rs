@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Reads the same range in several groups of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeScan {
-    /// The requested level. The reads of a cut are [`Level::Eventual`].
+    /// The requested level. The reads of a cut are [`Level::Snapshot`].
     pub level: Level,
     /// See [`ReadRequest::quorum`].
     pub quorum: u32,
@@ -132,6 +132,7 @@ impl GroupPage {
         let position = receipt.position();
         receipt.epoch = shared.epoch;
         receipt.index = shared.index;
+        receipt.elapsed = shared.elapsed;
         let group = std::mem::replace(&mut receipt.group, shared.group);
         let staleness = std::mem::replace(&mut receipt.staleness, shared.staleness);
         let own_receipt = if receipt == *shared { None } else { Some(Box::new(receipt)) };
@@ -146,6 +147,7 @@ impl GroupPage {
             epoch: self.position.epoch,
             index: self.position.index,
             staleness: self.staleness,
+            elapsed: shared.elapsed,
             ..self.own_receipt.as_deref().unwrap_or(shared).clone()
         }
     }

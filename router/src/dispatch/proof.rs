@@ -5,7 +5,7 @@
 //!
 //! - the group,
 //! - the consistency level and its proof,
-//! - the session's position,
+//! - the position of the session or the snapshot,
 //! - the replicas that acknowledged a write, or that answered a read of a `leaderless` group.
 //!
 //! After a violation, a read can be retried, whereas a write has an unknown outcome. `fulcrum-checker` checks the same
@@ -20,8 +20,8 @@ use fulcrum_cluster::KeyspaceOptions;
 use fulcrum_cluster::keyspace::MAX_REPLICATION_FACTOR;
 use fulcrum_routing::RoutingTable;
 use fulcrum_types::{
-    Answer, Answered, GroupId, GroupPage, Index, Level, LogPosition, Mode, NodeId, NodeScan, Operation, Query,
-    ReadRequest, Receipt, Role, ScanSource, StalenessBasis,
+    Answer, Answered, CutOperation, GroupId, GroupPage, Index, Level, LogPosition, Mode, NodeId, NodeScan, Operation,
+    Query, ReadRequest, Receipt, Role, ScanSource, StalenessBasis,
 };
 use std::fmt;
 
@@ -72,7 +72,7 @@ fn check_pages(
         let receipt = &page.receipt(shared);
         let verdict = match groups.find(|group| group.id == page.group).map(|group| &group.source) {
             None => Err(ViolationReason::Group),
-            Some(ScanSource::Cut(..)) => Ok(()),
+            Some(ScanSource::Cut(_, cut)) => check_snapshot_read(cut.position, receipt),
             Some(ScanSource::Leaderless(_)) => {
                 check_with_options(table, request, receipt, |options| check_leaderless_read(&read, options, receipt))
             }
@@ -134,15 +134,21 @@ fn check_operation(table: &RoutingTable, request: &RoutedRequest, position: usiz
         }
         // A response without pages proves nothing about the other groups.
         Operation::Scan(_) => Err(ViolationReason::Group),
-        Operation::Transaction(_) | Operation::Cut(_) => Ok(()),
+        Operation::Cut(CutOperation::Read(read)) => check_snapshot_read(read.cut.position, receipt),
+        Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_)) => Ok(()),
     }
+}
+
+fn check_snapshot_read(cut: LogPosition, receipt: &Receipt) -> Verdict {
+    require(receipt.achieved == Level::Snapshot, ViolationReason::Level)?;
+    require(receipt.position() == cut, ViolationReason::Proof)
 }
 
 fn check_leaderless_read(read: &ReadRequest, options: &KeyspaceOptions, receipt: &Receipt) -> Verdict {
     require(satisfies(receipt.achieved, read.level), ViolationReason::Level)?;
 
     let has_proof = match receipt.achieved {
-        Level::Linearizable => false,
+        Level::Linearizable | Level::Snapshot => false,
         Level::Bounded(_) => is_proved(receipt, None),
         Level::Session | Level::Eventual => true,
     };
@@ -233,6 +239,7 @@ fn is_proved(receipt: &Receipt, seen: Option<LogPosition>) -> bool {
             receipt.basis != StalenessBasis::None && receipt.staleness.is_some_and(|behind| behind <= bound)
         }
         Level::Session | Level::Eventual => true,
+        Level::Snapshot => false,
     }
 }
 

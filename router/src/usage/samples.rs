@@ -37,7 +37,7 @@ pub(crate) fn access_of(kind: RequestKind, mode: Mode) -> Access {
         Some(Level::Bounded(_)) => Access::Bounded,
         Some(Level::Session) if needs_primary => Access::NewSession,
         Some(Level::Session) => Access::Session,
-        Some(Level::Eventual) => Access::Eventual,
+        Some(Level::Eventual | Level::Snapshot) => Access::Eventual,
     }
 }
 

@@ -171,10 +171,15 @@ impl Effects {
         None
     }
 
-    fn reply(&mut self, now: Mono, id: RequestId, result: Result<Answered, RequestError>) {
+    fn reply(&mut self, now: Mono, id: RequestId, mut result: Result<Answered, RequestError>) {
         let Some(waiter) = self.waiters.remove(&id) else { return };
 
+        // The node's time stands still within an event, so the node cannot time a request that it answers at once.
         let took = now.since(waiter.arrived);
+        if let Ok(answered) = &mut result {
+            answered.receipt.elapsed = took;
+        }
+
         in_trace(self.traces.context_of(id), || {
             tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
         });

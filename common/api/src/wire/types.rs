@@ -46,6 +46,7 @@ impl From<Level> for v1::Consistency {
             Level::Bounded(bound) => consistency::Level::BoundedMs(millis(bound)),
             Level::Session => consistency::Level::Session(consistency::Session {}),
             Level::Eventual => consistency::Level::Eventual(consistency::Eventual {}),
+            Level::Snapshot => consistency::Level::Snapshot(consistency::Snapshot {}),
         };
         Self { level: Some(level) }
     }
@@ -63,8 +64,19 @@ impl TryFrom<v1::Consistency> for Level {
             Some(WireLevel::BoundedMs(ms)) => Ok(Level::Bounded(Duration::from_millis(ms))),
             Some(WireLevel::Session(_)) => Ok(Level::Session),
             Some(WireLevel::Eventual(_)) => Ok(Level::Eventual),
+            Some(WireLevel::Snapshot(_)) => {
+                Err(Malformed("a read cannot request the level snapshot; begin a snapshot, and read from it".into()))
+            }
             None => Err(Malformed::missing("consistency.level")),
         }
+    }
+}
+
+/// Converts a level in a receipt, which can also be [`Level::Snapshot`].
+fn level_of_receipt(wire: v1::Consistency) -> Result<Level, Malformed> {
+    match wire.level {
+        Some(v1::consistency::Level::Snapshot(_)) => Ok(Level::Snapshot),
+        _ => wire.try_into(),
     }
 }
 
@@ -256,8 +268,8 @@ impl TryFrom<v1::Receipt> for Receipt {
     fn try_from(wire: v1::Receipt) -> Result<Self, Malformed> {
         Ok(Self {
             mode: mode(wire.mode)?,
-            asked: wire.asked.ok_or_else(|| Malformed::missing("receipt.asked"))?.try_into()?,
-            achieved: wire.achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?.try_into()?,
+            asked: level_of_receipt(wire.asked.ok_or_else(|| Malformed::missing("receipt.asked"))?)?,
+            achieved: level_of_receipt(wire.achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?)?,
             lowered: lowered_from_wire(wire.lowered()),
             group: GroupId(wire.group),
             replica: NodeId(wire.replica),

@@ -61,7 +61,7 @@ impl KeyspaceOptions {
     pub fn read_quorum_at(&self, level: Level) -> u32 {
         match level {
             Level::Linearizable | Level::Session => self.read_quorum,
-            Level::Bounded(_) | Level::Eventual => 1,
+            Level::Bounded(_) | Level::Eventual | Level::Snapshot => 1,
         }
     }
 

@@ -43,7 +43,7 @@ impl RequestKind {
             Operation::Transaction(step) if step.is_read() => Self::ReadAtPrimary(Level::Linearizable),
 
             // Any replica with the pin can serve the read.
-            Operation::Cut(CutOperation::Read(_)) => Self::Read(Level::Eventual),
+            Operation::Cut(CutOperation::Read(_)) => Self::Read(Level::Snapshot),
 
             // The group detects duplicates by the id of the transaction or the cut.
             Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_)) => Self::Write { idempotent: true },

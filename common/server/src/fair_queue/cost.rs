@@ -72,7 +72,8 @@ impl Work {
                 Self::of_query(&read.query, path)
             }
             Operation::Scan(scan) => {
-                let path = if scan.level == Level::Eventual { Path::LocalRead } else { Path::Read };
+                let is_local = matches!(scan.level, Level::Eventual | Level::Snapshot);
+                let path = if is_local { Path::LocalRead } else { Path::Read };
                 let further = scan.groups.iter().skip(1).map(|group| match group.source {
                     ScanSource::Log(_) => FURTHER_SCAN,
                     ScanSource::Leaderless(_) | ScanSource::Cut(..) => SCAN,

@@ -16,7 +16,7 @@ const SHORT_WINDOW: Duration = Duration::from_secs(5);
 /// Window of the share of answered requests, the staleness and the errors. A failover stays visible for this long.
 const LONG_WINDOW: Duration = Duration::from_secs(60);
 /// Order of the levels in the costs.
-const LEVELS: [&str; 6] = ["write", "transaction", "linearizable", "bounded", "session", "eventual"];
+const LEVELS: [&str; 7] = ["write", "transaction", "linearizable", "snapshot", "bounded", "session", "eventual"];
 /// Minimum number of commit waits in the short window from which a node can count as the slowest.
 const COMMIT_WAITS_MIN: u64 = 4;
 /// Share of the commit waits from which a node is the slowest.

@@ -13,8 +13,8 @@ use fulcrum_cluster::{Keyspace, KeyspaceOptions, NodeInfo};
 use fulcrum_os::SystemClock;
 use fulcrum_routing::{Backends, RequestKind, RoutingTable};
 use fulcrum_types::{
-    Answer, Answered, Epoch, KeyRange, MapVersion, Mode, Mutation, Query, Receipt, RecordedOutcome, RequestError,
-    ScanQuery, ScannedGroup, WriteOp, WriteRequest,
+    Answer, Answered, CutId, CutRead, Epoch, GroupCut, KeyRange, MapVersion, Mode, Mutation, Query, Receipt,
+    RecordedOutcome, RequestError, ScanQuery, ScannedGroup, WriteOp, WriteRequest,
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -200,6 +200,20 @@ fn a_read_lease_proves_only_a_local_read_at_a_backup_in_sync_mode() {
         request.set_backup(backup);
         let receipt = Receipt { role, basis: StalenessBasis::ReadLease, ..receipt(request.group, Level::Linearizable) };
         assert_eq!(found(&request, &receipt), expected, "{mode} {backup:?} {role:?} {seen:?}");
+    }
+}
+
+#[test]
+fn the_read_of_a_snapshot_needs_its_level_and_its_position() {
+    for (achieved, position, expected) in [
+        (Level::Snapshot, at(5, 50), None),
+        (Level::Snapshot, at(5, 49), Some(ViolationReason::Proof)),
+        (Level::Eventual, at(5, 50), Some(ViolationReason::Level)),
+    ] {
+        let cut = GroupCut { position, committed: Vec::new() };
+        let read = CutRead { reader: CutId(1), cut, slots: None, query: Query::get(Vec::new()), is_background: false };
+        let request = request(&keyspace(Mode::Sync), Operation::Cut(CutOperation::Read(Box::new(read))));
+        assert_eq!(found(&request, &receipt(request.group, achieved)), expected);
     }
 }
 

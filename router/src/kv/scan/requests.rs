@@ -88,7 +88,7 @@ impl Scan {
     }
 
     fn level(&self) -> Level {
-        if self.snapshot.is_some() { Level::Eventual } else { self.consistency.level }
+        if self.snapshot.is_some() { Level::Snapshot } else { self.consistency.level }
     }
 
     /// Returns which replicas of a group can serve its reads.

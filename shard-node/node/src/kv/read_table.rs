@@ -209,7 +209,7 @@ impl Reads {
             Level::Linearizable => ReadWanted::Linearizable,
             Level::Bounded(bound) => ReadWanted::Bounded(bound),
             Level::Session => ReadWanted::Session(read.seen),
-            Level::Eventual => ReadWanted::Eventual,
+            Level::Eventual | Level::Snapshot => ReadWanted::Eventual,
         };
 
         read.permit = None;

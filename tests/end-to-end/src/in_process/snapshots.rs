@@ -2,7 +2,7 @@
 
 use crate::in_process::scale_load::{ACCOUNT, FIXED, LIMIT, NAME, Scene, balance};
 use crate::in_process::support::create;
-use fulcrum_client::{Client, Config, Feature, Mode, Range, RequestError, Row, Scan, Snapshot};
+use fulcrum_client::{Client, Config, Feature, Level, Mode, Range, RequestError, Row, Scan, Snapshot};
 use fulcrum_test_support::eventually;
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -18,7 +18,9 @@ async fn check_fixed(snapshot: &Snapshot, fixed: &[Row]) {
     assert!(rows(scan()).await == fixed);
     assert!(rows(scan().reverse().limit(7)).await.iter().eq(fixed.iter().rev().take(7)));
     assert_eq!(scan().count().await.unwrap(), fixed.len() as u64);
-    assert_eq!(orders.get(fixed[0].key.clone()).await.unwrap().value.as_ref(), Some(&fixed[0].value));
+    let got = orders.get(fixed[0].key.clone()).await.unwrap();
+    assert_eq!(got.value.as_ref(), Some(&fixed[0].value));
+    assert!(got.receipt.achieved == Level::Snapshot && !got.receipt.elapsed.is_zero(), "{:?}", got.receipt);
 
     let items = orders.batch_get(fixed.iter().map(|row| row.key.clone())).await.unwrap().items;
     assert!(items.into_iter().map(|item| item.unwrap().unwrap()).eq(fixed.iter().map(|row| row.value.clone())));

@@ -87,6 +87,9 @@ impl LocalReplica {
         if read.level == Level::Linearizable && mode.may_lose_writes() && !reads_only_records {
             return Err(RequestError::IllegalLevel { level: read.level, mode });
         }
+        if read.level == Level::Snapshot {
+            return Err(super::invalid("the level snapshot needs the token of a snapshot".into()));
+        }
         Ok(())
     }
 

@@ -12,7 +12,7 @@ pub(crate) enum ServedRequest<'a> {
     Read { level: Level, role: Role, staleness: Option<Duration>, basis: StalenessBasis, rounds: u32 },
     /// A write. Waiting for backups counts as one round.
     Write { acknowledged_by: &'a [NodeId], has_waited: bool },
-    /// A read from the cut of a backup.
+    /// A read from the cut of a backup or a snapshot.
     CutRead,
     /// The heartbeat of a transaction coordinator.
     Heartbeat,
@@ -45,7 +45,7 @@ impl LocalReplica {
                 acknowledged_by: acknowledged_by.to_vec(),
                 ..weakest
             },
-            ServedRequest::CutRead => Receipt { durable: true, ..weakest },
+            ServedRequest::CutRead => Receipt { asked: Level::Snapshot, achieved: Level::Snapshot, ..weakest },
             ServedRequest::Heartbeat => Receipt { role: Role::Primary, ..weakest },
         }
     }

@@ -291,7 +291,9 @@ impl PendingRead {
                 Ok(Requirement { replicas: replica.quorums().read(), is_proved: covers_session && has_all_siblings })
             }
             Level::Bounded(bound) => self.apply_staleness_bound(replica, now, bound),
-            level @ Level::Linearizable => Err(RequestError::IllegalLevel { level, mode: Mode::Leaderless }),
+            level @ (Level::Linearizable | Level::Snapshot) => {
+                Err(RequestError::IllegalLevel { level, mode: Mode::Leaderless })
+            }
         }
     }
 
