@@ -53,6 +53,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         note(format!("exported {} in {}", number_of(records, "record"), span(took)));
         if let Some(token) = watch_token {
             note(format!("follow later changes with `{} --from {token}`", watch_command(args)?));
+            note("by default, that works for a day or 36 MiB of changes per group; the option `history` keeps more");
         }
     }
     if records == 0 {

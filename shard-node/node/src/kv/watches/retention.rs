@@ -2,6 +2,7 @@
 //!
 //! The options of the keyspace set the limits. Without them, only a *watched* group keeps history. A poll reaches one
 //! replica, which tells the others. The primary repeats that notice, and so does each replica when the members change.
+//! A snapshot counts as a watch, because its reader can begin a watch there long after its end.
 //!
 //! A flood writes the default size within a second. Whatever its limits, a replica therefore *protects* the entries
 //! that running watches and the readers of snapshots need. New replicas and children lack the pin of a snapshot, so
@@ -57,9 +58,8 @@ impl Watched {
     ) -> HistoryStatus {
         let storage = replica.log.storage();
         let age = |oldest: ReplicatedTime| Duration::from_millis(history_time(replica, now).0.saturating_sub(oldest.0));
-        let has_snapshots = !self.snapshots.is_empty();
         HistoryStatus {
-            is_kept: storage.is_watched() || has_snapshots || replica.keyspace().options.has_history(),
+            is_kept: storage.is_watched() || replica.keyspace().options.has_history(),
             kept_after: storage.kept_after(),
             bytes: storage.backlog_bytes(),
             age: storage.oldest_time().map(age),
@@ -131,6 +131,11 @@ impl<'a> ChangeHistory<'a> {
     /// Passes the present limits to the storage, which deletes the entries beyond them.
     pub(crate) fn apply_retention(&mut self, node: &mut NodeContext, now: Mono) {
         let oldest_snapshot = self.recent_snapshots(now).keys().next().copied();
+        if oldest_snapshot.is_some() {
+            // The snapshot stays recent for `PROTECT_FOR` after its end, which completes the time.
+            self.watched.until = self.watched.until.max(now + node.settings.watched_for.saturating_sub(PROTECT_FOR));
+        }
+
         let options = &self.replica.keyspace().options;
         let is_watched = now < self.watched.until;
         let mut retention = Retention {

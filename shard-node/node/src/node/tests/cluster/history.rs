@@ -67,6 +67,15 @@ impl Feed {
         }
     }
 
+    #[track_caller]
+    fn assert_kept_for_a_day(&mut self, values: u64) {
+        for (hours, values) in [(23, values), (1, 0)] {
+            self.world.ms += hours * 3_600_000;
+            self.world.pass(400);
+            assert_eq!(self.kept_values(), [values; 3]);
+        }
+    }
+
     fn status(&self, node: NodeId) -> HistoryStatus {
         self.world.nodes[&node].group_statuses(at(self.world.ms)).next().unwrap().history
     }
@@ -107,12 +116,7 @@ fn by_default_all_replicas_keep_history_while_one_is_watched_even_after_a_crash(
     feed.world.pass(31_000);
     assert_eq!(feed.kept_values(), [50; 3]);
     assert_eq!(feed.read(NodeId(1)), Err("COMPACTED"));
-
-    for (hours, values) in [(23, 50), (1, 0)] {
-        feed.world.ms += hours * 3_600_000;
-        feed.world.pass(400);
-        assert_eq!(feed.kept_values(), [values; 3]);
-    }
+    feed.assert_kept_for_a_day(50);
 }
 
 #[test]
@@ -128,7 +132,7 @@ fn a_new_disk_gets_the_default_history_of_an_idle_group_at_once() {
 }
 
 #[test]
-fn a_replica_without_the_pin_of_a_snapshot_copies_the_later_changes_and_releases_them() {
+fn a_replica_without_the_pin_of_a_snapshot_copies_the_later_changes_and_keeps_them_for_a_day() {
     let mut feed = Feed::new(Mode::Sync, Duration::ZERO, 0);
     let primary = feed.world.primary();
     let pause = CutPause { is_limited: true, ..CutPause::of_backup(CutId(1), Duration::from_millis(100)) };
@@ -140,7 +144,8 @@ fn a_replica_without_the_pin_of_a_snapshot_copies_the_later_changes_and_releases
     let primary = feed.world.primary();
     feed.world.ask(primary, Operation::Cut(CutOperation::Step(CutStep::End { id: CutId(1) }))).unwrap();
     feed.world.pass(63_000);
-    assert_eq!(feed.kept_values(), [0; 3]);
+    feed.write(60);
+    feed.assert_kept_for_a_day(50);
 }
 
 #[test]
