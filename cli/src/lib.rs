@@ -87,6 +87,8 @@ fn run(cli: Cli) -> CommandResult {
     let mut builder = match &cli.command {
         // A second thread renews the snapshot while a slow pipe blocks the first.
         Command::Export(args) if args.snapshot => tokio::runtime::Builder::new_multi_thread(),
+        // It also answers the router's pings. A blocked watch thus stays connected, and the router reports its lag.
+        Command::Watch(_) => tokio::runtime::Builder::new_multi_thread(),
         _ => tokio::runtime::Builder::new_current_thread(),
     };
     let runtime = builder.worker_threads(1).enable_all().build().or_fail("cannot start")?;

@@ -1,5 +1,9 @@
 //! The router's metrics. Each router has its own registry, so that several routers can run in one process.
 
+mod watch_lag;
+
+pub(crate) use watch_lag::WatchLag;
+
 use crate::usage::Usage;
 use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
@@ -10,8 +14,9 @@ use fulcrum_types::{Answer, GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;
 use std::time::Duration;
+use watch_lag::WatchLags;
 
-/// Interval between two updates of the round-trip times.
+/// Interval between two updates of the round-trip times and the lags.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 fulcrum_server::declare_metrics! {
@@ -26,6 +31,8 @@ fulcrum_server::declare_metrics! {
             "Linearizable gets sent to a near backup, by outcome: served, or else dirty, no_lease or failed.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
         watches: IntGaugeVec[keyspace] = "Open watches.",
+        watch_lag_seconds: GaugeVec[keyspace] =
+            "Age of the oldest change that an open watch has yet to send. It grows while a client does not read.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
             "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
@@ -46,6 +53,7 @@ fulcrum_server::declare_metrics! {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
         requests: Arc<RequestMetrics> = requests,
         usage: Usage = Usage::default(),
+        watch_lags: WatchLags = WatchLags::default(),
     }
 }
 
@@ -93,7 +101,7 @@ impl Metrics {
         &self.usage
     }
 
-    /// Updates the round-trip times, forever.
+    /// Updates the round-trip times and the lags of watches, forever.
     pub(crate) async fn refresh_gauges(self: Arc<Self>, table: Arc<RoutingTable>) {
         loop {
             tokio::time::sleep(REFRESH_EVERY).await;
@@ -102,6 +110,12 @@ impl Metrics {
                 if let Some(round_trip) = view.round_trip(*node) {
                     self.round_trip_seconds.with_label_values(&[node.to_string()]).set(round_trip.as_secs_f64());
                 }
+            }
+
+            let lags = self.watch_lags.longest();
+            for (id, keyspace) in view.map.keyspaces() {
+                let seconds = lags.get(id).map_or(0.0, Duration::as_secs_f64);
+                self.watch_lag_seconds.with_label_values(&[keyspace.name.as_str()]).set(seconds);
             }
         }
     }
@@ -213,6 +227,11 @@ impl Metrics {
         let open = self.watches.with_label_values(&[keyspace]);
         open.inc();
         open
+    }
+
+    /// Returns the lag of a new watch, which counts until it is dropped.
+    pub(crate) fn new_watch_lag(&self, keyspace: &Keyspace) -> Arc<WatchLag> {
+        self.watch_lags.add(keyspace.id)
     }
 
     /// Counts changes that were sent to a watch.

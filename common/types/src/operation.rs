@@ -277,6 +277,8 @@ pub enum Answer {
         reached: Cursor,
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
+        /// Replicated time at which the poll arrived. It tells the age of the changes without a wall clock.
+        polled_at: ReplicatedTime,
         /// Set if the entry at `reached` gave slots to a child. A response always ends at such an entry.
         split: Option<Box<Split>>,
     },

@@ -260,6 +260,28 @@ tests:
               summary: n2 is 30s behind in users
               runbook_url: docs/runbooks/replication-lag.md
 
+  - name: fires while a watch is beyond half of the shortest history of its keyspace
+    interval: 1m
+    input_series:
+      - series: fulcrum_router_watch_lag_seconds{cluster="c",instance="r1",keyspace="feed"}
+        values: "0+60x4 0"
+      - series: fulcrum_shard_node_history_safe_lag_seconds{cluster="c",keyspace="feed",group="g1"}
+        values: "43200x5"
+      - series: fulcrum_shard_node_history_safe_lag_seconds{cluster="c",keyspace="feed",group="g2"}
+        values: "43200x3 200 200"
+      - series: fulcrum_shard_node_history_safe_lag_seconds{cluster="c",keyspace="other",group="g3"}
+        values: "15x5"
+    alert_rule_test:
+      - { eval_time: 3m, alertname: FulcrumWatchFallsBehind }
+      - eval_time: 4m
+        alertname: FulcrumWatchFallsBehind
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, keyspace: feed }
+            exp_annotations:
+              summary: a watch of feed is 4m 0s behind, over half of the history
+              runbook_url: docs/runbooks/watch-falls-behind.md
+      - { eval_time: 5m, alertname: FulcrumWatchFallsBehind }
+
   - name: fires for slow fsyncs and for a disk that hangs, but not for a single slow fsync of an idle node
     interval: 15s
     input_series:

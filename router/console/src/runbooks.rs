@@ -41,6 +41,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "tokens-unreadable",
     "transaction-in-doubt",
     "under-replicated",
+    "watch-falls-behind",
     "write-quorum-lost",
 ];
 

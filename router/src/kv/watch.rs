@@ -31,6 +31,7 @@ mod subscription;
 mod task;
 
 use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
+use crate::metrics::WatchLag;
 use crate::timers::WATCH_GROUP_TIMEOUT;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
@@ -136,6 +137,7 @@ impl Watches {
         let (responses, stream) = mpsc::channel(MESSAGES_AHEAD);
         let watch = Watch {
             watches: self.clone(),
+            lag: self.dispatch.metrics.new_watch_lag(&keyspace),
             keyspace,
             memberships: Memberships::new(&selection, group_count),
             selection,
@@ -187,6 +189,7 @@ struct Watch {
     is_resumed: bool,
     memberships: Memberships,
     output: WatchOutput,
+    lag: Arc<WatchLag>,
 }
 
 impl Watch {

@@ -57,6 +57,8 @@ pub struct HistoryStatus {
     pub bytes: u64,
     /// Age of the entry after `kept_after`.
     pub age: Option<Duration>,
+    /// The lag at which a watch has used half of the history, by age or by size. `None` if no lag uses that much yet.
+    pub safe_lag: Option<Duration>,
     /// Whether the replica copies older entries, or still asks its peers for them.
     pub is_backfilling: bool,
     /// Whether a lack of disk space has shortened the history within the last minute.

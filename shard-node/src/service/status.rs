@@ -99,7 +99,7 @@ fn role_to_wire(role: Role, is_damaged: bool) -> v1::Role {
 }
 
 fn history_to_wire(history: HistoryStatus) -> Option<History> {
-    let HistoryStatus { is_kept, kept_after, bytes, age, is_backfilling, lacks_space } = history;
+    let HistoryStatus { is_kept, kept_after, bytes, age, is_backfilling, lacks_space, .. } = history;
     let age_ms = age.map_or(0, millis);
     is_kept.then_some(History { kept_after: kept_after.0, age_ms, bytes, is_backfilling, lacks_space })
 }

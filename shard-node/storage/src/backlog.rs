@@ -117,6 +117,17 @@ impl Backlog {
         self.leading_to(self.end).last().map(|segment| segment.oldest)
     }
 
+    /// The newest time in the segment at which the backlog, counted from its end, fills half of a size limit.
+    pub(super) fn half_full_since(&self, retention: &Retention) -> Option<ReplicatedTime> {
+        let mut group_room = retention.group_bytes / 2;
+        let mut keyspace_room = retention.keyspace_bytes / 2;
+        self.leading_to(self.end).find_map(|segment| {
+            group_room = group_room.saturating_sub(segment.bytes);
+            keyspace_room = keyspace_room.saturating_sub(segment.keyspace_bytes);
+            (group_room == 0 || keyspace_room == 0).then_some(segment.newest)
+        })
+    }
+
     pub(super) fn segment_of(&self, index: Index) -> Option<&Segment> {
         self.leading_to(index).next().filter(|segment| index <= segment.last)
     }

@@ -185,6 +185,12 @@ impl GroupStore {
         self.backlog.oldest().or_else(|| Some(self.log.first_run()?.time))
     }
 
+    /// The time since which the entries fill about half of a size limit of the backlog.
+    #[must_use]
+    pub fn half_full_since(&self) -> Option<ReplicatedTime> {
+        self.backlog.half_full_since(&self.retention)
+    }
+
     /// Size of the entries that exist only on disk, with their annotations.
     #[must_use]
     pub fn backlog_bytes(&self) -> u64 {

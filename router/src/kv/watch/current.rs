@@ -76,7 +76,7 @@ impl GroupWatcher<'_> {
             slots,
             rows,
             through,
-            origin: Origin::new(&answered.receipt, ReplicatedTime::default()),
+            origin: Origin::new(&answered.receipt, ReplicatedTime::default(), ReplicatedTime::default()),
         }))
     }
 

@@ -321,7 +321,8 @@ impl FanOut {
             // The result ends only at the end of a page, because only such a cursor has an offset.
             examined += page.changes.len();
             if page.split.is_some() || bytes >= max_bytes || examined >= EXAMINED_MAX {
-                return Some((WatchPage { changes, split: page.split.clone(), ..*page }, bytes));
+                let origin = Origin { applied: self.origin.applied, ..page.origin };
+                return Some((WatchPage { changes, reached: page.reached, split: page.split.clone(), origin }, bytes));
             }
         }
         Some((WatchPage { changes, reached: self.head, split: None, origin: self.origin }, bytes))

@@ -57,6 +57,7 @@ impl Watch {
 
         // A group that has left the token would otherwise count as idle.
         self.memberships.leave(|group| !token.groups.contains_key(&group));
+        self.lag.retain(|group| token.groups.contains_key(&group));
         token.groups.retain(|group, _| idle.binary_search(group).is_err());
         groups
     }
@@ -67,6 +68,15 @@ impl Watch {
         let Some(cursor) = self.memberships.with(group, FanOut::cursor_of) else { return false };
         position.insert(WatchPosition::at(cursor));
         true
+    }
+
+    /// Updates the lag of a group in which the watch has sent all changes up to `reached`.
+    pub(super) fn update_lag(&self, group: GroupId, reached: Cursor, origin: &Origin) {
+        if origin.is_after(reached) {
+            self.lag.set(group, origin.instant_of(origin.time));
+        } else {
+            self.lag.end(Some(group));
+        }
     }
 
     /// Waits for the memory of a message.
@@ -144,6 +154,7 @@ impl<'a> GroupWatcher<'a> {
             let slot = token.slot;
             token.pass_split(self.group, entry.position, &entry.split, slot)
         };
+        self.watch.lag.begin(Some(self.group));
         self.watch.update_token(pass).await
     }
 
@@ -200,6 +211,11 @@ impl<'a> GroupWatcher<'a> {
     /// Sends a message to the client. Blocks while the client has not read earlier messages, which limits the speed of
     /// the watch.
     pub(super) async fn send(&mut self, current: Vec<v1::scan_page::Row>, mut changes: Vec<Change>, origin: Origin) {
+        match changes.first() {
+            Some(oldest) => self.watch.lag.set(self.group, origin.instant_of(oldest.time)),
+            None => self.watch.lag.begin(Some(self.group)),
+        }
+
         // The token advances under the same lock under which the message enters the queue.
         let permit = self.watch.output.reserve().await;
         let has_token_shrunk = {
@@ -216,6 +232,7 @@ impl<'a> GroupWatcher<'a> {
         if has_token_shrunk {
             Box::pin(self.watch.send_token()).await;
         }
+        self.watch.update_lag(self.group, self.position.cursor, &origin);
     }
 
     /// Builds a message, and counts its events. `changes` ends with a whole entry, as every page does.
@@ -228,6 +245,8 @@ impl<'a> GroupWatcher<'a> {
             last.ends_entry = true;
         }
 
+        // The replica's bound holds only at the end of its log.
+        let staleness = if origin.is_after(self.position.cursor) { None } else { origin.staleness };
         v1::WatchResponse {
             start: None,
             group: self.group.0,
@@ -235,7 +254,7 @@ impl<'a> GroupWatcher<'a> {
             changes: changes.into_iter().map(Into::into).collect(),
             position: Some(self.position.clone().into()),
             time_ms: origin.time.0,
-            staleness_us: origin.staleness.map(|bound| micros(bound + origin.received.elapsed())),
+            staleness_us: staleness.map(|bound| micros(bound + origin.received.elapsed())),
             replica: origin.replica.0,
             map_version: origin.map_version.0,
             current_complete: false,

@@ -43,7 +43,7 @@ pub(super) struct WatchPage {
 impl WatchPage {
     /// Whether the replica had applied more entries than it could search or return.
     pub(super) fn is_behind(&self) -> bool {
-        self.split.is_none() && self.reached.position.index < self.origin.applied.index
+        self.split.is_none() && self.origin.is_after(self.reached)
     }
 }
 
@@ -55,21 +55,35 @@ pub(super) struct Origin {
     pub(super) map_version: MapVersion,
     /// Replicated time of the last entry searched.
     pub(super) time: ReplicatedTime,
+    /// Replicated time at which the replica got the poll.
+    pub(super) polled_at: ReplicatedTime,
     /// The staleness bound at the time `received`.
     pub(super) staleness: Option<Duration>,
     pub(super) received: Instant,
 }
 
 impl Origin {
-    pub(super) fn new(receipt: &Receipt, time: ReplicatedTime) -> Self {
+    pub(super) fn new(receipt: &Receipt, time: ReplicatedTime, polled_at: ReplicatedTime) -> Self {
         Self {
             replica: receipt.replica,
             applied: receipt.position(),
             map_version: receipt.map_version,
             time,
+            polled_at,
             staleness: receipt.staleness,
             received: Instant::now(),
         }
+    }
+
+    /// Whether the replica had applied entries after that of `cursor`.
+    pub(super) fn is_after(&self, cursor: Cursor) -> bool {
+        cursor.position.index < self.applied.index
+    }
+
+    /// Converts the time of an entry to the router's clock. The result is late by at most the duration of the poll.
+    pub(super) fn instant_of(&self, time: ReplicatedTime) -> Instant {
+        let age = Duration::from_millis(self.polled_at.0.saturating_sub(time.0));
+        self.received.checked_sub(age).unwrap_or(self.received)
     }
 }
 
@@ -92,8 +106,8 @@ impl GroupReader<'_> {
         let query = ChangesQuery { after: Some(self.cursor), selection, max_bytes: max_bytes as u32, wait };
         let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
-            Answer::Changes { changes, reached, time, split } => {
-                Ok(WatchPage { changes, reached, split, origin: Origin::new(&answered.receipt, time) })
+            Answer::Changes { changes, reached, time, polled_at, split } => {
+                Ok(WatchPage { changes, reached, split, origin: Origin::new(&answered.receipt, time, polled_at) })
             }
             other => Err(unexpected_answer(&other)),
         }

@@ -244,6 +244,7 @@ impl WatchTask {
             }
             Lookup::Page(page) => {
                 self.is_token_due |= page.reached != cursor;
+                watch.update_lag(group, page.reached, &page.origin);
                 self.deactivate(group);
             }
             Lookup::Behind(after) => self.queue_step(group, after),
@@ -274,9 +275,9 @@ impl WatchTask {
         groups.extend(self.active.keys());
         for group in groups {
             // An idle group needs no message of its own once the client has got one, or while memory is short. Its
-            // cursor then only skips the changes of other keys.
+            // cursor then only skips the changes of other keys. That would not end a lag.
             let stays_idle = !self.active.contains_key(&group) && (reason == ReadReason::Token || !self.may_activate());
-            if stays_idle {
+            if stays_idle && !self.watch.lag.is_behind(group) {
                 let has_advanced = self.watch.memberships.with(group, FanOut::skip) == Some(true);
                 self.is_token_due |= has_advanced;
                 continue;
@@ -290,7 +291,9 @@ impl WatchTask {
         // One message reports all cursors that have advanced without a message.
         let is_token_due = std::mem::take(&mut self.is_token_due);
         if is_token_due && has_many_watches {
+            self.watch.lag.begin(None);
             self.watch.send_token().await;
+            self.watch.lag.end(None);
         }
         Ok(interval)
     }
@@ -299,6 +302,7 @@ impl WatchTask {
     fn queue_step(&mut self, group: GroupId, after: Cursor) {
         self.active.entry(group).and_modify(|state| state.is_paused = true);
         self.waiting_steps.push_back((group, after));
+        self.watch.lag.begin(Some(group));
     }
 
     /// Starts the steps that have room.
@@ -362,6 +366,7 @@ impl GroupWatcher<'_> {
         };
 
         // Wait for the memory, and then read no more than it covers.
+        self.watch.lag.begin(Some(self.group));
         self.reserved = self.watch.reserve_response(bytes).await?;
         Ok(self.look_up(bytes, |_| true))
     }

@@ -58,6 +58,7 @@ impl NodeMetrics {
             &self.keys,
             &self.data_bytes,
             &self.history_age_seconds,
+            &self.history_safe_lag_seconds,
             &self.history_bytes,
             &self.history_lacks_space,
             &self.transactions_in_doubt,
@@ -83,6 +84,9 @@ impl NodeMetrics {
             self.history_age_seconds.with_label_values(labels).set(gauge(history.age.unwrap_or_default().as_secs()));
             self.history_bytes.with_label_values(&[keyspace]).add(gauge(history.bytes));
             self.history_lacks_space.with_label_values(&[keyspace]).add(history.lacks_space.into());
+            if let Some(lag) = history.safe_lag {
+                self.history_safe_lag_seconds.with_label_values(labels).set(gauge(lag.as_secs()));
+            }
         }
 
         // Alerts expect a primary for each group that has an epoch.

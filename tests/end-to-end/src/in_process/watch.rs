@@ -1,13 +1,14 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
-use crate::in_process::support::{connect, create};
+use crate::in_process::support::{connect, create, scrape, start};
 use fulcrum_api::wire::v1::WatchRequest;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::watch_request::Keys;
 use fulcrum_client::{
     Change, ChangeKind, Client, Condition, GroupId, NodeId, Snapshot, WatchEvent, WatchEvents, WatchState, WatchToken,
 };
-use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_lab::local_cluster::LocalCluster;
+use fulcrum_test_support::eventually;
 use fulcrum_types::SnapshotToken;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use std::time::Duration;
 const WITHIN: Duration = Duration::from_secs(60);
 
 async fn cluster(mode: &str, groups: u32) -> (LocalCluster, Client) {
-    let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
+    let cluster = start(3).await;
     let client = connect(&cluster).await;
     create(&client, "k", mode, groups).await;
     (cluster, client)
@@ -392,6 +393,32 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     };
     let ended = tokio::time::timeout(WITHIN, ended).await.expect("an end in time");
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn only_a_watch_with_unsent_changes_has_a_lag() {
+    let (cluster, client) = cluster("async", 2).await;
+    let lag = async || -> f64 {
+        let metrics = scrape(cluster.router_metrics_address().unwrap()).await;
+        let series =
+            metrics.lines().find_map(|line| line.strip_prefix(r#"fulcrum_router_watch_lag_seconds{keyspace="k"} "#));
+        series.map_or(f64::NAN, |seconds| seconds.parse().unwrap())
+    };
+    let keys = client.keyspace("k");
+    let mut stalled = connect(&cluster).await.keyspace("k").watch().events();
+    let mut filtered = keys.watch().prefix("quiet/").events();
+    begin(&mut stalled).await;
+    begin(&mut filtered).await;
+
+    for number in 0..60 {
+        keys.put(number.to_string(), vec![7_u8; 200_000]).await.unwrap();
+    }
+    eventually!("the lag grows", lag().await > 3.0);
+    for _ in 0..60 {
+        next_change(&mut stalled).await;
+    }
+    eventually!("the lag ends", lag().await <= 0.0);
 }
 
 /// A watch must not repeat an initial value as a change. This is a risk for cross-group transactions, which become

@@ -174,6 +174,16 @@ groups:
           summary: "{{ $labels.peer }} is {{ $value | humanizeDuration }} behind in {{ $labels.keyspace }}"
           runbook_url: docs/runbooks/replication-lag.md
 
+      # The rule has no `for`, because the other half of the history can last only seconds.
+      - alert: FulcrumWatchFallsBehind
+        expr: >-
+          max by (cluster, keyspace) (fulcrum_router_watch_lag_seconds)
+          > min by (cluster, keyspace) (fulcrum_shard_node_history_safe_lag_seconds)
+        labels: { severity: page }
+        annotations:
+          summary: "a watch of {{ $labels.keyspace }} is {{ $value | humanizeDuration }} behind, over half of the history"
+          runbook_url: docs/runbooks/watch-falls-behind.md
+
       # The histogram observes only reads that return more than one value. Prometheus 3 stores the bound 8 as "8.0".
       - alert: FulcrumSiblingsPileUp
         expr: >-

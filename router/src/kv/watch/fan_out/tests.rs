@@ -11,6 +11,7 @@ fn origin(applied: LogPosition) -> Origin {
         applied,
         map_version: Default::default(),
         time: Default::default(),
+        polled_at: Default::default(),
         staleness: None,
         received: Instant::now(),
     }

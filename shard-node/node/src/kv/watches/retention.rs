@@ -58,13 +58,25 @@ impl Watched {
     ) -> HistoryStatus {
         let storage = replica.log.storage();
         let age = |oldest: ReplicatedTime| Duration::from_millis(history_time(replica, now).0.saturating_sub(oldest.0));
+        let options = &replica.keyspace().options;
+        let oldest_age = storage.oldest_time().map(age);
+        let lacks_space = backfill.lacks_space(now);
+
+        // The limit that a watch reaches first decides, but no limit applies to the protected entries.
+        let age_limit = if options.has_history() { options.history } else { self.remaining(now) };
+        let by_age = (!age_limit.is_zero()).then_some(age_limit / 2);
+        let by_size = storage.half_full_since().map(age);
+        let by_space = lacks_space.then(|| oldest_age.unwrap_or_default() / 2);
+        let safe_lag = [by_age, by_size, by_space].into_iter().flatten().min();
+
         HistoryStatus {
-            is_kept: storage.is_watched() || replica.keyspace().options.has_history(),
+            is_kept: storage.is_watched() || options.has_history(),
             kept_after: storage.kept_after(),
             bytes: storage.backlog_bytes(),
-            age: storage.oldest_time().map(age),
+            age: oldest_age,
+            safe_lag: safe_lag.map(|lag| lag.max(Duration::from_millis(TOKEN_AGE_MS / 2))),
             is_backfilling: backfill.is_unfinished(replica, now),
-            lacks_space: backfill.lacks_space(now),
+            lacks_space,
         }
     }
 
@@ -272,6 +284,6 @@ impl<'a> ChangeHistory<'a> {
 }
 
 /// The time by which changes age. It advances without writes.
-fn history_time(replica: &LocalReplica, now: Mono) -> ReplicatedTime {
+pub(super) fn history_time(replica: &LocalReplica, now: Mono) -> ReplicatedTime {
     replica.log.replicated_time(now).unwrap_or(replica.machine.time())
 }

@@ -6,13 +6,14 @@
 //! and the watch follows the slots. If an entry *resets* them after a loss of data, no watch can follow, and the poll
 //! fails with `Compacted`.
 
+use super::retention::history_time;
 use crate::context::NodeContext;
 use crate::kv::replica::LocalReplica;
 use crate::kv::state_machine::{ApplyError, changes_of, resets_slots, split_of};
 use crate::log::ReplicaFault;
 use fulcrum_cluster::lock_queue::is_watched;
 use fulcrum_storage::Fetch;
-use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, ReplicatedTime, RequestError, Split};
+use fulcrum_types::{Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Split};
 
 /// About how many bytes of log one poll searches at a time.
 const LOG_BYTES_PER_SEARCH: usize = 1024 * 1024;
@@ -40,7 +41,10 @@ pub(crate) fn answer_poll(
     replica: &LocalReplica,
     node: &NodeContext,
     query: &ChangesQuery,
+    arrived: Mono,
 ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+    let polled_at = history_time(replica, arrived);
+
     // A new watch starts at the applied position.
     let applied = replica.machine.applied();
     let Some(after) = query.after else {
@@ -48,6 +52,7 @@ pub(crate) fn answer_poll(
             changes: Vec::new(),
             reached: Cursor::behind(applied.position),
             time: applied.time,
+            polled_at,
             split: None,
         }));
     };
@@ -69,7 +74,8 @@ pub(crate) fn answer_poll(
         return Ok(Err(RequestError::Compacted { group: replica.id, after: after.position, kept_after }));
     }
 
-    Ok(Ok(Answer::Changes { changes: found.changes, reached: found.reached, time: found.time, split: found.split }))
+    let FoundChanges { changes, reached, time, split, .. } = found;
+    Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split }))
 }
 
 /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,

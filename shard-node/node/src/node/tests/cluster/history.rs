@@ -222,6 +222,19 @@ fn the_history_ends_at_its_size_and_expires_in_an_idle_group() {
 }
 
 #[test]
+fn the_safe_lag_is_half_of_the_limit_that_a_watch_reaches_first() {
+    let mut feed = Feed::new(Mode::Sync, DAY, 40 * VALUE_BYTES);
+    feed.write(15);
+    feed.world.pass(20_000);
+    assert_eq!(feed.status(NodeId(1)).safe_lag, Some(DAY / 2));
+
+    for seconds in [21, 15] {
+        feed.write(15);
+        assert_eq!(feed.status(NodeId(1)).safe_lag.unwrap().as_secs(), seconds);
+    }
+}
+
+#[test]
 fn the_history_survives_the_replacement_of_all_disks() {
     for mode in [Mode::Async, Mode::Raft] {
         let mut feed = Feed::new(mode, DAY, 0);
