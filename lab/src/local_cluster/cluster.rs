@@ -5,7 +5,7 @@
 
 use crate::local_cluster::node_faults::NodeFaults;
 use crate::local_cluster::options::{LocalClusterOptions, loopback};
-use crate::local_cluster::topology::Zone;
+use crate::local_cluster::topology::{LATENCY_GOAL, Zone};
 use crate::local_cluster::zone_network::ZoneNetwork;
 use crate::recorder::{Party, PartyTap, Recorder};
 use fulcrum_metadata::error::StartError;
@@ -467,11 +467,13 @@ fn node_config(options: &LocalClusterOptions, data_dir: &Path, number: u64) -> R
 
 /// The default configuration of a router in `zone`. Without a topology, a router has no zone.
 fn router_in(zone: Zone, zone_network: Option<&ZoneNetwork>) -> RouterConfig {
+    let Some(zone_network) = zone_network else { return RouterConfig::default() };
     RouterConfig {
-        zone: zone_network.map(|_| zone.to_string()),
-        detour: zone_network.map(|zone_network| zone_network.detour(zone, zone == Zone::A)),
+        zone: Some(zone.to_string()),
+        detour: Some(zone_network.detour(zone, zone == Zone::A)),
         // Each further thread would open its own connections across the delays, which distorts the first latencies.
-        threads: zone_network.map(|_| 1),
+        threads: Some(1),
+        latency_goal: LATENCY_GOAL,
         ..RouterConfig::default()
     }
 }

@@ -5,6 +5,10 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use strum::{Display, EnumString};
 
+/// The routers' setting `latency_goal`. It suits three regions, because the topology can change at any time. A healthy
+/// `sync` write takes up to 160 ms there, and the console reports a slow replica from a quarter of the goal.
+pub(super) const LATENCY_GOAL: Duration = Duration::from_millis(800);
+
 /// A zone. Each has a router and every third node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display, EnumString)]
 #[serde(rename_all = "lowercase")]

@@ -16,8 +16,9 @@ const LAG_MS: u64 = 5_000;
 const BACKLOG_MS: u64 = 60_000;
 /// A keyspace that has waited this long for a split counts as stuck.
 const STUCK_MS: u64 = 10_000;
-/// Median write latency from which the slowest replica is a problem.
-const SLOW_WRITE_MS: f64 = 25.0;
+/// The slowest replica is a problem once the median write takes this share of the latency goal. A fixed time would
+/// always report the farthest replica of a cluster that spans regions.
+const SLOW_WRITE_SHARE: f64 = 0.25;
 
 /// The groups that match, or `None` if there are none.
 fn groups_where<'a>(view: &View<'a>, matches: impl Fn(&Group) -> bool) -> Option<Vec<&'a Group>> {
@@ -186,9 +187,10 @@ fn stuck_split(keyspace: &Keyspace) -> Problem {
 /// The node that the commits of slow `sync` keyspaces wait for.
 pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
     let node = view.snapshot.traffic.slowest_node?;
+    let slow_ms = SLOW_WRITE_SHARE * view.snapshot.traffic.latency_goal.as_secs_f64() * 1e3;
     let groups = groups_where(view, |group| {
         let is_backup = group.primary != Some(node) && group.in_sync.contains(&node);
-        group.mode() == Mode::Sync && group.writable && is_backup && median_write_ms(view, group) >= SLOW_WRITE_MS
+        group.mode() == Mode::Sync && group.writable && is_backup && median_write_ms(view, group) >= slow_ms
     })?;
 
     let median = groups.iter().map(|group| median_write_ms(view, group)).fold(0.0, f64::max);

@@ -134,10 +134,11 @@ fn an_old_loss_stays_a_problem_and_an_unknown_one_while_its_node_is_down() {
 }
 
 #[test]
-fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
-    let with_median = |p50_ms| {
+fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow_for_the_latency_goal() {
+    let with_median = |p50_ms, goal_ms| {
         let mut snapshot = Recording::healthy().snapshot();
         snapshot.traffic.slowest_node = Some(3);
+        snapshot.traffic.latency_goal = std::time::Duration::from_millis(goal_ms);
         snapshot.traffic.costs.push(Cost {
             keyspace: "orders".to_owned(),
             mode: "sync",
@@ -150,8 +151,9 @@ fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
         });
         ids(&snapshot)
     };
-    assert_eq!(with_median(44.0), ["slow-replica"]);
-    assert_eq!(with_median(3.0), [""; 0]);
+    assert_eq!(with_median(44.0, 100), ["slow-replica"]);
+    assert_eq!(with_median(3.0, 100), [""; 0]);
+    assert_eq!(with_median(95.0, 800), [""; 0]);
 }
 
 #[test]
