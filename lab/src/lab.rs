@@ -7,7 +7,7 @@ use crate::faults::Faults;
 use crate::local_cluster::{LocalCluster, LocalClusterOptions, Topology, Zone};
 use crate::recorder::Recorder;
 use crate::workload::Workload;
-use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec, PlacementChange};
+use fulcrum_client::{Client, ClusterStatus, Config, GroupStatus, KeyspaceSpec};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_metadata::ClusterStore;
 use fulcrum_metadata::StartError;
@@ -29,9 +29,9 @@ pub const KEYSPACES: [(&str, Mode); 5] = [
     ("carts", Mode::Leaderless),
 ];
 
-/// Time limit for the groups to become healthy.
-const SETTLE_WITHIN: Duration = Duration::from_secs(30);
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// Time limit for the groups to become healthy. After a drain, a leaderless replica can wait 60 s for a removed one.
+const SETTLE_WITHIN: Duration = Duration::from_secs(90);
+pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// Why an operation of the lab failed.
 #[derive(Clone, Debug, Error)]
@@ -80,6 +80,8 @@ pub(crate) struct LabInner {
     /// `None` after [`Lab::stop`].
     cluster: Mutex<Option<LocalCluster>>,
     nodes: Vec<NodeId>,
+    /// Number of groups with which each of the [`KEYSPACES`] is created.
+    pub(crate) groups: u32,
     router: SocketAddr,
     store: ClusterStore,
     client: Client,
@@ -102,20 +104,11 @@ impl Lab {
         let recorded = LocalClusterOptions { recorder: Some(recorder.clone()), ..cluster_options(options) };
         let cluster = LocalCluster::start(recorded).await?;
 
-        // The setup has its own client, with a deadline that suits a slow machine.
-        let setup = Config::new(cluster.router_address().to_string()).deadline(SETTLE_WITHIN);
-        let admin = Client::connect(setup).await?.admin();
-        // A primary that moves for load balancing would look like an effect of a fault.
-        let no_rebalancing = PlacementChange { rebalance_interval_ms: Some(0), ..PlacementChange::default() };
-        admin.placement(no_rebalancing).await?;
-        for (name, mode) in KEYSPACES {
-            admin.create_keyspace(name, spec(mode, options.groups)).await?;
-        }
-
         let client = connect(cluster.router_address()).await?;
         let lab = Self {
             inner: Arc::new(LabInner {
                 nodes: cluster.nodes().collect(),
+                groups: options.groups,
                 router: cluster.router_address(),
                 store: cluster.store().clone(),
                 faults: Faults::of(&cluster)?,
@@ -127,7 +120,7 @@ impl Lab {
             }),
         };
 
-        lab.settle().await?;
+        lab.set_up().await?;
         Ok(lab)
     }
 
@@ -154,6 +147,11 @@ impl Lab {
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.inner.nodes.clone()
+    }
+
+    /// The nodes of one zone, up or down.
+    pub(crate) fn nodes_in(&self, zone: Zone) -> Vec<NodeId> {
+        self.nodes().into_iter().filter(|node| Zone::of(*node) == zone).collect()
     }
 
     /// The address of the first router, which is in zone a. It keeps running during every fault.
@@ -200,19 +198,10 @@ impl Lab {
         map.map_err(|error| LabError(format!("cannot read the cluster map: {error}")))
     }
 
-    /// Creates a keyspace and waits until all groups are healthy.
-    ///
-    /// # Errors
-    /// The name is taken or the options are invalid. See also [`Self::settle`].
-    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<(), LabError> {
-        self.client().admin().create_keyspace(name, spec).await?;
-        self.settle().await.map(drop)
-    }
-
     /// Waits until every group serves requests, and all its replicas are in sync.
     ///
     /// # Errors
-    /// A group is not healthy after 30 s.
+    /// A group is not healthy after 90 s.
     pub async fn settle(&self) -> Result<ClusterStatus, LabError> {
         let until = Instant::now() + SETTLE_WITHIN;
         loop {
@@ -251,7 +240,7 @@ impl Lab {
     /// Makes `node` the primary of `group` by a planned change, and waits until all groups are healthy.
     ///
     /// # Errors
-    /// The node has not become primary after 30 s.
+    /// The node has not become primary after 90 s.
     pub async fn move_primary(&self, group: GroupId, node: NodeId) -> Result<(), LabError> {
         let until = Instant::now() + SETTLE_WITHIN;
         let leads = |status: &GroupStatus| status.id == group.0 && status.primary == Some(node.0);

@@ -1,8 +1,8 @@
 //! The lab: a cluster in one process that users break on purpose, to see what each replication mode does.
 //!
 //! - [`local_cluster`] runs the real services in one process. `fulcrum dev` and the tests use it too.
-//! - [`Lab`] starts the cluster. `faults` breaks and heals it, `workload` sends requests through its router, and
-//!   `direct` sends requests to a chosen node.
+//! - [`Lab`] starts the cluster, and `setup` creates its keyspaces. `faults` breaks and heals it, `workload` sends
+//!   requests through its router, and `direct` sends requests to a chosen node.
 //! - [`scenarios`] are guided sequences of faults with an expected result.
 //! - [`tradeoff`] measures what each mode costs and gives up.
 //! - [`demo`] shows that matrix, runs a load with crashes, and checks every guarantee.
@@ -20,6 +20,7 @@ mod direct;
 mod faults;
 mod lab;
 mod ring;
+mod setup;
 mod workload;
 
 pub mod demo;

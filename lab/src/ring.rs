@@ -63,6 +63,14 @@ impl Ring {
             modulo: Owners { before: owners_by_modulo(&before.slots), after: owners_by_modulo(&after.slots) },
         }
     }
+
+    /// The percentage of the slots that change their group, by consistent hashing and modulo N, as the page rounds it.
+    pub(crate) fn moved_percent(&self) -> [f64; 2] {
+        [&self.consistent, &self.modulo].map(|Owners { before, after }| {
+            let moved = before.iter().zip(after).filter(|(old, new)| old != new).count();
+            (100.0 * moved as f64 / f64::from(SLOTS)).round()
+        })
+    }
 }
 
 fn find(map: &ClusterMap, name: &str) -> Result<Keyspace, MapError> {

@@ -5,6 +5,7 @@ use super::words::{self, span};
 use super::{Chapter, Scenario};
 use crate::lab::spec;
 use crate::recorder::{Kind, Message};
+use crate::ring::Ring;
 use fulcrum_client::{Keyspace, KeyspaceSpec};
 use fulcrum_types::{GroupId, Mode};
 use futures::future::try_join_all;
@@ -18,14 +19,14 @@ pub(super) const SCENARIO: Scenario = Scenario {
     text: "A key's hash selects one of 1,024 slots on a ring, and each slot belongs to a group. A split gives half of \
            one group's slots to a new group, and all other keys stay. The new group begins on the same nodes, so no \
            data is copied. With the hash modulo the number of groups, most keys would change their group.",
-    steps: &["Create a keyspace with 2 groups, and write 120 keys", "Split one of the groups", "Read every key again"],
-    expected: "About a quarter of the keys go from one group to the new one. Every key keeps its value.",
+    steps: &["Create a keyspace with 2 groups, and write some keys", "Split one of the groups", "Read every key again"],
+    expected: "Only keys of the split group move, and modulo N would move far more. Every key keeps its value.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
 const KEYSPACE: &str = "parts";
-const KEYS: usize = 120;
+const KEYS: usize = 40;
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
@@ -41,27 +42,30 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     for key in &keys {
         writes.push(parts.put(key, key).send());
     }
-    let before: Vec<GroupId> = try_join_all(writes).await?.into_iter().map(|written| written.receipt.group).collect();
+    try_join_all(writes).await?;
 
     stage.next_step();
     stage.linger().await;
     let (parent, child) = split(stage, &created).await?;
 
     stage.next_step();
-    let after = groups_of(&parts, &keys).await?;
-    let changes: Vec<_> = before.into_iter().zip(after).filter(|(old, new)| old != new).collect();
-    if let Some((old, new)) = changes.iter().find(|change| **change != (parent, child)) {
-        return Err(Failure::broken(format!("{parent} has split, but a key went from {old} to {new}")));
-    }
-    let result = format!("{} of {KEYS} keys went from {parent} to {child}", changes.len());
-    if !(KEYS / 8..KEYS * 3 / 8).contains(&changes.len()) {
-        return Err(Failure::not_shown(result));
+    let current = layout(stage).await?;
+    for (key, group) in keys.iter().zip(groups_of(&parts, &keys).await?) {
+        let old = created.group_of(key.as_bytes());
+        if group != current.group_of(key.as_bytes()) || (group != old && (old, group) != (parent, child)) {
+            return Err(Failure::broken(format!("{parent} has split, but {key} went from {old} to {group}")));
+        }
     }
 
-    let slots = keys.iter().map(|key| created.slot_of(key.as_bytes()).0);
-    let by_modulo = slots.filter(|slot| slot % 2 != slot % 3).count();
+    // The shares are those of the ring. A count among a few keys would differ from them by chance.
+    let [moved, by_modulo] = Ring::between(&created, &current, &[]).moved_percent();
+    let [kept, given] = [parent, child].map(|group| current.slots.set_of(group).len());
+    if kept.abs_diff(given) > 1 || by_modulo < 2.0 * moved {
+        return Err(Failure::not_shown(format!("{parent} kept {kept} slots, and gave {given} to {child}")));
+    }
     Ok(format!(
-        "{result}, and every key kept its value. The hash modulo the number of groups would have moved {by_modulo}."
+        "{parent} gave half of its slots to {child}, which moves {moved} % of the keys. Hashing modulo N would move \
+         {by_modulo} %. Every key kept its value."
     ))
 }
 

@@ -28,13 +28,19 @@ pub(super) struct Accounts<'a> {
 impl<'a> Accounts<'a> {
     /// Creates the accounts in two new groups with `replicas` replicas each, and gives these groups one diagram.
     pub(super) async fn open(stage: &'a Stage<'a>, replicas: u32) -> Result<Self, Failure> {
-        stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..spec(Mode::Raft, 2) }).await?;
+        // New groups first fill the emptiest node, such as one that was drained. Further groups reach a second node.
+        let map = stage.lab.map().await?;
+        let mut hosted: Vec<usize> = stage.lab.nodes().into_iter().map(|node| map.groups_on(node).count()).collect();
+        hosted.sort_unstable();
+        let groups = 2 + (hosted[1] - hosted[0]) as u32;
+        stage.create(KEYSPACE, KeyspaceSpec { replication_factor: Some(replicas), ..spec(Mode::Raft, groups) }).await?;
 
         let status = stage.lab.settle().await?;
         let map = stage.lab.map().await?;
         let groups = status.groups.iter().filter(|group| group.keyspace == KEYSPACE);
-        let groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
-        let [(a, primary_a), (b, primary_b), ..] = groups[..] else {
+        let mut groups: Vec<_> = groups.filter_map(|group| Some((GroupId(group.id), NodeId(group.primary?)))).collect();
+        groups.sort_by_key(|(_, primary)| *primary);
+        let [(a, primary_a), .., (b, primary_b)] = groups[..] else {
             return Err(Failure::not_shown(format!("{KEYSPACE} has fewer than 2 primaries")));
         };
 

@@ -15,7 +15,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     concept: "Availability",
     text: "With a write quorum of 1, any leaderless replica acknowledges a write alone. It is AP: both sides of a \
            partition stay available, and each misses the writes of the other. raft is CP: it stays consistent, and \
-           refuses the write on the smaller side.",
+           acknowledges no write on the smaller side.",
     steps: &[
         "Select a node with replicas of carts (leaderless) and ledger (raft)",
         "Cut the node off, and write to carts on both sides",
@@ -59,7 +59,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     carts.until_everywhere(&["eggs", "milk"]).await?;
 
     Ok(format!(
-        "carts acknowledged a write on each side within {took} of the cut, and kept both. ledger rejected the write \
+        "carts acknowledged a write on each side within {took} of the cut, and kept both. ledger acknowledged none \
          at the isolated {node}."
     ))
 }

@@ -51,9 +51,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // With the store back, they fail over too. Only `sync` must keep the value.
     stage.next_step();
     stage.lab.set_metadata(true);
-    let (sync_took, (receipt, async_took)) =
-        tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(killed))?;
-    feed.note_failover(stage, &receipt, async_took);
+    let (sync_took, (_, async_took)) =
+        tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(stage, killed))?;
 
     Ok(format!(
         "The store was down for {outage}. raft accepted writes after {} and paxos after {}. sync needed {} and \

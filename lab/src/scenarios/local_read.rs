@@ -39,9 +39,8 @@ struct CheckedRead {
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     stage.next_step();
-    let in_b: Vec<_> = lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::B).collect();
     let (primary, [orders, ledger]) =
-        stage.arrange_among(&in_b, [("orders", Role::Primary), ("ledger", Role::Primary)]).await?;
+        stage.arrange_among(&lab.nodes_in(Zone::B), [("orders", Role::Primary), ("ledger", Role::Primary)]).await?;
     let [writer, reader] = stage.callers(["writer in b", "reader in c"]).await?;
     lab.set_topology(Topology::ThreeRegions);
 
@@ -49,8 +48,14 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     await_read_lease(&reader, &orders).await?;
     let in_raft = read(stage, &reader, &ledger, 1).await?;
     stage.open_diagram_here();
-    let local = read_locally(stage, &reader, &orders, 1).await?;
+    let local = read_locally(stage, &reader, &orders, 1, in_raft.took).await?;
     let backup = local.replica;
+    if Zone::of(backup) != Zone::C || in_raft.replica != primary {
+        return Err(Failure::not_shown(format!(
+            "{backup} served the sync read, and {} the raft read",
+            in_raft.replica
+        )));
+    }
     stage.mark(backup, "serves under its read lease");
 
     // The backup learns of a commit 30 ms after the writer. A busy machine can delay the read for longer.
@@ -70,7 +75,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // The primary acknowledges this write only after it has removed the backup, whose lease has ended by then.
     stage.next_step();
-    read_locally(stage, &reader, &orders, value).await?;
+    read_locally(stage, &reader, &orders, value, in_raft.took).await?;
     lab.set_links([(primary, backup), (backup, primary)], Link::Cut);
     let receipt = orders.write(&(value + 1).to_string()).await?;
     stage.note(format!("{primary} acknowledges a write without {backup} ({})", words::write_receipt(&receipt)));
@@ -98,17 +103,18 @@ async fn await_read_lease(reader: &Caller, target: &Target) -> Result<(), Failur
     Ok(())
 }
 
-/// Repeats [`read`] until a backup serves it. On a busy machine, a lease can end before the next one arrives.
+/// Repeats [`read`] until a backup serves it within `limit`. A busy machine can delay the read or the next lease.
 async fn read_locally(
     stage: &Stage<'_>,
     reader: &Caller,
     target: &Target,
     newest: u64,
+    limit: Duration,
 ) -> Result<CheckedRead, Failure> {
     let wait = Wait::new("a local read");
     loop {
         let got = read(stage, reader, target, newest).await?;
-        if got.is_local {
+        if got.is_local && got.took < limit {
             return Ok(got);
         }
         wait.pause().await?;

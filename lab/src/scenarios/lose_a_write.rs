@@ -30,8 +30,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Wait for new primaries",
         "Restart the node, and read back every acknowledged write",
     ],
-    expected: "orders loses no acknowledged write. feed loses at least 1, and its loss certificates list exactly the \
-               missing writes.",
+    expected: "orders loses no acknowledged write. feed loses at least 1, and a loss certificate lists each.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -47,6 +46,8 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let roles = [("feed", Role::Primary), ("orders", Role::Primary)];
     let (node, [feed, orders]) = stage.arrange(roles).await?;
     let before = stage.lab.status().await?.groups;
+    // Faults from before the scenario can have lost earlier writes of the workload.
+    let began = Instant::now();
 
     // Write while no backup can receive anything, and kill the primary.
     stage.next_step();
@@ -57,20 +58,19 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // Wait until both groups accept writes again.
     stage.next_step();
-    let (_, (receipt, took)) = tokio::try_join!(orders.lossless_failover(stage, cut, "1"), feed.failover(cut))?;
-    feed.note_failover(stage, &receipt, took);
+    tokio::try_join!(orders.lossless_failover(stage, cut, "1"), feed.failover(stage, cut))?;
     stage.linger().await;
 
     // The restarted node reports what it had. Only `feed` may lack acknowledged writes.
     stage.next_step();
     stage.recover().await?;
-    let (orders_total, orders_lost) = read_back(stage, &orders, Mode::Sync, Vec::new()).await?;
+    let (orders_total, orders_lost) = read_back(stage, &orders, Mode::Sync, began, Vec::new()).await?;
     if !orders_lost.is_empty() {
         let keys = list(&orders_lost);
         return Err(Failure::broken(format!("orders lost acknowledged writes: {keys}")));
     }
 
-    let (feed_total, feed_lost) = read_back(stage, &feed, Mode::Async, last_writes).await?;
+    let (feed_total, feed_lost) = read_back(stage, &feed, Mode::Async, began, last_writes).await?;
     if feed_lost.is_empty() {
         return Err(Failure::not_shown("feed lost no acknowledged write"));
     }
@@ -123,15 +123,16 @@ async fn write_and_kill(
     Ok(keys)
 }
 
-/// Reads the keys that the script and the workload have written during this run. Returns their number, and those that
+/// Reads the keys that the script and the workload have written since `began`. Returns their number, and those that
 /// have no value.
 async fn read_back(
     stage: &Stage<'_>,
     target: &Target,
     mode: Mode,
+    began: Instant,
     mut keys: Vec<String>,
 ) -> Result<(usize, Vec<String>), Failure> {
-    let samples = stage.lab.samples(stage.began).into_iter();
+    let samples = stage.lab.samples(began).into_iter();
     let acknowledged = samples.filter(|sample| sample.mode == mode && sample.is_write() && sample.receipt.is_some());
     keys.extend(acknowledged.map(|sample| sample.key));
     keys.push(target.key.clone());

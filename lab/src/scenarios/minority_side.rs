@@ -28,8 +28,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "Read twice from a group in which the isolated node is a backup",
         "Heal the network, and read back what the isolated node acknowledged",
     ],
-    expected: "The isolated node acknowledges no write after its lease expires, within 1 s. It then answers only \
-               eventual reads. The other side accepts writes after about 1.3 s.",
+    expected: "The isolated node acknowledges no write after its lease expires, within 1 s. It then refuses \
+               linearizable reads, and answers eventual ones. The other side elects new primaries.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -49,14 +49,9 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     stage.lab.isolate(node);
     let cut = Instant::now();
-    let majority = async {
-        let (receipt, took) = orders.failover(cut).await?;
-        orders.note_failover(stage, &receipt, took);
-        Ok((receipt.replica, took))
-    };
     let ((new_primary, took), _, _, acknowledged) = tokio::try_join!(
-        majority,
-        feed.failover(cut),
+        orders.failover(stage, cut),
+        feed.failover(stage, cut),
         write_while_isolated(stage, &orders, cut, Duration::ZERO),
         write_while_isolated(stage, &feed, cut, LEASE),
     )?;

@@ -40,11 +40,10 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     // The third step runs while the old primary's write is still in flight.
     let write_at_new_primary = async {
-        let (receipt, took) = ledger.failover(sent).await?;
-        ledger.note_failover(stage, &receipt, took);
+        let (new_primary, _) = ledger.failover(stage, sent).await?;
         stage.open_diagram_here();
         stage.next_step();
-        Ok::<_, Failure>(ledger.write_at(receipt.replica, &ledger.key, "3").await?)
+        Ok::<_, Failure>(ledger.write_at(new_primary, &ledger.key, "3").await?)
     };
     let (late_write, new_write) = tokio::join!(ledger.write_at(old_primary, &ledger.key, "2"), write_at_new_primary);
     let Err(error) = late_write else {

@@ -17,7 +17,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     concept: "Latency target",
     text: "Consistency costs latency even without a partition. Each read here has the options `--level linearizable \
            --accept bounded:1s --accept eventual --within 20ms`. The router returns the strongest level that can \
-           arrive in time. The receipt says why it was lowered: distance, silence or lag.",
+           arrive in time. The receipt says why it was lowered: distance, silence or lag. The target is no \
+           deadline, so a response can be later.",
     steps: &[
         "Move the zones 30 to 80 ms apart, with a primary of ledger (raft) in b",
         "Read near the primary in b, and far from it in c",
@@ -36,8 +37,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let lab = stage.lab;
     // The primary is in the zone of the near client.
     stage.next_step();
-    let in_b: Vec<_> = lab.nodes().into_iter().filter(|node| Zone::of(*node) == Zone::B).collect();
-    let (_, [ledger]) = stage.arrange_among(&in_b, [("ledger", Role::Primary)]).await?;
+    let (_, [ledger]) = stage.arrange_among(&lab.nodes_in(Zone::B), [("ledger", Role::Primary)]).await?;
     let [near, far] = stage.callers(["near client", "far client"]).await?;
     lab.set_topology(Topology::ThreeRegions);
 

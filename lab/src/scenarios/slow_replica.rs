@@ -1,10 +1,10 @@
-//! `slow-replica`: one slow backup delays `sync` writes, but neither `async` nor `raft` writes.
+//! `slow-replica`: a slow backup outside the fastest majority delays only `sync` writes.
 
-use super::stage::{Failure, Stage};
+use super::stage::{Failure, Stage, Wait};
 use super::target::Target;
 use super::words::{self, span};
 use super::{Chapter, Scenario};
-use crate::Link;
+use crate::{Link, Zone};
 use fulcrum_types::{NodeId, Receipt, Role};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -15,20 +15,20 @@ pub(super) const SCENARIO: Scenario = Scenario {
     chapter: Chapter::Replication,
     concept: "Quorum",
     text: "The quorum is the set of replicas that must store a write before it is acknowledged. sync needs every \
-           in-sync replica, raft the fastest majority, and async only the primary. One slow backup therefore slows \
-           only sync.",
+           in-sync replica, raft the fastest majority, and async only the primary. A slow backup therefore always \
+           slows sync. It slows raft only if it was the nearer of the two backups, and here it is not.",
     steps: &[
-        "Measure writes to orders (sync), ledger (raft) and feed (async)",
-        "Delay all links to one backup by 100 ms, and measure again",
+        "Measure writes to orders (sync), ledger (raft) and feed (async), at primaries in zone b",
+        "Delay all links to the backup in zone c by 100 ms, and measure again",
     ],
-    expected: "Every sync write waits at least 100 ms. Most raft writes and all async writes do not wait for the slow \
-               backup.",
+    expected: "sync writes take about 100 ms longer. raft and async writes take about as long as before.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
 
-/// The delay exceeds every round trip between zones, so the delayed backup is the slowest one in each topology.
 const DELAY: Duration = Duration::from_millis(100);
+/// How far a latency may be from the expected one. It is below the 30 ms that the farther backup would cost `raft`.
+const TOLERANCE: Duration = Duration::from_millis(15);
 /// Number of writes per keyspace in one measurement.
 const WRITES: usize = 7;
 const WRITE_EVERY: Duration = Duration::from_millis(40);
@@ -42,34 +42,49 @@ struct TimedWrite {
 }
 
 async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    // In every topology, zone a is at least as near to b as c is. The fastest majority therefore does not need c.
+    let lab = stage.lab;
     stage.next_step();
+    lab.move_primaries_to(Zone::B).await?;
     let roles = ["orders", "ledger", "feed"].map(|keyspace| (keyspace, Role::Backup));
-    let (node, targets) = stage.arrange(roles).await?;
-    let before = measure_all(stage, &targets).await?;
+    let (node, targets) = stage.arrange_among(&lab.nodes_in(Zone::C), roles).await?;
+    let mut before = measure_all(stage, &targets).await?;
 
     stage.next_step();
     stage.open_diagram_here();
-    stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
-    let during = measure_all(stage, &targets).await?;
+    let wait = Wait::new("a measurement in which only sync is slower; the machine may be overloaded");
+    loop {
+        lab.set_links(lab.links_to(node), Link::Slow(DELAY));
+        let during = measure_all(stage, &targets).await?;
+        if let Some(effect) = effect(node, &before, &during) {
+            return Ok(effect);
+        }
 
-    // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
-    let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));
-    let waits =
-        format!("Of {WRITES} writes per mode, {sync} sync, {raft} raft and {feed} async writes waited for {node}.");
-    let sync_always_waited = sync == WRITES && during[0].fastest() >= DELAY;
-    let others_were_slowed = raft > WRITES / 2 || feed > 0;
-    if !sync_always_waited || others_were_slowed {
-        return Err(Failure::not_shown(waits));
+        wait.pause().await?;
+        stage.note("other load can distort latencies, so both measurements are repeated".to_owned());
+        stage.recover().await?;
+        before = measure_all(stage, &targets).await?;
+    }
+}
+
+/// Describes the measurements of `sync`, `raft` and `async`, if their receipts and latencies show the expected effect.
+fn effect(node: NodeId, before: &[Measurement; 3], during: &[Measurement; 3]) -> Option<String> {
+    let [sync_waits, raft_waits, async_waits] = during.each_ref().map(|writes| writes.waited_for(node));
+    if sync_waits < WRITES || raft_waits > WRITES / 2 || async_waits > 0 {
+        return None;
     }
 
-    // The measurements are in the order of the targets: `sync`, `raft`, `async`.
-    let change = |mode: usize| format!("{} to {}", span(before[mode].median().took), span(during[mode].median().took));
-    let sync = change(0);
-    let raft = change(1);
-    let feed = change(2);
-
-    Ok(format!(
-        "{waits} The median latency went from {sync} for sync, from {raft} for raft, and from {feed} for async."
+    let change = |mode: usize, added: Duration| {
+        let old = before[mode].fastest().took;
+        let new = during[mode].fastest().took;
+        (new >= added && new.abs_diff(old + added) <= TOLERANCE).then(|| format!("{} to {}", span(old), span(new)))
+    };
+    Some(format!(
+        "Of {WRITES} writes per mode, {sync_waits} sync, {raft_waits} raft and {async_waits} async writes waited for \
+         {node}. The fastest write went from {} in sync, from {} in raft, and from {} in async.",
+        change(0, DELAY)?,
+        change(1, Duration::ZERO)?,
+        change(2, Duration::ZERO)?
     ))
 }
 
@@ -78,11 +93,8 @@ async fn measure_all(stage: &Stage<'_>, targets: &[Target; 3]) -> Result<[Measur
     let [a, b, c] = targets.each_ref().map(Measurement::of);
     let measured: [_; 3] = tokio::try_join!(a, b, c)?.into();
     for (target, writes) in targets.iter().zip(&measured) {
-        let TimedWrite { took, receipt } = writes.median();
-        let median = span(*took);
-        let fastest = span(writes.fastest());
-        let receipt = words::write_receipt(receipt);
-        stage.note(format!("{target}: fastest {fastest}, median {median} ({receipt})"));
+        let TimedWrite { took, receipt } = writes.fastest();
+        stage.note(format!("{target}: the fastest write takes {} ({})", span(*took), words::write_receipt(receipt)));
     }
     Ok(measured)
 }
@@ -100,12 +112,9 @@ impl Measurement {
         Ok(Self(writes))
     }
 
-    fn fastest(&self) -> Duration {
-        self.0[0].took
-    }
-
-    fn median(&self) -> &TimedWrite {
-        &self.0[WRITES / 2]
+    /// The write that other load on the machine has delayed least.
+    fn fastest(&self) -> &TimedWrite {
+        &self.0[0]
     }
 
     /// Returns the number of writes that were acknowledged only after `node` had made them durable.

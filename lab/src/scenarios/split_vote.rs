@@ -38,7 +38,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.lab.delay_votes(true);
     let killed = Instant::now();
     stage.lab.kill(node).await;
-    let failed = watch_elections(stage, &ledger, killed).await?;
+    let last_failed = watch_elections(stage, &ledger, killed).await?;
     let stalled = killed.elapsed();
 
     stage.next_step();
@@ -46,14 +46,15 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let took = ledger.lossless_failover(stage, killed, "1").await?;
 
     Ok(format!(
-        "{failed} elections failed in {}, although a majority was alive and connected. The group \
-         accepted writes {} after the delays stopped.",
+        "The elections for the epochs {} to {last_failed} failed in {}, although a majority was alive and connected. \
+         The group accepted writes {} after the delays stopped.",
+        ledger.epoch.0 + 1,
         span(stalled),
         span(took.saturating_sub(stalled))
     ))
 }
 
-/// Reports each new epoch until enough epochs have ended without a primary. Returns their number.
+/// Reports each new epoch until enough epochs have ended without a primary. Returns the last of them.
 async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) -> Result<u64, Failure> {
     let wait = Wait::new(format!("{FAILED_ELECTIONS} failed elections in {ledger}"));
     let mut newest_epoch = ledger.epoch.0;
@@ -77,5 +78,5 @@ async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) ->
     }
 
     // The election of the newest epoch has not failed yet.
-    Ok(newest_epoch - ledger.epoch.0 - 1)
+    Ok(newest_epoch - 1)
 }

@@ -99,8 +99,8 @@ pub(super) struct Stage<'a> {
 }
 
 impl Scenario {
-    /// Heals the lab, plays the scenario, and heals the lab again, whatever the outcome. `observer` receives the report
-    /// after each change.
+    /// Heals the lab, restores the options of its keyspaces, plays the scenario, and heals the lab again, whatever the
+    /// outcome. `observer` receives the report after each change.
     ///
     /// If the caller drops the future, the script's keyspaces stay, and its faults stay until [`Lab::heal`].
     pub async fn play(&self, lab: &Lab, observer: impl Fn(&Report) + Send + Sync) -> Report {
@@ -240,7 +240,10 @@ impl Stage<'_> {
     }
 
     /// Creates a keyspace that exists until the end of the run.
-    pub(super) async fn create(&self, name: &'static str, spec: KeyspaceSpec) -> Result<(), fulcrum_client::Error> {
+    pub(super) async fn create(&self, name: &'static str, spec: KeyspaceSpec) -> Result<(), Failure> {
+        if self.lab.map().await?.keyspace_by_name(name).is_some() {
+            return Err(Failure::not_shown(format!("the scenario needs the name '{name}'; drop that keyspace first")));
+        }
         self.lab.client().admin().create_keyspace(name, spec).await?;
         lock(&self.created).push(name);
         Ok(())
@@ -274,6 +277,7 @@ impl Stage<'_> {
         }
 
         self.recover().await?;
+        self.lab.set_up().await?;
         self.lab.recorder().begin();
         let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
         let seconds = SCRIPT_WITHIN.as_secs();

@@ -14,8 +14,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     chapter: Chapter::TimeAndOrder,
     concept: "Time",
     text: "A bounded read accepts a value up to a given age, so a backup can answer it alone. Its receipt states how \
-           old the value can be. The backup measures that with its monotonic clock, so a wrong time of day changes \
-           nothing.",
+           old the value can be. The backup measures that with its monotonic clock, so a wrong time of day adds \
+           nothing. The bound varies with the time since the last message from the primary.",
     steps: &[
         "Delay the link to a backup of feed (async) by 150 ms",
         "Write a key, and read it from that backup at the level bounded:500ms",
@@ -44,8 +44,6 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.lab.set_clock(backup, CLOCK_JUMP_S);
-    // After this pause, the backup's proof consists only of heartbeats that were sent after the jump.
-    stage.linger().await;
     let (_, bound_after_jump) = read_old_value(stage, &feed, backup, value).await?;
 
     Ok(format!(
@@ -63,6 +61,8 @@ async fn read_old_value(
     backup: NodeId,
     last_value: u64,
 ) -> Result<(u64, Duration), Failure> {
+    // After this pause, the backup's proof consists only of heartbeats that were sent after the last fault began.
+    stage.linger().await;
     let stale = feed.stale_read(backup, Level::Bounded(BOUND), last_value, READ_AFTER).await?;
     let new = stale.new_value;
     let age = span(stale.age);

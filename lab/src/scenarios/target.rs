@@ -68,7 +68,9 @@ impl Stage<'_> {
         wanted: [(&str, Role); N],
     ) -> Result<(NodeId, [Target; N]), Failure> {
         let status = self.lab.settle().await?;
-        let Selection { node, groups, .. } = select(&status, nodes, &wanted)
+        let selections = nodes.iter().filter_map(|node| select_groups(&status, *node, &wanted));
+        let Selection { node, groups, .. } = selections
+            .min_by_key(|selection| selection.primary_moves)
             .ok_or_else(|| Failure::not_shown("no node has a replica of each keyspace; start the lab with 5 nodes"))?;
         for (group, (_, role)) in groups.iter().zip(wanted) {
             self.assign_role(group, node, role).await?;
@@ -94,7 +96,7 @@ impl Stage<'_> {
         let roles = targets.iter().zip(wanted);
         let roles = roles.map(|(target, (_, role))| format!("{role} of {target}"));
         self.note(format!("{node} is {}", list(roles)));
-        let targets = targets.try_into().ok().expect("`select` returns one group per keyspace");
+        let targets = targets.try_into().ok().expect("a selection has one group per keyspace");
         Ok((node, targets))
     }
 
@@ -118,11 +120,6 @@ struct Selection<'a> {
     groups: Vec<&'a GroupStatus>,
     /// Number of groups whose primary must move, so that the node gets the wanted roles.
     primary_moves: usize,
-}
-
-/// Selects the node that needs the fewest changes of primary to get the wanted roles.
-fn select<'a>(status: &'a ClusterStatus, nodes: &[NodeId], wanted: &[(&str, Role)]) -> Option<Selection<'a>> {
-    nodes.iter().filter_map(|node| select_groups(status, *node, wanted)).min_by_key(|selection| selection.primary_moves)
 }
 
 /// Prefers the groups in which `node` already has the wanted role. Returns `None` if it lacks one of the keyspaces.
@@ -220,9 +217,9 @@ impl Target {
         }
     }
 
-    /// Waits until a former backup acknowledges a write. Returns its receipt and the time since `since`. Fails if the
-    /// wait takes more than 10 s.
-    pub(super) async fn failover(&self, since: Instant) -> Result<(Receipt, Duration), Failure> {
+    /// Waits until a former backup acknowledges a write, and adds a note. Returns that node and the time since `since`.
+    /// Fails if the wait takes more than 10 s.
+    pub(super) async fn failover(&self, stage: &Stage<'_>, since: Instant) -> Result<(NodeId, Duration), Failure> {
         let began = Instant::now();
         let receipt = self.write_at_any(&self.backups, &self.new_key(POLL), "1").await?;
         if began.elapsed() > FAILOVER_WITHIN {
@@ -230,20 +227,23 @@ impl Target {
             let limit = FAILOVER_WITHIN.as_secs();
             return Err(Failure::not_shown(format!("the failover of {self} took {took}, and the limit is {limit} s")));
         }
-        Ok((receipt, since.elapsed()))
+
+        let node = receipt.replica;
+        let took = since.elapsed();
+        let receipt = words::write_receipt(&receipt);
+        stage.note(format!("{self}: {node} acknowledges a write after {} ({receipt})", words::span(took)));
+        Ok((node, took))
     }
 
-    /// Like [`Self::failover`], but also checks that [`Target::key`] still has `value`, and adds a note.
+    /// Like [`Self::failover`], but also checks that [`Target::key`] still has `value`.
     pub(super) async fn lossless_failover(
         &self,
         stage: &Stage<'_>,
         since: Instant,
         value: &str,
     ) -> Result<Duration, Failure> {
-        let (receipt, took) = self.failover(since).await?;
-        self.note_failover(stage, &receipt, took);
-
-        let found = words::value(&self.read_at(receipt.replica, Level::Linearizable, None).await?);
+        let (primary, took) = self.failover(stage, since).await?;
+        let found = words::value(&self.read_at(primary, Level::Linearizable, None).await?);
         if found != value {
             let key = &self.key;
             return Err(Failure::broken(format!(
@@ -251,14 +251,6 @@ impl Target {
             )));
         }
         Ok(took)
-    }
-
-    /// Adds a note about the first write that a new primary acknowledged.
-    pub(super) fn note_failover(&self, stage: &Stage<'_>, receipt: &Receipt, took: Duration) {
-        let node = receipt.replica;
-        let took = words::span(took);
-        let receipt = words::write_receipt(receipt);
-        stage.note(format!("{self}: {node} acknowledges a write after {took} ({receipt})"));
     }
 
     /// Tries to write at the former backups for `time`. Each of them must answer that it is not the primary.

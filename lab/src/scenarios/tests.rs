@@ -1,8 +1,10 @@
-//! Plays every scenario in three zones. A scenario mostly waits, so a few labs share the work.
+//! Plays every scenario in three zones, and the long search in all topologies. A scenario mostly waits, so a few labs
+//! share the work.
 
 use super::*;
 use crate::{Lab, LabOptions, Link, Topology, lock};
-use fulcrum_types::Role;
+use fulcrum_client::KeyspaceSpec;
+use fulcrum_types::{NodeId, Role};
 use futures::future::join_all;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -18,6 +20,12 @@ struct Case {
     interfere: fn(&Lab),
     /// A part of the reason why the run must not show its effect.
     fails_with: Option<&'static str>,
+}
+
+impl Case {
+    fn passing(scenario: &'static Scenario) -> Self {
+        Self { scenario, interfere: |_| {}, fails_with: None }
+    }
 }
 
 static DEAD_BACKUP: Scenario = Scenario { script: |stage| Box::pin(kill_backup(stage)), ..split_vote::SCENARIO };
@@ -38,7 +46,7 @@ fn cases() -> Vec<Case> {
         failing(&split_vote::SCENARIO, "elected a primary despite the delays", |lab| lab.delay_votes(false)),
         failing(&siblings::SCENARIO, "despite the partition", open_links),
     ];
-    cases.extend(all().iter().rev().map(|scenario| Case { scenario, interfere: |_| {}, fails_with: None }));
+    cases.extend(all().iter().rev().map(Case::passing));
     cases
 }
 
@@ -59,10 +67,11 @@ fn moments(lab: &Lab) -> usize {
 /// An overloaded machine can fail a step, so the function repeats a run that has broken no guarantee.
 async fn play(lab: &Lab, case: Case) {
     let (id, until) = (case.scenario.id, Instant::now() + Duration::from_secs(120));
+    let topology = lab.topology();
     let report = loop {
         let report = case.scenario.play(lab, |_| (case.interfere)(lab)).await;
         let Outcome { verdict, text } = report.outcome.as_ref().unwrap();
-        println!("{id}, {} ms: {verdict:?}: {text}", report.took_ms);
+        println!("{topology}, {id}, {} ms: {verdict:?}: {text}", report.took_ms);
         match case.fails_with {
             None if *verdict == Verdict::Shown => break report,
             Some(reason) if *verdict == Verdict::NotShown && text.contains(reason) => break report,
@@ -71,7 +80,7 @@ async fn play(lab: &Lab, case: Case) {
     };
     let status = lab.status().await.unwrap();
     assert!(status.nodes.iter().all(|node| node.reachable), "{id} left a node down");
-    assert_eq!(lab.topology(), Topology::ThreeZones, "{id} left its topology");
+    assert_eq!(lab.topology(), topology, "{id} left its topology");
     let is_of_workload = |name: &str| crate::KEYSPACES.iter().any(|(keyspace, _)| *keyspace == name);
     assert!(status.groups.iter().all(|group| is_of_workload(&group.keyspace)), "{id} left a keyspace");
     if case.fails_with.is_none() {
@@ -93,6 +102,41 @@ fn check_curves(curves: &[Curve]) {
     }
 }
 
+/// Changes or drops each keyspace, as a user can.
+async fn change_keyspaces(lab: &Lab) {
+    let admin = lab.client().admin();
+    for (name, mode) in [("orders", "raft"), ("feed", "sync"), ("ledger", "async"), ("stock", "raft")] {
+        let spec = KeyspaceSpec { mode: Some(mode.into()), primary_zone: Some("c".into()), ..KeyspaceSpec::default() };
+        admin.alter_keyspace(name, spec).await.unwrap();
+    }
+    admin.force_drop_keyspace("carts").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long search"]
+async fn long_search_plays_each_scenario_in_each_topology_after_changes_and_faults() {
+    let labs = Topology::ALL.map(|topology| async move {
+        let lab = Lab::start(LabOptions { topology, ..LabOptions::default() }).await.unwrap();
+        lab.set_load(1);
+        for scenario in all() {
+            play(&lab, Case::passing(scenario)).await;
+        }
+
+        for (scenario, node) in all().iter().rev().zip(lab.nodes().into_iter().cycle()) {
+            change_keyspaces(&lab).await;
+            lab.client().admin().drain_node(node).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            lab.set_clock(NodeId(1), 3600);
+            lab.isolate(NodeId(2));
+            lab.kill(node).await;
+            lab.set_metadata(false);
+            play(&lab, Case::passing(scenario)).await;
+        }
+        lab.stop().await;
+    });
+    join_all(labs).await;
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
@@ -107,6 +151,7 @@ async fn each_scenario_shows_its_effect_and_fails_without_its_fault() {
     let labs = LABS.map(|nodes| async move {
         let options = LabOptions { nodes, groups: 1, topology: Topology::ThreeZones, ..LabOptions::default() };
         let lab = Lab::start(options).await.unwrap();
+        change_keyspaces(&lab).await;
         while let Some(case) = next(nodes) {
             play(&lab, case).await;
         }

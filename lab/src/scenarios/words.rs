@@ -1,6 +1,7 @@
 //! Formats durations, receipts and errors for the notes of a step.
 
 use fulcrum_client::{Error, GetResult, Receipt};
+use fulcrum_types::Level;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ pub(super) fn value(got: &GetResult) -> String {
 pub(super) fn read(got: &GetResult) -> String {
     let receipt = &got.receipt;
     let staleness = match receipt.staleness {
+        // The bound of a linearizable read is only the time that the read itself took.
+        _ if receipt.achieved == Level::Linearizable => "up to date".to_owned(),
         Some(Duration::ZERO) => "up to date".to_owned(),
         Some(bound) => format!("at most {} stale", span(bound)),
         None => "staleness unknown".to_owned(),

@@ -45,6 +45,8 @@ test("one command and one click play the first scenario within 10 s", async (t) 
 
 test("the first scenario shows its split on the ring", async () => {
   await shows(page, "#ring", /real slots.*2\d %.*0 → 2\d\d slots/);
+  const shares = async (selector) => (await page.locator(selector).allTextContents()).join().match(/\d+.%/g);
+  assert.deepEqual(await shares(".result"), await shares("#ring .total"));
   for (const selector of ["#ring", ".result"]) await isInView(selector);
 });
 
@@ -150,4 +152,18 @@ test("a step of the scenario moves the page to its moment", async () => {
   assert.ok(moments.includes(1), "one moment shows the killed node");
   await page.click("#back-to-live");
   assert.equal(await page.locator(".node.down").count(), 0);
+});
+
+test("three regions raise no warning, and a scenario restores a changed mode", async () => {
+  await Promise.all([page.close(), lab.stop()]);
+  lab = await startCluster("lab");
+  page = await openPage(browser, lab.url);
+  await page.getByRole("button", { name: "three regions" }).click();
+  // The warnings about latency need 60 requests per keyspace, and the medians of 5 s.
+  await sleep(8000);
+  await eventually(async () => assert.deepEqual(await page.locator("[data-problem]").allTextContents(), []));
+
+  await lab.cli("keyspace", "alter", "orders", "--mode", "raft");
+  await page.click('[data-play="slow-replica"]');
+  await result("slow-replica");
 });

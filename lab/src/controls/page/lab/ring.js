@@ -120,7 +120,6 @@ function placement(method, title, { [method]: { before, after }, groups, slots, 
       { class: `${hue(after[slot])} ${moves(slot) ? "moves" : ""}`, title: whereIs(slot), onclick: () => ask({ key }) },
       key,
     );
-  const moved = examples.filter(({ slot }) => moves(slot)).length;
 
   return el(
     "div.placement",
@@ -131,7 +130,7 @@ function placement(method, title, { [method]: { before, after }, groups, slots, 
       "div",
       null,
       el("ul", null, groups.map(share)),
-      el("p.note", null, added ? `${moved} of ${examples.length} example keys move:` : "Example keys:"),
+      el("p.note", null, "Example keys:"),
       el("div.examples", null, examples.map(chip)),
     ),
     el(

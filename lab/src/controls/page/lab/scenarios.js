@@ -88,7 +88,7 @@ export function scenario(history, busy) {
     el("code", null, `fulcrum lab run ${id}`),
   ];
   const status = [
-    playing && !run.steps.length && el("p.note", null, "The lab first heals all faults."),
+    playing && !run.steps.length && el("p.note", null, "The lab first heals all faults and restores its modes."),
     run?.outcome && result(run.outcome),
   ];
   const items = steps.map((step, index) => stepOf(step, index, run, history));
