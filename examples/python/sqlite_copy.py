@@ -2,6 +2,9 @@
 
 The watch token is stored in the same SQLite transaction as the changes before it. The program can therefore be killed
 at any moment, and still applies each change once. The keyspace option `history` says how long it may be away.
+
+The copy can show half of a transaction, such as the debit of a transfer without its credit. A watch orders changes only
+within each shard group. For a sum over many keys, read a snapshot instead, as `report.py` does.
 """
 
 import contextlib
@@ -37,7 +40,7 @@ def follow(keyspace: fulcrum.Keyspace, sql: sqlite3.Connection, token: str) -> N
                 sql.commit()
             elif change.kind == "put":
                 sql.execute(PUT, (change.key, change.value, change.version))
-            else:
+            else:  # deleted or expired
                 sql.execute("DELETE FROM copy WHERE key = ?", [change.key])
 
 
