@@ -235,7 +235,30 @@ func TestAWatchContinuesASnapshotAndReportsProgress(t *testing.T) {
 	}
 	equal(t, event.Value, "after")
 	equal(t, event.Transaction != "" && event.EndsEntry, true)
-	equal(t, must(nextEvent(watch)).Kind, fulcrum.EventProgress)
+	progress := must(nextEvent(watch))
+	equal(t, progress.Kind, fulcrum.EventProgress)
+	equal(t, event.Group != 0 && progress.Group == event.Group && !progress.Time.Before(event.Time), true)
+}
+
+func TestCallsReportTheirReceiptsToTheContext(t *testing.T) {
+	t.Parallel()
+	const key = "{receipts}"
+	keys := plain(db)
+	count := 0
+	ctx := fulcrum.WithReceipts(ctx, func(*fulcrum.Receipt) { count++ })
+	reports := func(err error) {
+		t.Helper()
+		check(err)
+		equal(t, count > 0, true)
+		count = 0
+	}
+
+	reports(keys.PutMany(ctx, map[string]string{key: "1"}))
+	reports(errOf(keys.Increment(ctx, key, 1)))
+	reports(errOf(keys.GetMany(ctx, []string{key})))
+	reports(errOf(keys.Count(ctx, fulcrum.Range{Prefix: key})))
+	reports(db.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error { return keys.In(tx).Put(key, "") }))
+	reports(errOf(keys.DeleteRange(ctx, fulcrum.Range{Prefix: key})))
 }
 
 func TestAWatchResumesAfterEachEvent(t *testing.T) {

@@ -28,6 +28,23 @@ import (
 // return the same receipt, so do not change it.
 type Receipt = pb.Receipt
 
+type receiptsKey struct{}
+
+// WithReceipts returns a context whose calls pass each receipt to receive. A batch, a page of a range and a commit have
+// one per shard group. A lock or lease also reports its renewals. The function must be safe for concurrent use, and
+// must not block.
+func WithReceipts(ctx context.Context, receive func(*Receipt)) context.Context {
+	return context.WithValue(ctx, receiptsKey{}, receive)
+}
+
+func reportReceipts(ctx context.Context, receipts []*Receipt) {
+	if receive, _ := ctx.Value(receiptsKey{}).(func(*Receipt)); receive != nil {
+		for _, receipt := range receipts {
+			receive(receipt)
+		}
+	}
+}
+
 // KeyspaceSpec has the settings of a new keyspace. Nil fields have their defaults.
 type KeyspaceSpec = pb.KeyspaceSpec
 

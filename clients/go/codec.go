@@ -47,7 +47,9 @@ type Entry[V any] struct {
 	Version uint64
 	// ExpiresAt is zero if the value never expires.
 	ExpiresAt time.Time
-	// Receipt is that of the read. Only Get and Siblings set it.
+	// WrittenAt is when a leaderless replica accepted the write. It is zero in other keyspaces.
+	WrittenAt time.Time
+	// Receipt is that of the read. Only Get and Siblings set it. For other calls, see [WithReceipts].
 	Receipt *Receipt
 }
 
@@ -102,11 +104,18 @@ func (c Codec[V]) decodeMany(keys []string, values [][]*pb.Value) ([]*Entry[V], 
 }
 
 func entryWithoutValue[V any](key string, stored *pb.Value) Entry[V] {
-	entry := Entry[V]{Key: key, Version: stored.GetVersion()}
-	if stored.GetExpiresAtMs() > 0 {
-		entry.ExpiresAt = time.UnixMilli(int64(stored.ExpiresAtMs))
+	return Entry[V]{
+		Key: key, Version: stored.GetVersion(),
+		ExpiresAt: timeOf(stored.GetExpiresAtMs()), WrittenAt: timeOf(stored.GetWrittenAtMs()),
 	}
-	return entry
+}
+
+// timeOf converts milliseconds since the Unix epoch. 0 becomes the zero time.
+func timeOf(ms uint64) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(int64(ms))
 }
 
 // valuesOf returns the value or the siblings of a response.

@@ -225,6 +225,7 @@ func (tx *Tx) commit(
 	}
 
 	tx.addToSessions(response.GetReceipts())
+	reportReceipts(ctx, response.GetReceipts())
 	if failed := response.GetConditionFailed(); failed != nil {
 		return conditionFailed(failed.Key.GetKeyspace(), string(failed.Key.GetKey()), failed.GetCurrentVersion())
 	}

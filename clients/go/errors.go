@@ -45,6 +45,8 @@ var (
 type Error struct {
 	// Code is a short stable name, such as UNKNOWN_KEYSPACE.
 	Code string
+	// Keyspace is the keyspace whose condition has failed.
+	Keyspace string
 	// Key is the key whose condition or codec has failed.
 	Key string
 	// CurrentVersion is the version of the key whose condition has failed. It is 0 if the key had no value.
@@ -122,7 +124,7 @@ func interrupted(ctx context.Context) *Error {
 func conditionFailed(keyspace, key string, currentVersion uint64) *Error {
 	const format = "the condition on %q in %q does not hold; nothing was written"
 	failure := newError(ErrConditionFailed, "CONDITION_FAILED", format, key, keyspace)
-	failure.Key, failure.CurrentVersion = key, currentVersion
+	failure.Keyspace, failure.Key, failure.CurrentVersion = keyspace, key, currentVersion
 	return failure
 }
 

@@ -30,7 +30,13 @@ type Keyspace[V any] struct {
 type Written struct {
 	// Version is 0 in leaderless keyspaces.
 	Version uint64
-	Receipt *Receipt
+	// Existed is set if the key had a value before. It is never set in leaderless keyspaces.
+	Existed bool
+	// Context is the causal context of a leaderless write, for [Replacing].
+	Context []byte
+	// Siblings is the number of values that a leaderless key now has on the replica that accepted the write.
+	Siblings int
+	Receipt  *Receipt
 }
 
 // Siblings has all values of a key, oldest first. Only a leaderless key can have more than one.
@@ -127,7 +133,12 @@ func (q requests) apply(ctx context.Context, write *pb.Write) (Written, error) {
 	ctx, cancel := q.client.limit(ctx)
 	defer cancel()
 	written, err := q.write(ctx, write)
-	return Written{Version: written.GetOutcome().GetApplied().GetVersion(), Receipt: written.GetReceipt()}, err
+	applied := written.GetOutcome().GetApplied()
+	stored := written.GetOutcome().GetStored()
+	return Written{
+		Version: applied.GetVersion(), Existed: applied.GetExisted(),
+		Context: stored.GetContext(), Siblings: int(stored.GetSiblings()), Receipt: written.GetReceipt(),
+	}, err
 }
 
 // Increment adds to a counter, and returns its new value. A counter is an int64 in decimal, and starts at 0. The options

@@ -100,15 +100,16 @@ func (q requests) readOptions(given []ReadOption) (*pb.ReadOptions, error) {
 	return options, nil
 }
 
-func (q requests) observe(receipts ...*Receipt) {
+func (q requests) observe(ctx context.Context, receipts ...*Receipt) {
 	q.session.observe(receipts...)
+	reportReceipts(ctx, receipts)
 	if len(receipts) > 0 {
 		q.setMode(receipts[0].GetMode())
 	}
 }
 
-func (q requests) observeRead(options *pb.ReadOptions, receipts ...*Receipt) {
-	q.observe(receipts...)
+func (q requests) observeRead(ctx context.Context, options *pb.ReadOptions, receipts ...*Receipt) {
+	q.observe(ctx, receipts...)
 	if options.GetConsistency() != nil || len(receipts) == 0 {
 		return
 	}
@@ -167,7 +168,7 @@ func (q requests) getInto(ctx context.Context, key []byte, options *pb.ReadOptio
 	if found == nil {
 		return malformedResponse()
 	}
-	q.observeRead(options, found.Receipt)
+	q.observeRead(ctx, options, found.Receipt)
 
 	// A weaker read can be older than this client's last write. A write with its context would add a sibling.
 	if found.Receipt.GetMode() == pb.Mode_MODE_LEADERLESS {
@@ -247,7 +248,7 @@ func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadO
 	if len(answer.GetBatchGet().GetItems()) != len(keys) {
 		return nil, malformedResponse()
 	}
-	q.observeRead(options, answer.GetBatchGet().Receipts...)
+	q.observeRead(ctx, options, answer.GetBatchGet().Receipts...)
 
 	values, failures := make([][]*pb.Value, len(keys)), make([]error, len(keys))
 	var singles sync.WaitGroup
@@ -334,7 +335,7 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 	if written.GetOutcome() == nil {
 		return nil, malformedResponse()
 	}
-	q.observe(written.Receipt)
+	q.observe(ctx, written.Receipt)
 	if failed := written.Outcome.GetConditionFailed(); failed != nil {
 		return nil, conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
 	}
@@ -444,7 +445,7 @@ func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWri
 	if len(answer.GetBatchWrite().GetItems()) != len(writes) {
 		return nil, nil, malformedResponse()
 	}
-	q.observe(answer.GetBatchWrite().Receipts...)
+	q.observe(ctx, answer.GetBatchWrite().Receipts...)
 	return answer.GetBatchWrite().Items, r, nil
 }
 

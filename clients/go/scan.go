@@ -104,7 +104,7 @@ func (q requests) scan(
 	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request}
 	defer pages.close()
 	for {
-		q.observe(page.Receipts...)
+		q.observe(ctx, page.Receipts...)
 		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
 		if !consume(page) || isLast {
 			return nil
@@ -192,7 +192,7 @@ func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeReques
 			return total, unknownOutcome(format, total.Deleted, summary(asError(err))).causedBy(asError(err).cause)
 		}
 
-		q.observe(page.Receipts...)
+		q.observe(ctx, page.Receipts...)
 		total.Deleted += int(page.Deleted)
 		total.Skipped += int(page.Skipped)
 		if len(page.ResumeToken) == 0 {

@@ -241,7 +241,10 @@ func entryResult(entry fulcrum.Entry[string], err error) (object, error) {
 
 func writeResult(written fulcrum.Written, err error) (object, error) {
 	mode, copies := enumName(written.Receipt.GetMode()), len(written.Receipt.GetAcknowledgedBy())
-	return object{"applied": true, "version": written.Version, "mode": mode, "copies": copies}, err
+	return object{
+		"applied": true, "version": written.Version, "existed": written.Existed, "siblings": written.Siblings,
+		"mode": mode, "copies": copies,
+	}, err
 }
 
 func rowsResult(entries []fulcrum.Entry[string], err error) (object, error) {
@@ -341,7 +344,11 @@ func (s scenario) call(
 	case "siblings":
 		siblings, err := keyspace.Siblings(ctx, key)
 		slices.SortFunc(siblings.Entries, func(a, b fulcrum.Entry[string]) int { return cmp.Compare(a.Value, b.Value) })
-		return rowsResult(siblings.Entries, err)
+		result, err := rowsResult(siblings.Entries, err)
+		if len(siblings.Entries) > 0 {
+			result["written_at_ms"] = siblings.Entries[0].WrittenAt.UnixMilli()
+		}
+		return result, err
 	case "update":
 		return writeResult(keyspace.Update(ctx, key, func(values []string) (string, error) {
 			return strings.Join(slices.Sorted(slices.Values(append(values, current.Add))), "+"), nil
@@ -401,6 +408,9 @@ func (s scenario) callByName(ctx context.Context, current step, keyspace *fulcru
 			event, err := nextEvent(s.watches[name])
 			if err != nil {
 				return nil, err
+			}
+			if event.Kind == fulcrum.EventPut && !event.ExpiresAt.IsZero() {
+				event.Value += fmt.Sprintf(" for %d ms", event.ExpiresAt.Sub(event.Time).Milliseconds())
 			}
 			events = append(events, strings.TrimSpace(fmt.Sprintln(event.Kind, event.Key, event.Value)))
 		}

@@ -50,6 +50,12 @@ const (
 type Event[V any] struct {
 	Kind EventKind
 	Entry[V]
+	// Group is the shard group that reported the event, or 0. Only the changes of one group are in order.
+	Group uint64
+	// Time is the group's time of a change, or of an EventProgress if known.
+	Time time.Time
+	// Staleness bounds how stale an EventProgress is. It is nil if the replica could not prove a bound.
+	Staleness *time.Duration
 	// Transaction is the id of the transaction that made the change, the same in all groups. A plain write has none.
 	Transaction string
 	// EndsEntry is set if this is the last change of its log entry that the watch reports.
@@ -202,8 +208,12 @@ func (w *Watch[V]) take() (event Event[V], err error) {
 		event.Kind = EventCurrentComplete
 	case w.owesProgress:
 		w.owesProgress = false
-		event.Kind = EventProgress
+		event = Event[V]{Kind: EventProgress, Time: timeOf(message.TimeMs)}
+		if message.StalenessUs != nil {
+			event.Staleness = new(time.Duration(*message.StalenessUs) * time.Microsecond)
+		}
 	}
+	event.Group = message.Group
 
 	if message.Position != nil && len(message.Current)+len(message.Changes) == 0 {
 		w.advance(message.Position)
@@ -221,7 +231,7 @@ func (w *Watch[V]) advance(position *pb.WatchPosition) {
 }
 
 func (w *Watch[V]) eventOf(change *pb.Change) (event Event[V], err error) {
-	event.EndsEntry = change.EndsEntry
+	event = Event[V]{Time: timeOf(change.TimeMs), EndsEntry: change.EndsEntry}
 	if id := change.Transaction; id != nil {
 		event.Transaction = fmt.Sprintf("%d-%d-%d", id.BegunAtMs, id.Client, id.Sequence)
 	}

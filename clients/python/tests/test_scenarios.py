@@ -32,6 +32,11 @@ def text(row: fulcrum.Row | None) -> str | None:
     return row.value.decode() if row else None
 
 
+def event_text(change: Any) -> str:
+    ttl = f"for {change.expires_at_ms - change.time_ms} ms" if change.kind == "put" and change.expires_at_ms else ""
+    return f"{change.kind} {change.key.decode()} {change.value.decode()} {ttl}".strip()
+
+
 def options_of(step: Step) -> dict[str, Any]:
     names = ("prefix", "start", "end", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
     options = {name: step[name] for name in names if name in step}
@@ -96,9 +101,7 @@ class Scenario:
             return {}
         arguments = [step[name] for name in ("key", "value") if name in step]
         result = await done(getattr(t, step["do"])(keyspace, *arguments, **options_of(step)))
-        if step["do"] == "scan":
-            return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
-        return {"value": text(result)}
+        return self.describe(step, result) if step["do"] == "scan" else {"value": text(result)}
 
     async def call(self, step: Step, db: Any, keyspace: Any) -> Step:
         match step["do"]:
@@ -124,7 +127,7 @@ class Scenario:
                 return {}
             case "events":
                 changes = [await done(self.named[step["name"]].poll(30)) for _ in range(step["count"])]
-                return {"events": [f"{c.kind} {c.key.decode()} {c.value.decode()}".strip() for c in changes]}
+                return {"events": list(map(event_text, changes))}
         arguments = [step[name] for name in ("key", "value", "keys", "values") if name in step]
         if "snapshot" in step:
             read = getattr(self.named[step["snapshot"]], step["do"])
@@ -142,7 +145,7 @@ class Scenario:
                 return {"value": None}
             case "put" | "delete":
                 copies = len(result.receipt.acknowledged_by)
-                return {"applied": True, "version": result.version, "mode": result.receipt.mode, "copies": copies}
+                return {**vars(result), "applied": True, "mode": result.receipt.mode, "copies": copies}
             case "increment":
                 return {"applied": True, "counter": result}
             case "get_many":
@@ -156,7 +159,8 @@ class Scenario:
             case "delete_range":
                 return {"deleted": result.deleted}
             case "siblings":
-                return {"values": sorted(value.decode() for value in result.values)}
+                values = sorted(value.decode() for value in result.values)
+                return {"values": values, "written_at_ms": result.siblings[0].written_at_ms}
             case "lock" | "try_lock":
                 self.named[step["name"]] = result
                 return {"acquired": result is not None, "token": result and result.token}

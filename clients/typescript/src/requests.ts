@@ -236,7 +236,7 @@ export class Requests {
     // After a write that left siblings, the next one reads the key first. Siblings would accumulate otherwise.
     const ownValues = put ? 1 : 0;
     if (outcome.stored?.siblings === ownValues) this.session.rememberContext(key, outcome.stored.context);
-    return { outcome, written: new Written(key, wire.bigintOf(outcome.applied?.version ?? 0), receipt) };
+    return { outcome, written: new Written(key, outcome, receipt) };
   }
 
   /** Sends all attempts of a write under one idempotency key. */

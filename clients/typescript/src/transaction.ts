@@ -18,7 +18,7 @@ import { Lock } from './lease.js';
 import * as option from './options.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
-import { encodeValue, type Input, Row, type Stored } from './values.js';
+import { encodeValue, type Input, Row } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
 
@@ -84,10 +84,10 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
 }
 
 /** The value that the transaction sees. A value that it has written has no version and no expiry yet. */
-function overlay(state: KeyState, stored: v1.Value | undefined): Stored | undefined {
+function overlay(state: KeyState, stored: v1.Value | undefined): v1.Value | undefined {
   if (state.steps.length === 0) return stored ?? undefined;
   const { value } = applySteps(state, stored);
-  return value && { value, version: 0, expiresAtMs: 0 };
+  return value && new v1.Value({ value });
 }
 
 /** Applies the buffered writes of a range to its stored rows. The result is not sorted. */
@@ -96,7 +96,7 @@ function overlayRows(keyspace: string, rows: v1.RangeRows['rows'], buffered: Key
   const unwritten = rows.map(({ key }) => ({ keyspace, key: wire.bufferOf(key), steps: [] }));
   const states = new Map([...unwritten, ...buffered].map((state) => [toBinary(state.key), state]));
 
-  const visible: { key: Buffer; value: Stored }[] = [];
+  const visible: { key: Buffer; value: v1.Value }[] = [];
   for (const [binaryKey, state] of states) {
     const value = overlay(state, stored.get(binaryKey));
     if (value) visible.push({ key: state.key, value });

@@ -99,24 +99,24 @@ export class Row<V = Buffer> extends KeyVersion {
   declare readonly value: V;
   /** Milliseconds since the Unix epoch. 0 means never. */
   declare readonly expiresAtMs: number;
+  /** When a leaderless replica accepted the write, in milliseconds since the Unix epoch. 0 in other keyspaces. */
+  declare readonly writtenAtMs: number;
 
   /** @internal */
-  constructor(codec: Codec<V>, key: Buffer, stored: Stored) {
+  constructor(codec: Codec<V>, key: Buffer, stored: v1.Value) {
     super(key, bigintOf(stored.version));
     this.value = decodeValue(codec, key, stored.value);
     this.expiresAtMs = numberOf(stored.expiresAtMs);
+    this.writtenAtMs = numberOf(stored.writtenAtMs);
   }
 }
-
-/** A value as the servers send it. */
-export type Stored = Pick<v1.Value, 'value' | 'version' | 'expiresAtMs'>;
 
 /** A key with its value, and the receipt of its read. */
 export class Entry<V = Buffer> extends Row<V> {
   declare readonly receipt: Receipt;
 
   /** @internal */
-  constructor(codec: Codec<V>, key: Buffer, stored: Stored, receipt: Receipt) {
+  constructor(codec: Codec<V>, key: Buffer, stored: v1.Value, receipt: Receipt) {
     super(codec, key, stored);
     this.receipt = receipt;
   }
@@ -124,11 +124,19 @@ export class Entry<V = Buffer> extends Row<V> {
 
 /** The result of a put or delete. */
 export class Written extends KeyVersion {
+  /** Whether the key had a value before. Always false in leaderless keyspaces. */
+  declare readonly existed: boolean;
+  /** Leaderless: the causal context for the next write of the key. */
+  declare readonly context?: Buffer;
+  /** Leaderless: the number of values that the key now has on the replica that accepted the write. */
+  declare readonly siblings?: number;
   declare readonly receipt: Receipt;
 
   /** @internal */
-  constructor(key: Buffer, version: bigint, receipt: Receipt) {
-    super(key, version);
+  constructor(key: Buffer, { applied, stored }: v1.WriteOutcome, receipt: Receipt) {
+    super(key, bigintOf(applied?.version ?? 0));
+    this.existed = applied?.existed ?? false;
+    if (stored) Object.assign(this, { context: bufferOf(stored.context), siblings: stored.siblings });
     this.receipt = receipt;
   }
 }

@@ -41,6 +41,10 @@ const WATCH = {
 
 /** Where a change comes from. */
 export interface ChangeOrigin {
+  /** The shard group. Only the changes of one group are in order. */
+  group: number;
+  /** The group's time of the change, in milliseconds since the Unix epoch. */
+  timeMs: number;
   /** The id of the transaction that made the change. It is the same in all groups. A plain write has none. */
   transaction?: string;
   /** Whether this is the last change of its log entry that the watch reports. */
@@ -49,19 +53,28 @@ export interface ChangeOrigin {
 
 /** An event of a watch. The changes of each key arrive in order. */
 export type WatchEvent<V = Buffer, Progress extends boolean = false> =
-  | ({ kind: 'current' } & Row<V>)
+  | ({ kind: 'current'; group: number } & Row<V>)
   | ({ kind: 'put' } & Row<V> & ChangeOrigin)
   | ({ kind: 'deleted' | 'expired' } & KeyVersion & ChangeOrigin)
   | { kind: 'current_complete' }
-  | (Progress extends true ? { kind: 'progress' } : never);
+  | (Progress extends true ? { kind: 'progress'; group?: number; timeMs?: number; stalenessUs?: number } : never);
 
-function eventOf<V>(codec: Codec<V>, change: v1.Change): WatchEvent<V> {
+function eventOf<V>(codec: Codec<V>, group: number, change: v1.Change): WatchEvent<V> {
   const { key, put, deleted, expired, endsEntry, transaction: id } = change;
   const transaction = id ? [id.begunAtMs, id.client, id.sequence].map((part) => bigintOf(part!)).join('-') : undefined;
-  const origin = { transaction, endsEntry };
+  const origin = { group, timeMs: numberOf(change.timeMs), transaction, endsEntry };
   if (put) return Object.assign(new Row(codec, bufferOf(key), put), { kind: 'put' } as const, origin);
   const kind = deleted === null ? 'expired' : 'deleted';
   return Object.assign(new KeyVersion(bufferOf(key), bigintOf(deleted ?? expired!)), { kind } as const, origin);
+}
+
+function progressOf({ group, timeMs, stalenessUs }: v1.WatchResponse): WatchEvent<never, true> {
+  return {
+    kind: 'progress',
+    group: numberOf(group) || undefined,
+    timeMs: numberOf(timeMs) || undefined,
+    stalenessUs: stalenessUs === null ? undefined : numberOf(stalenessUs),
+  };
 }
 
 /**
@@ -164,7 +177,7 @@ export class Watch<V = Buffer, Progress extends boolean = false>
           awaitsCurrent = false;
           yield { kind: 'current_complete' };
         }
-        if (reportsProgress && !this.signal.aborted) yield { kind: 'progress' };
+        if (reportsProgress && !this.signal.aborted) yield progressOf(response);
       }
       throw new AbortError(this.signal.reason);
     } catch (error) {
@@ -183,12 +196,15 @@ export class Watch<V = Buffer, Progress extends boolean = false>
 
     for (const { key, value } of current) {
       if (this.signal.aborted) return;
-      yield Object.assign(new Row(this.codec, bufferOf(key), value), { kind: 'current' } as const);
+      yield Object.assign(new Row(this.codec, bufferOf(key), value), {
+        kind: 'current',
+        group: numberOf(group),
+      } as const);
     }
 
     for (const change of changes) {
       if (this.signal.aborted) return;
-      const event = eventOf(this.codec, change);
+      const event = eventOf(this.codec, numberOf(group), change);
       // A message with current values advances the token only as a whole.
       if (!current.length) token.groups![id] = { ...position, position: change.position, part: change.ordinal + 1 };
       yield event;

@@ -58,6 +58,9 @@ export function receiptOf(receipt: v1.Receipt) {
     acknowledgedBy: receipt.acknowledgedBy.map(numberOf),
     durable: receipt.durable,
     rounds: receipt.rounds,
+    elapsedUs: numberOf(receipt.elapsedUs),
+    mapVersion: numberOf(receipt.mapVersion),
+    quorum: receipt.quorum ? { required: receipt.quorum.required, siblings: receipt.quorum.siblings } : undefined,
   };
 }
 

@@ -198,7 +198,10 @@ describe('watches', () => {
 
     const ends = [];
     for await (const event of plain.watch({ prefix, after, progress: true })) {
-      if (event.kind === 'progress' && ends.length) break;
+      if (event.kind === 'progress' && ends.length) {
+        assert.ok(event.group && event.timeMs);
+        break;
+      }
       if (event.kind !== 'put') continue;
       assert.match(`${event.transaction}`, /^\d+-\d+-\d+$/);
       ends.push(event.endsEntry);

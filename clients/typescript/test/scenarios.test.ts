@@ -23,13 +23,14 @@ async function scanned(scan: AsyncIterable<Row>): Promise<Json> {
   return rowsOf(rows);
 }
 
-function writtenOf({ version, receipt }: Written): Json {
-  return { applied: true, version, mode: receipt.mode, copies: receipt.acknowledgedBy.length };
+function writtenOf({ receipt, ...written }: Written): Json {
+  return { ...written, applied: true, mode: receipt.mode, copies: receipt.acknowledgedBy.length };
 }
 
 function eventText(event: WatchEvent): string {
   if (event.kind === 'current_complete') return event.kind;
-  return 'value' in event ? `${event.kind} ${event.key} ${event.value}` : `${event.kind} ${event.key}`;
+  const ttl = event.kind === 'put' && event.expiresAtMs ? ` for ${event.expiresAtMs - event.timeMs} ms` : '';
+  return 'value' in event ? `${event.kind} ${event.key} ${event.value}${ttl}` : `${event.kind} ${event.key}`;
 }
 
 /** The options of a step, under the names of this package. */
@@ -115,7 +116,10 @@ class Scenario {
       delete_many: () => keyspace.deleteMany(step.keys),
       count: async () => ({ count: await keyspace.count(options) }),
       delete_range: () => keyspace.deleteRange(options),
-      siblings: async () => ({ values: (await keyspace.siblings(key)).values.map(text).sort() }),
+      siblings: async () => {
+        const { values } = await keyspace.siblings(key);
+        return { values: values.map(text).sort(), written_at_ms: values[0]?.writtenAtMs };
+      },
       update: () => keyspace.update(key, merge, options),
       touch: async () => ({ exists: await keyspace.touch(key, step.ttl_ms) }),
       lock: async () => lockOf(this.locks.set(name, await keyspace.lock(key, PATIENT)).get(name)),

@@ -1,9 +1,14 @@
-// How receipts change a session token.
+// Receipts, and how they change a session token.
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { Session } from '#dist/session.js';
-import { v1 } from '#dist/wire.js';
+import { receiptOf, v1 } from '#dist/wire.js';
+
+test('a receipt has every field of its message', () => {
+  const fields = Object.keys(v1.Receipt.prototype).sort();
+  assert.deepEqual(Object.keys(receiptOf(new v1.Receipt())).sort(), fields);
+});
 
 test('a local read advances a position, but creates none', () => {
   let session = new Session();

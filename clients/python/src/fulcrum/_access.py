@@ -157,11 +157,12 @@ class Access:
             self._check_still_ordered()
 
         # If other values remain, the next write reads the key first, so that siblings do not accumulate.
-        outcome = response.outcome
+        applied = response.outcome.applied
+        stored = response.outcome.stored
         own_values = 1 if is_put else 0
-        if outcome.HasField("stored") and outcome.stored.siblings == own_values:
-            self.session.remember_context(request.key, outcome.stored.context)
-        return Written(outcome.applied.version, outcome.applied.existed, response.receipt)
+        if response.outcome.HasField("stored") and stored.siblings == own_values:
+            self.session.remember_context(request.key, stored.context)
+        return Written(applied.version, applied.existed, stored.context, stored.siblings, response.receipt)
 
     async def rewrite(self, entry: Entry[Any], value: bytes | None, expiry: dict[str, Any], deadline: float) -> Written:
         """Replaces exactly the values of `entry`. Raises `ConditionFailedError` if an ordered key has changed."""

@@ -69,7 +69,11 @@ def _decode(codec: Codec[V], key: bytes, data: bytes) -> V:
 
 @dataclass(slots=True, repr=False)
 class Row(Generic[V]):
-    """A key with its value. In a `leaderless` keyspace, a key can have several values, called siblings."""
+    """A key with its value.
+
+    In a `leaderless` keyspace, a key can have several values, called siblings. `value`, `version`, `expires_at_ms` and
+    `written_at_ms` then raise `ConflictError`.
+    """
 
     key: bytes
     _values: Sequence[pb.Value]
@@ -97,20 +101,24 @@ class Row(Generic[V]):
         return list(self._decoded)
 
     @property
-    def version(self) -> int:
-        """Grows with each write of the key. 0 in `leaderless` keyspaces, and for uncommitted writes.
+    def siblings(self) -> "list[Row[V]]":
+        """One row per value, oldest first. Their `context` covers all values."""
+        return [Row(self.key, (stored,), self._codec, self.context) for stored in self._values]
 
-        Raises `ConflictError` if the key has siblings.
-        """
+    @property
+    def version(self) -> int:
+        """Grows with each write of the key. 0 in `leaderless` keyspaces, and for uncommitted writes."""
         return self._only().version
 
     @property
     def expires_at_ms(self) -> int | None:
-        """The expiry in milliseconds since the Unix epoch, or `None` if the value has no time to live.
-
-        Raises `ConflictError` if the key has siblings.
-        """
+        """The expiry in milliseconds since the Unix epoch, or `None` if the value has no time to live."""
         return self._only().expires_at_ms or None
+
+    @property
+    def written_at_ms(self) -> int | None:
+        """`leaderless`: when a replica accepted the write, in milliseconds since the Unix epoch."""
+        return self._only().written_at_ms or None
 
     def _only(self) -> pb.Value:
         if len(self._values) != 1:
@@ -151,6 +159,10 @@ class Written(_WithReceipt):
     """The version of the write. 0 in `leaderless` keyspaces."""
     existed: bool
     """Whether the key had a value before. Always false in `leaderless` keyspaces."""
+    context: bytes
+    """`leaderless`: the causal context for the next write of the key."""
+    siblings: int
+    """`leaderless`: the number of values that the key now has on the replica that accepted the write."""
     _receipt: pb.Receipt = field(repr=False)
 
 
@@ -183,14 +195,22 @@ class Change(Generic[V]):
     """An event of a watch. `current_complete` follows the last `current` value. Like `progress`, it has no key."""
 
     kind: Literal["current", "current_complete", "put", "deleted", "expired", "progress"]
-    key: bytes
-    version: int
-    _data: bytes
     _codec: Codec[V] = field(compare=False, repr=False)
+    group: int | None = None
+    """The shard group that reported the event. Only the changes of one group are in order."""
+    key: bytes = b""
+    version: int = 0
+    _data: bytes = b""
+    expires_at_ms: int | None = None
+    """The expiry of the value in milliseconds since the Unix epoch. The renewal of a lease extends it unreported."""
+    time_ms: int | None = None
+    """The group's time of a change, or of its `progress` if known, in milliseconds since the Unix epoch."""
     transaction: str | None = None
     """The id of the transaction that made the change. It is the same in all groups, and `None` for a plain write."""
     ends_entry: bool = False
     """Whether this is the last change of its log entry that the watch reports."""
+    staleness: float | None = None
+    """Upper bound of the staleness of `progress` in seconds, if the replica could prove one."""
     _decoded: tuple[V] | None = field(default=None, compare=False, repr=False)
 
     @property

@@ -101,7 +101,7 @@ class Watch(Generic[V]):
             self._token.map_version = max(self._token.map_version, response.map_version)
             position = self._token.groups[response.group]
             for row in response.current:
-                yield Change("current", row.key, row.value.version, row.value.value, self._codec)
+                yield self._event("current", response.group, row.key, row.value)
 
             for change in response.changes:
                 # With current values, the position advances only after the whole message.
@@ -109,14 +109,29 @@ class Watch(Generic[V]):
                     position.CopyFrom(response.position)
                     position.position.CopyFrom(change.position)
                     position.part = change.ordinal + 1
-                yield _decode(change, self._codec)
+                yield self._decode(response.group, change)
             position.CopyFrom(response.position)
 
         if response.current_complete and self._owes_complete:
             self._owes_complete = False
-            yield Change("current_complete", b"", 0, b"", self._codec)
+            yield Change("current_complete", self._codec)
         if self._reports_progress:
-            yield Change("progress", b"", 0, b"", self._codec)
+            time_ms = response.time_ms or None
+            staleness = response.staleness_us / 1e6 if response.HasField("staleness_us") else None
+            yield Change("progress", self._codec, response.group or None, time_ms=time_ms, staleness=staleness)
+
+    def _event(self, kind: Any, group: int, key: bytes, stored: pb.Value) -> Change[V]:
+        return Change(kind, self._codec, group, key, stored.version, stored.value, stored.expires_at_ms or None)
+
+    def _decode(self, group: int, change: pb.Change) -> Change[V]:
+        event = self._event(change.WhichOneof("kind"), group, change.key, change.put)
+        event.version = event.version or change.deleted or change.expired
+        event.time_ms = change.time_ms
+        event.ends_entry = change.ends_entry
+        if change.HasField("transaction"):
+            attempt = change.transaction
+            event.transaction = f"{attempt.begun_at_ms}-{attempt.client}-{attempt.sequence}"
+        return event
 
     def close(self) -> None:
         """Ends the watch, and any iteration in another thread or task. Raises nothing."""
@@ -141,15 +156,6 @@ class Watch(Generic[V]):
         if change := await self.poll(math.inf):
             return change
         raise StopAsyncIteration
-
-
-def _decode(change: pb.Change, codec: Codec[V]) -> Change[V]:
-    kind: Any = change.WhichOneof("kind")
-    version = change.put.version or change.deleted or change.expired
-    transaction = None
-    if change.HasField("transaction"):
-        transaction = f"{change.transaction.begun_at_ms}-{change.transaction.client}-{change.transaction.sequence}"
-    return Change(kind, change.key, version, change.put.value, codec, transaction, change.ends_entry)
 
 
 async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:

@@ -89,6 +89,8 @@ pub struct Row {
     pub key: Bytes,
     /// The value.
     pub value: VersionedValue,
+    /// Wall clock of the leaderless replica that accepted the value, in milliseconds since the Unix epoch. Otherwise 0.
+    pub written_at_ms: u64,
     /// Number of rows with this key. It exceeds 1 only in a leaderless keyspace.
     pub siblings: u32,
     /// The causal context that covers all siblings of the key. Empty in an ordered keyspace.
@@ -103,8 +105,8 @@ impl Row {
     }
 
     pub(crate) fn from_wire(key: Bytes, value: Option<v1::Value>) -> Result<Self, Malformed> {
-        let value = value.ok_or_else(|| Malformed::missing("row.value"))?.into();
-        Ok(Self { key, value, siblings: 1, context: Bytes::new() })
+        let value = value.ok_or_else(|| Malformed::missing("row.value"))?;
+        Ok(Self { key, written_at_ms: value.written_at_ms, value: value.into(), siblings: 1, context: Bytes::new() })
     }
 }
 
@@ -133,12 +135,13 @@ impl Page {
                 continue;
             }
 
-            rows.extend(row.siblings.into_iter().map(|value| Row {
-                key: row.key.clone(),
-                value: value.into(),
-                siblings,
-                context: row.context.clone(),
-            }));
+            for value in row.siblings {
+                rows.push(Row {
+                    siblings,
+                    context: row.context.clone(),
+                    ..Row::from_wire(row.key.clone(), Some(value))?
+                });
+            }
         }
 
         Ok(Self {

@@ -4,7 +4,7 @@ use super::support::{connect, create, start};
 use bytes::Bytes;
 use fulcrum_client::{
     BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, Mutation, Range, Row, Scan, Sibling,
-    Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp,
+    Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
 };
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::wait::TIMEOUT;
@@ -99,7 +99,12 @@ impl Runner<'_> {
             "scan" => scan(keyspace.scan(range(step)), step).await,
             "count" => Ok(json!({"count": keyspace.scan(range(step)).count().await?})),
             "delete_range" => Ok(json!({"deleted": keyspace.delete_range(range(step)).await?.deleted})),
-            "siblings" => Ok(json!({"values": sorted(&keyspace.get(key).siblings().await?.values, None)})),
+            "siblings" => {
+                let values = keyspace.get(key).siblings().await?.values;
+                let rows: Vec<Row> = keyspace.scan(Range::prefix(key)).rows().try_collect().await?;
+                assert_eq!(rows[0].written_at_ms, values[0].written_at_ms);
+                Ok(json!({"values": sorted(&values, None), "written_at_ms": values[0].written_at_ms}))
+            }
             "update" => {
                 keyspace.update(key, |values| sorted(values, Some(text(step, "add"))).join("+")).await?;
                 Ok(json!({}))
@@ -148,6 +153,10 @@ impl Runner<'_> {
                 WatchEvent::Current { row, .. } => format!("current {} {}", utf8(&row.key), utf8(&row.value.value)),
                 WatchEvent::CurrentComplete => "current_complete".to_owned(),
                 WatchEvent::Change { change, .. } => match change.kind {
+                    ChangeKind::Put(put) if put.expires_at_ms > 0 => {
+                        let ttl_ms = put.expires_at_ms - change.time.0;
+                        format!("put {} {} for {ttl_ms} ms", utf8(&change.key), utf8(&put.value))
+                    }
                     ChangeKind::Put(put) => format!("put {} {}", utf8(&change.key), utf8(&put.value)),
                     ChangeKind::Delete { .. } => format!("deleted {}", utf8(&change.key)),
                     ChangeKind::Expire { .. } => format!("expired {}", utf8(&change.key)),
@@ -263,6 +272,8 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
     Ok(json!({
         "applied": written.applied(),
         "version": written.version().map(|version| version.0),
+        "existed": matches!(written.outcome, WriteOutcome::Applied { existed: true, .. }),
+        "siblings": written.siblings(),
         "counter": written.counter(),
         "mode": written.receipt.mode.to_string(),
         "copies": written.receipt.acknowledged_by.len(),

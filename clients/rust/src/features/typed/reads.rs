@@ -158,7 +158,7 @@ impl<C: Codec> Typed<Watch, C> {
     }
 }
 
-/// An event of a typed watch. See [`WatchEvent`].
+/// An event of a typed watch. See [`WatchEvent`]. [`TypedEvents::last_change`] has the time of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TypedEvent<T> {
     /// A current value.
@@ -203,7 +203,7 @@ impl<C: Codec> TypedEvents<C> {
         self.events.token()
     }
 
-    /// The last event before decoding, if it was a change. It names its transaction and the end of its log entry.
+    /// The last event before decoding, if it was a change. It has the time, transaction and log position.
     #[must_use]
     pub fn last_change(&self) -> Option<&Change> {
         self.last_change.as_ref()
