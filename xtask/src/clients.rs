@@ -168,8 +168,8 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<u8> {
     }
     let has_go = without_go.is_none();
 
-    // The test of the SQLite copy starts etcd, and is skipped without it.
-    if args.has_any(&[Part::Python]) {
+    // The tests of `sqlite_copy.py` and `from_etcd.py` start etcd, and are skipped without it.
+    if args.has_any(&[Part::Python, Part::Documents]) {
         etcd::ensure(root())?;
     }
     let programs = programs(args)?;
@@ -287,7 +287,7 @@ fn tests(args: &ClientsArgs, has_go: bool) -> Vec<Script> {
         script(has_go && has(Part::Go), "go: format and generated code", GO, &go_lints),
         script(has_go && has(Part::Go), "go: tests", GO, &go_tests),
         script(has_go && has(Part::Go), "go: porcupine", PORCUPINE, &["go test -count 1"]),
-        script(has(Part::Documents), "documents", INTEROP, &["pytest -q -p no:cacheprovider"]),
+        script(has(Part::Documents), "documents", INTEROP, &["pytest -q -ra -p no:cacheprovider"]),
         script(has(Part::Protos), "protos", ".", &["buf lint common/proto", &breaking]),
     ];
     scripts.into_iter().flatten().collect()
