@@ -1,4 +1,4 @@
-"""Runs the commands and the code of the README, the tutorial and the guide for other languages.
+"""Runs the commands and the code of the README, the tutorial and some guides.
 
 `cargo xtask clients documents` runs these tests, with `fulcrum`, `buf` and the Python package installed.
 """
@@ -162,6 +162,17 @@ def test_the_code_of_the_readme_runs(start):
     program.process.send_signal(signal.SIGINT)
     assert program.process.wait(TIMEOUT) == 0
     assert program.log.read_text().endswith("milk\n")
+
+
+def test_the_first_examples_of_the_guides_print_what_they_show(start):
+    start("fulcrum", "dev")
+    for guide in ["keyspaces", "transactions", "locks", "backup"]:
+        _, example = blocks(f"docs/guides/{guide}.md")[0]
+        for step in re.split(r"^\$ ", example, flags=re.MULTILINE)[1:]:
+            line, _, shown = step.partition("\n")
+            # A command may fail if the page shows its message.
+            output = run("sh", "-c", f"{line}\ntrue" if shown else line)
+            assert re.match(pattern(shown), output), f"$ {line}\n{output}"
 
 
 def test_a_generic_client_can_follow_the_guide(start, monkeypatch):
