@@ -271,7 +271,7 @@ pub const ALL: &[Scenario] = &[
         bars: PLANNED,
         ..scenario(
             "rollout",
-            "all nodes and then all routers are replaced one after another, as by an upgrade",
+            "`helm upgrade` replaces all nodes and then all routers, one after another",
             &[Ability::Rollouts],
             NONE,
             rollout,

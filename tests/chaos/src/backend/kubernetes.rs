@@ -1,4 +1,4 @@
-//! Injects faults into a release of the Helm chart. The backend needs only `kubectl` and a command that runs a program on
+//! Injects faults into a release of the Helm chart. The backend needs `kubectl`, `helm` and a way to run a program on
 //! a machine (`command`). The machines need `bash`, `nft`, `iptables`, `perl` and `nsenter`, and a supervisor that
 //! restarts the kubelet.
 //!
@@ -18,7 +18,7 @@
 //! | full disk | move the volume to a tmpfs, and fill that (`disks`) | a test write fails |
 //! | lost disk | delete everything in the volume's directory (`disks`) | the directory is empty |
 //! | failpoints | write a file to the volume, if the release's settings name it | status reported by the node |
-//! | replacement of all nodes or routers | `kubectl rollout restart` (`rollout`) | every pod is new and ready |
+//! | replacement of all nodes or routers | `helm upgrade` (`rollout`) | every pod is new and ready |
 //! | machine faults | stop or kill the kubelet and all pods, `kubectl drain` (`machines`) | another machine gets no response |
 //!
 //! The taint prevents a restart until the fault is removed.

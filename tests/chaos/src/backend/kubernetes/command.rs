@@ -21,11 +21,16 @@ const ENDS_WITHIN: Duration = Duration::from_secs(20);
 /// # Errors
 /// The program is missing, fails or exceeds the time limit.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<String> {
+    output_within(ENDS_WITHIN, program, arguments).await
+}
+
+/// Like [`output`], with another time limit.
+pub(super) async fn output_within(limit: Duration, program: &str, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let shown = || format!("{program} {}", arguments.join(" "));
-    let done = tokio::time::timeout(ENDS_WITHIN, command.output()).await;
-    let done = done.with_context(|| format!("no result within {} s: {}", ENDS_WITHIN.as_secs(), shown()))?;
+    let done = tokio::time::timeout(limit, command.output()).await;
+    let done = done.with_context(|| format!("no result within {} s: {}", limit.as_secs(), shown()))?;
     let done = done.with_context(|| format!("cannot run {program}; install it and add it to the PATH"))?;
     if !done.status.success() {
         bail!("{} failed: {}", shown(), String::from_utf8_lossy(&done.stderr).trim());

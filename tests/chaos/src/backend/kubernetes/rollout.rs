@@ -1,10 +1,10 @@
-//! Replaces all pods of a component one after another, like `helm upgrade`. Kubernetes decides when to replace the next
+//! Replaces all pods of a component one after another, with `helm upgrade`. Kubernetes decides when to replace the next
 //! one.
 //!
 //! The result is verified: every pod must be a new one and ready. No old pod may be left, not even a terminating one.
 
 use super::super::Member;
-use super::command::Release;
+use super::command::{Release, output_within};
 use super::pods::{self, Pods, uids};
 use super::{LOOK_EVERY, nanos, now};
 use anyhow::{Result, bail};
@@ -13,12 +13,14 @@ use std::time::Duration;
 
 /// Time limit for the whole replacement. A node becomes ready only after it has caught up in all its groups.
 const DONE_WITHIN: Duration = Duration::from_secs(300);
+/// The chart, relative to the root of the repository.
+const CHART: &str = "deploy/helm/fulcrum";
 
 /// Replaces all pods of the component to which a member belongs, and waits for the result.
 pub(super) async fn run(release: &Release, like: Member) -> Result<()> {
-    let (kind, component) = match like {
-        Member::Node(_) => ("statefulset", "shard-node"),
-        Member::Router(_) => ("deployment", "router"),
+    let (values, component) = match like {
+        Member::Node(_) => ("shardNode", "shard-node"),
+        Member::Router(_) => ("router", "router"),
         Member::Etcd => bail!("cannot replace etcd: an upgrade does not restart it"),
     };
     let selector = format!("app.kubernetes.io/instance={},app.kubernetes.io/component={component}", release.name);
@@ -26,7 +28,9 @@ pub(super) async fn run(release: &Release, like: Member) -> Result<()> {
     if before.is_empty() {
         bail!("the release {} has no {component}", release.name);
     }
-    release.kubectl(&["rollout", "restart", kind, "--selector", &selector]).await?;
+    let change = format!("--set-string={values}.podAnnotations.upgrade={}", now());
+    let upgrade = ["upgrade", &release.name, CHART, "--namespace", &release.namespace, "--reuse-values", &change];
+    output_within(DONE_WITHIN, "helm", &upgrade).await?;
     let until = now() + nanos(DONE_WITHIN);
     loop {
         let pods = pods::list(release).await?;
