@@ -153,7 +153,7 @@ pub async fn run(
     };
     let changing: JoinSet<Vec<Check>> = scenario.change.map(repeat).into_iter().collect();
     let began = now();
-    let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
+    let conducted = conduct(cluster, &plan, scenario.change.is_some(), &grounds.names, &context, began).await;
     context.stop();
     let ended = now();
     let (mut records, mut lists) = load.finish().await?;
@@ -375,9 +375,13 @@ enum PlanStep {
 }
 
 /// Injects and removes faults as planned. Then waits until the load has run for its minimum time.
+///
+/// With `keeps_gaps`, a fault that ends late delays the rest of the plan. The restart of a pod can otherwise use up the
+/// gaps in which splits and alters proceed.
 async fn conduct(
     cluster: &mut Cluster,
     plan: &Plan,
+    keeps_gaps: bool,
     keyspaces: &[String],
     context: &LoadContext,
     began: u64,
@@ -397,8 +401,9 @@ async fn conduct(
     let end = began + nanos(plan.load);
     let before = context.finished_operations();
     let mut number = plan.events.len();
+    let mut delay = 0;
     while let Some(((at, _), next)) = agenda.pop_first() {
-        sleep_until(at).await;
+        sleep_until(at + delay).await;
         let second = |at: u64| between(began, at).as_secs_f64();
         match next {
             PlanStep::Strike(place) => {
@@ -416,11 +421,14 @@ async fn conduct(
                 sleep_until(until).await;
                 injector.heal(&injected).await?;
                 records.push(format!("{:.2} s  {}: end of {}", second(now()), injected.member, injected.fault));
+                if keeps_gaps {
+                    delay = now().saturating_sub(at);
+                }
             }
         }
     }
-    sleep_until(end).await;
-    let latest = end + nanos(LONGER_AT_MOST);
+    sleep_until(end + delay).await;
+    let latest = end + delay + nanos(LONGER_AT_MOST);
     while context.finished_operations() < before + OPERATIONS && now() < latest {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
