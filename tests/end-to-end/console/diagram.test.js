@@ -73,7 +73,7 @@ async function concludes(conclusion, ...patterns) {
 
 test("the ring names the group that serves a key, and the keys that a new group takes", async () => {
   const [consistent, modulo] = ['[data-method="consistent"]', '[data-method="modulo"]'];
-  for (const key of ["ü", "cart/{7}/tea", "user/42"]) {
+  for (const key of ["ü", "cart/{7}/tea", '("order", {"ann"}, 7)', "user/42"]) {
     const { receipt } = await lab.cli("put", "orders", key, "1");
     await page.fill("#ring-key", key);
     await eventually(async () => assert.equal(await page.textContent(`${consistent} code`), key));

@@ -4,6 +4,7 @@ const assert = require("node:assert/strict");
 const { after, afterEach, before, test } = require("node:test");
 const {
   eventually,
+  isInView,
   matchesStatus,
   openPage,
   picture,
@@ -33,6 +34,13 @@ test("the page equals fulcrum status, and hides the key from its address", async
   assert.equal(new URL(page.url()).hash, "");
 });
 
+test("the first screen shows the nodes, the requests, and how to kill a node or cut a link", async () => {
+  await page.setViewportSize({ width: 1280, height: 720 });
+  for (const selector of ['[data-node="5"] .kill', "#timeline .chart", ".links"]) await isInView(page, selector);
+  await picture(page, "first-screen");
+  await page.setViewportSize({ width: 1440, height: 900 });
+});
+
 test("the table of costs compares modes whose primaries are in the same zone", async () => {
   await shows(page, "#costs", /(primaries in b\d.*){4}differ only by their mode/);
 });
@@ -41,7 +49,6 @@ test("the first screen and the costs show the measured staleness", async () => {
   await shows(page, "#fact-visibility", /^[\d.]+ ms$/);
   await shows(page, "#fact-stale", /^≤?[\d.]+ %$/);
   await shows(page, "#costs", /visible in c: [\d.]+ ms.*stale: ≤?[\d.]+ %/);
-  await picture(page, "first-screen");
 });
 
 test("the advice marks the present choice, and has the command for a faster one", async () => {
@@ -53,7 +60,7 @@ test("the advice marks the present choice, and has the command for a faster one"
     assert.ok(await page.locator("#advice .command").count(), "a busy machine gets no recommendation");
   }, 120_000);
   await shows(page, "#advice .command", /^fulcrum keyspace alter orders .*--primary-zone a/);
-  await shows(page, "#advice .verdict", /50 ?ms/);
+  await shows(page, "#advice .verdict", /50\sms/);
   await picture(page.locator("#advice"), "advice");
 
   await page.click('#advice .segments [aria-pressed="false"]');
@@ -131,11 +138,15 @@ test("the filter applies to the whole page", async () => {
 });
 
 test("links, clocks, the metadata store and the workload work by keyboard, and keep the focus", async () => {
-  await button("Slow the link from n1 to n3").focus();
-  for (const text of [/^40 ms$/, /^cut$/]) {
+  await button("Cut the link n1 n3").focus();
+  for (const text of [/^cut$/, /^$/]) {
     await page.keyboard.press("Enter");
-    await shows(page, ":focus", text);
+    await shows(page, ":focus small", text);
   }
+  await page.selectOption("#link-effect", "40");
+  await page.selectOption("#link-direction", "back");
+  await button("Slow the link n1 n3").press("Enter");
+  await shows(page, ":focus small", /^←.40 ms$/);
   await button("Set the clock of n4 1 h ahead").press("Space");
   await shows(page, '[data-node="4"] .zone', /^\+1 h$/);
   await page.getByRole("switch", { name: "Metadata store answers" }).press("Space");
@@ -178,11 +189,11 @@ test("the page stays usable while 3 of 5 nodes are paused or killed", async () =
 
 test("a write shows its receipt, and the command line reads the value", async () => {
   await page.selectOption("#keys-keyspace", "orders");
-  await page.fill("#write [name=key]", "order/ü");
+  await page.fill("#write [name=key]", '("order", "ü")');
   await page.fill("#write [name=value]", "refunded");
   await button("Write").click();
   await shows(page, "#receipt", /refunded.*on disk atn\d.* and n\d/);
-  assert.match(JSON.stringify(await lab.cli("get", "orders", "order/ü")), /refunded/);
+  assert.match(JSON.stringify(await lab.cli("get", "orders", '("order", "ü")')), /refunded/);
 });
 
 test("a leaderless keyspace has ready replicas, no problem, and siblings in the key browser", async () => {

@@ -97,8 +97,24 @@ test("hostile keys and values appear as text", async () => {
   const long = `bytes\u202e${"W".repeat(300)}`;
   await dev.cli("put", "orders", long, "W".repeat(100_000));
   await listKeys("bytes");
-  await shows(page, "#receipt", /^bytes\\u\{202e\}W{100}/);
+  await shows(page, "#receipt", /^b"bytes\\xe2\\x80\\xaeW{100}/);
   await shows(page, "#receipt dl", /^size98 KiB/);
+});
+
+test("tuple keys are shown and searched as on the command line", async () => {
+  await dev.cli("put", "orders", '("stock", {"tea"}, 7)', "oolong");
+  await listKeys('("stock"');
+  await shows(page, "#keys .bad", /not a tuple such as/);
+  await listKeys("stock");
+  await page.getByRole("button", { name: 'List ("stock")' }).click();
+  await shows(page, "#receipt", /^\("stock", \{"tea"\}, 7\)oolong/);
+});
+
+test("one sentence replaces the costs of idle keyspaces and levels", async () => {
+  await createKeyspace("unused", 1);
+  await dev.cli("get", "orders", "order/10");
+  await shows(page, "#costs", /Linearizable reads.*orders.*Idle .*session reads.*1 keyspace \(unused\)/);
+  assert.doesNotMatch(await page.textContent("#costs table"), /unused|Session/);
 });
 
 test("the operations page is accessible in all sizes and themes", () => review(page, "operations"));
@@ -132,7 +148,7 @@ test("the theme button overrides the system, also after a reload", async () => {
 });
 
 test("64 groups are squares, and over 200 groups are counts", async () => {
-  await createKeyspace("events", 60);
+  await createKeyspace("events", 59);
   await matchesStatus(page, dev);
   assert.equal(await page.locator(".dense .cell.primary").count(), 64);
   await review(page, "64-groups");

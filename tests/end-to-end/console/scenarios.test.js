@@ -4,6 +4,7 @@ const assert = require("node:assert/strict");
 const { after, afterEach, before, test } = require("node:test");
 const {
   eventually,
+  isInView,
   matchesStatus,
   openPage,
   picture,
@@ -47,16 +48,8 @@ test("the first scenario shows its split on the ring", async () => {
   await shows(page, "#ring", /real slots.*2\d %.*0 → 2\d\d slots/);
   const shares = async (selector) => (await page.locator(selector).allTextContents()).join().match(/\d+.%/g);
   assert.deepEqual(await shares(".result"), await shares("#ring .total"));
-  for (const selector of ["#ring", ".result"]) await isInView(selector);
+  for (const selector of ["#ring", ".result"]) await isInView(page, selector);
 });
-
-/** Waits until an element is completely in the window. */
-function isInView(selector) {
-  return eventually(async () => {
-    const { y, height } = await page.locator(selector).boundingBox();
-    assert.ok(y >= 0 && y + height <= page.viewportSize().height, `${selector} is from ${y} to ${y + height}`);
-  });
-}
 
 /** Checks that each mode has a curve of its own. On a busy machine, a curve can end before it rises. */
 async function checkPlot() {
@@ -88,7 +81,7 @@ test("Next leads to every other scenario, which shows its effect beside its diag
       assert.equal(/loss certificate/.test(text), id === "lose-a-write");
       await page.waitForSelector("#diagram .message");
       const beside = id === "eventually" ? ["#plot"] : [".figure", ".replay"];
-      for (const selector of [...beside, ".result"]) await isInView(selector);
+      for (const selector of [...beside, ".result"]) await isInView(page, selector);
       if (id === "eventually") await checkPlot();
       await picture(page, `scenario-${id}`);
       await page.selectOption("#filter", "");

@@ -98,6 +98,14 @@ function shows(page, selector, pattern) {
   return eventually(async () => assert.match(await page.locator(selector).first().textContent(), pattern));
 }
 
+/** Waits until an element is completely in the window. */
+function isInView(page, selector) {
+  return eventually(async () => {
+    const { y, height } = await page.locator(selector).boundingBox();
+    assert.ok(y >= 0 && y + height <= page.viewportSize().height, `${selector} is from ${y} to ${y + height}`);
+  });
+}
+
 /** Waits until the page and `fulcrum status` agree about nodes, primaries, epochs and in-sync sets. */
 function matchesStatus(page, cluster) {
   return eventually(async () => {
@@ -166,6 +174,7 @@ async function review(page, name) {
 module.exports = {
   eventually,
   fulcrum,
+  isInView,
   matchesStatus,
   openPage,
   picture,

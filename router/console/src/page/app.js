@@ -19,8 +19,8 @@ const history = new History();
 const connection = { lastEvent: 0, error: null };
 /** The layout of the console's extension, if the page has one. */
 let extension = null;
-/** The room inside a card of the wide column, in pixels. */
-let width = 900;
+/** The room inside two cards in pixels, by their ids. All cards of the wide column have the room of `replicas`. */
+const widths = { replicas: 900, timeline: 900 };
 let lastRedraw = 0;
 let redrawTimer = null;
 
@@ -59,7 +59,7 @@ function page(layout) {
 
   const state = filtered(layout.prepare(shownState()), view.focus?.keyspaces(live) ?? chosenKeyspaces());
   const lost = lostConnection();
-  const content = [health(state, history.samples, lost), layout.cards({ state, history, width, lost })];
+  const content = [health(state, history.samples, lost), layout.cards({ state, history, widths, lost })];
 
   const { id, version, router } = live.cluster;
   return [
@@ -71,9 +71,9 @@ function page(layout) {
 
 /** Redraws the cards when the room inside them changes. */
 const resizes = new ResizeObserver((entries) => {
-  for (const { contentRect } of entries) {
-    if (!contentRect.width || Math.floor(contentRect.width) === width) continue;
-    width = Math.floor(contentRect.width);
+  for (const { contentRect, target } of entries) {
+    if (!contentRect.width || Math.floor(contentRect.width) === widths[target.id]) continue;
+    widths[target.id] = Math.floor(contentRect.width);
     requestAnimationFrame(redraw);
   }
 });
@@ -98,7 +98,7 @@ function redraw() {
   const title = headline ? `${headline} · ${history.live.cluster.id} · Fulcrum` : "Fulcrum console";
   if (document.title !== title) document.title = title;
 
-  for (const card of document.querySelectorAll("#timeline")) {
+  for (const card of document.querySelectorAll("#replicas, #timeline")) {
     if (!measured.has(card)) resizes.observe(card);
     measured.add(card);
   }

@@ -17,11 +17,8 @@ export function failovers(state) {
   const [shown, more] = shortened("failovers", state.failovers, 3);
   const items = shown.map((record) => failover(record, state.time_ms));
   const header = { title: "Failovers", note: "time until a backup took over" };
-  return card("failovers", header, records(items, "None since the nodes started."), more);
-}
-
-function records(items, textIfEmpty) {
-  return items.length ? el("ol.records", null, items) : el("p.none", null, textIfEmpty);
+  const none = el("p.none", null, "None since the nodes started.");
+  return card("failovers", header, items.length ? el("ol.records", null, items) : none, more);
 }
 
 function failover(record, now) {
@@ -52,7 +49,7 @@ function failover(record, now) {
   );
 }
 
-/** Certificates with a loss, or with an unknown one, come first. */
+/** Certificates with a loss, or with an unknown one, come first. The card is absent if there are none. */
 export function certificates(state) {
   const matters = (record) => record.acknowledged_lost > 0 || !record.extent_known;
   const sorted = [...state.certificates.filter(matters), ...state.certificates.filter((record) => !matters(record))];
@@ -60,8 +57,7 @@ export function certificates(state) {
 
   const items = shown.map((record) => certificate(record, state));
   const header = { title: "Loss certificates", note: "what each single failover lost" };
-  const none = "None. If a failover can lose acknowledged writes, its certificate lists each of them here.";
-  return card("certificates", header, records(items, none), more);
+  return items.length > 0 && card("certificates", header, el("ol.records", null, items), more);
 }
 
 function certificate(record, { time_ms, cluster }) {

@@ -118,23 +118,19 @@ function form(name, submit, ...children) {
 }
 
 function field(name, label, required) {
-  return el("input", {
-    name,
-    "aria-label": label,
-    placeholder: label,
-    required,
-    maxlength: 1024,
-    autocomplete: "off",
-    spellcheck: "false",
-  });
+  const plain = { autocomplete: "off", spellcheck: "false" };
+  return el("input", { name, "aria-label": label, placeholder: label, required, ...plain });
+}
+
+function search({ prefix }) {
+  document.querySelector("#search input").value = prefix;
+  Object.assign(browser, { prefix, key: null, result: null });
+  list([null]);
 }
 
 function searchForm() {
-  const search = ({ prefix }) => {
-    Object.assign(browser, { prefix, key: null, result: null });
-    list([null]);
-  };
-  return form("search", search, field("prefix", "Key prefix"), el("button.quiet", { type: "submit" }, "List"));
+  const prefix = field("prefix", 'Key prefix, such as user/ or ("order")');
+  return form("search", search, prefix, el("button.quiet", { type: "submit" }, "List"));
 }
 
 function writeForm(sendWrite) {
@@ -151,6 +147,10 @@ function keyList() {
   const { page, cursors } = browser;
   if (!page) return el("p.none", null, "Reading.");
   if (page.error) return el("p.bad", null, page.error);
+  if (page.suggestion) {
+    const button = el("button.link", { onclick: () => search({ prefix: page.suggestion }) }, `List ${page.suggestion}`);
+    return el("p.none", null, "Text does not match tuple keys. ", button);
+  }
   if (!page.rows.length) return el("p.none", null, "No key found.");
 
   const entry = ({ key, value, siblings }) => {

@@ -20,10 +20,11 @@ export const operations = {
   /** Runs an update of the document. */
   redraw: (update) => update(),
 
-  /** Everything below the headline. `width` is the room inside a wide card, in pixels. */
-  cards({ state, history, width }) {
+  /** Everything below the headline. `widths` has the room inside the cards, in pixels. */
+  cards({ state, history, widths }) {
     const { live } = history;
-    const wide = [replicas(state, width), timeline(state, history, width), costs(state), advice(live), keys(live)];
+    const charts = [replicas(state, widths.replicas), timeline(state, history, widths.timeline)];
+    const wide = [charts, costs(state), advice(live), keys(live)];
     const rail = [slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)];
     return [el("div.columns", null, el("div.wide", null, wide), el("div.rail", null, rail)), terms];
   },

@@ -25,13 +25,12 @@ const PLAIN_COLUMN = {
 
 /** The style of a cell, its text in narrow cells, and its meaning. */
 const LEGEND = [
-  ["primary", "P", "primary; elections raise its epoch"],
+  ["primary", "P", "primary"],
   ["backup", "", "backup in sync, or ready peer"],
   ["learner", "", "catching up"],
   ["backup waiting", "…", "waits for a primary"],
   ["gone", "×", "down or silent"],
   ["gone failed", "×", "failed primary"],
-  ["absent", "·", "no replica"],
 ];
 
 const STATES = {
@@ -52,7 +51,7 @@ export function replicas(state, width, nodeColumn = PLAIN_COLUMN) {
     LEGEND.map(([look, brief, text]) => el("li", null, el("i.key", { class: look, "data-brief": brief }), text)),
   );
   const header = {
-    title: "Replicas",
+    title: "Nodes and replicas",
     note: "A keyspace splits its keys into groups (columns), with copies on several nodes (rows).",
   };
 

@@ -17,33 +17,36 @@ import {
 } from "./format.js";
 import { isOverdue, staleShare, visibilityDelay } from "./staleness.js";
 
-const TITLES = { write: "Writes", transaction: "Transactions" };
+/** The kinds of requests that are not read levels of a keyspace. They have no staleness bound. */
+const TITLES = { write: "Writes", transaction: "Transactions", snapshot: "Snapshot reads" };
 const PROMISES = {
   write: "and visibility delay",
   transaction: "time to commit",
   linearizable: "see every write",
+  snapshot: "see one cut",
   bounded: "lag by a set limit",
   session: "see own writes",
   eventual: "may lag without limit",
 };
 
 const levelName = (level) => level.split(":")[0];
+const title = (level) => TITLES[level] ?? `${sentence(level)} reads`;
 
 function table(name, columns, rows) {
   const headings = columns.map((column) => el("th", { scope: "col" }, column));
   return el("table", { class: name }, el("thead", null, el("tr", null, headings)), el("tbody", null, rows));
 }
 
-function row(title, cells, attributes) {
+function row(name, cells, attributes) {
   return el(
     "tr",
     attributes,
-    el("th", { scope: "row" }, title),
+    el("th", { scope: "row" }, name),
     cells.map((cell) => el("td", null, cell)),
   );
 }
 
-/** One row per keyspace, with columns for writes, for transactions once there are any, and for each read level. */
+/** One row per keyspace, and one column per kind of request. A sentence replaces the idle rows and columns. */
 export function costs(state, remark) {
   const header = {
     title: "What each choice costs",
@@ -51,27 +54,45 @@ export function costs(state, remark) {
   };
   if (!state.keyspaces.length) return card("costs", header, el("p.none", null, "No keyspace exists yet."));
 
-  // The keyspace with the most levels decides their order.
-  const widestFirst = state.keyspaces.toSorted((a, b) => b.levels.length - a.levels.length);
-  const levels = [...new Set(widestFirst.flatMap((keyspace) => keyspace.levels.map(levelName)))];
-  const [keyspaces, more] = shortened("costs", state.keyspaces, 8);
-  const hasTransactions = state.costs.some(({ level }) => level === "transaction");
-  const columns = ["write", ...(hasTransactions ? ["transaction"] : []), ...levels];
-  const title = (level) => TITLES[level] ?? `${sentence(level)} reads`;
+  const levels = Object.keys(PROMISES);
+  const isActive = (keyspace, level) => hasFigures(state, keyspace, level);
+  const active = state.keyspaces.filter((keyspace) => levels.some((level) => isActive(keyspace, level)));
+  if (!active.length) return card("costs", header, el("p.none", null, "No requests in the last minute."));
 
-  const rows = keyspaces.map((keyspace) => {
-    const cells = columns.map((level) => {
-      const measured = state.costs.find((entry) => entry.keyspace === keyspace.name && entry.level === level);
-      const stale = measuredStaleness(state, keyspace.name, level, measured?.answered != null);
-      return el("td", { "data-label": title(level) }, cost(keyspace, level, measured), stale);
-    });
-    const zones = primaryZones(state, keyspace.name);
-    const where = zones.length > 0 && el("small", null, `primaries in ${list(zones)}`);
-    return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace), where), cells);
-  });
-
+  const [keyspaces, more] = shortened("costs", active, 8);
+  const columns = levels.filter((level) => active.some((keyspace) => isActive(keyspace, level)));
   const heading = (level) => [title(level), el("small", null, PROMISES[level])];
-  return card("costs", header, table("costs", ["Keyspace", ...columns.map(heading)], rows), more, remark);
+  const rows = keyspaces.map((keyspace) => costRow(state, keyspace, columns));
+
+  const names = state.keyspaces.filter((keyspace) => !active.includes(keyspace)).map(({ name }) => name);
+  const idle = [
+    list(levels.filter((level) => !columns.includes(level)).map((level) => title(level).toLowerCase())),
+    names.length > 0 && `${plural(names.length, "keyspace")}${names.length > 8 ? "" : ` (${list(names)})`}`,
+  ].filter(Boolean);
+  const folded = idle.length > 0 && el("p.note", null, `Idle in the last minute: ${idle.join("; ")}.`);
+  return card("costs", header, table("costs", ["Keyspace", ...columns.map(heading)], rows), more, folded, remark);
+}
+
+/** Whether a cell of the costs has anything to show. Lost or overdue writes stay visible without requests. */
+function hasFigures({ costs, visibility, weak_reads }, { name, lost, lost_unknown }, level) {
+  const isOwn = (entry) => entry.keyspace === name;
+  if (costs.some((entry) => isOwn(entry) && entry.level === level && entry.answered != null)) return true;
+  if (level === "write") return lost > 0 || lost_unknown || visibility.filter(isOwn).some(isOverdue);
+  return weak_reads.some((entry) => isOwn(entry) && entry.level === level);
+}
+
+function costRow(state, keyspace, columns) {
+  const cells = columns.map((level) => {
+    const measured = state.costs.find((entry) => entry.keyspace === keyspace.name && entry.level === level);
+    const isOffered = level in TITLES || keyspace.levels.map(levelName).includes(level);
+    const content = hasFigures(state, keyspace, level)
+      ? [cost(keyspace, level, measured), measuredStaleness(state, keyspace.name, level)]
+      : el("span.none", null, isOffered ? "–" : "not offered");
+    return el("td", { "data-label": title(level) }, content);
+  });
+  const zones = primaryZones(state, keyspace.name);
+  const where = zones.length > 0 && el("small", null, `primaries in ${list(zones)}`);
+  return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace), where), cells);
 }
 
 /** The zones that have a primary of the keyspace `name`. */
@@ -88,12 +109,11 @@ function cost(keyspace, level, measured) {
   );
 
   const isRead = !(level in TITLES);
-  if (isRead && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
-  if (measured?.answered == null) return [el("span.none", null, "no requests"), level === "write" && losses];
+  if (measured?.answered == null) return level === "write" && losses;
 
   const { rate, p50_ms, p99_ms, answered, stale_ms } = measured;
   return [
-    el("div", null, p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")]),
+    p50_ms !== null && el("div", null, el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")),
     p99_ms !== null && line(`99 % within ${duration(p99_ms)}`),
     line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
     level === "write" ? losses : isRead && line(provedBound(level === "linearizable" ? (stale_ms ?? 0) : stale_ms)),
@@ -106,21 +126,23 @@ function provedBound(ms) {
 }
 
 /** The visibility delay of writes by zone, or the share of stale reads. A lowered read counts at its achieved level. */
-function measuredStaleness(state, name, level, hasRequests) {
+function measuredStaleness(state, name, level) {
   const line = (label, text, bad) => el("small.measured", { class: bad && "bad" }, `${label}: ${text}`);
   if (level === "write") {
     const zones = state.visibility.filter(({ keyspace }) => keyspace === name);
-    if (!zones.length) return hasRequests && line("visible", "unknown");
+    if (!zones.length) return line("visible", "unknown");
     const label = ({ zone }) => (zone ? `visible in ${zone}` : "visible");
     return zones.map((entry) => line(label(entry), visibilityDelay([entry]), isOverdue(entry)));
   }
 
-  if (level === "transaction" || level === "linearizable") return null;
+  if (level in TITLES || level === "linearizable") return null;
   const reads = state.weak_reads.filter((entry) => entry.keyspace === name && entry.level === level);
-  return (hasRequests || reads.length > 0) && line("stale", staleShare(reads));
+  return line("stale", staleShare(reads));
 }
 
+/** The card is absent if no transaction is in doubt. */
 export function inDoubt(state) {
+  if (!state.in_doubt.length) return null;
   const [transactions, more] = shortened("in-doubt", state.in_doubt, 4);
   const entry = ({ id, group, keyspace, home, participants, age_ms, locked_keys }) => {
     const sentences = [
@@ -139,7 +161,7 @@ export function inDoubt(state) {
   return card(
     "in-doubt",
     { title: "Transactions in doubt", note: "hold locks until commit or abort is known" },
-    transactions.length ? el("ul.records", null, transactions.map(entry)) : el("p.none", null, "None."),
+    el("ul.records", null, transactions.map(entry)),
     more,
   );
 }

@@ -24,7 +24,7 @@ const LABELLED_PAUSE_MS = 600;
 const PAUSE_SLACK_MS = 300;
 /** A curve is interrupted where samples are missing for this long. */
 const CURVE_GAP_MS = 1500;
-/** A chart of fewer pixels has less text. */
+/** A chart of fewer pixels has fewer labels on its axis. */
 const NARROW = 560;
 
 /** Shows a past moment on the whole page. The chart stands still meanwhile, and grows if it lacks the moment. */
@@ -56,11 +56,7 @@ export function timeline(state, history, width, faults = history.outages) {
   );
   return card(
     "timeline",
-    {
-      title: "Acknowledged requests",
-      note: "per second, at this router; grey marks faults",
-      tools,
-    },
+    { title: "Client requests", note: "acknowledged per second, at this router; grey marks faults", tools },
     chart(state, history, faults, { start, end, width, x }),
     slider(history, end, length),
   );
@@ -89,7 +85,7 @@ function chart(state, history, faults, scale) {
   const { start, end, width, x } = scale;
   const samples = history.samples.filter((sample) => sample.time_ms >= start && sample.time_ms <= end);
   const keyspaces = busiest(state.keyspaces, samples);
-  const height = keyspaces.length > 2 ? 27 : 58;
+  const height = keyspaces.length > 2 ? 32 : 58;
   const bottom = TOP + Math.max(1, keyspaces.length) * (height + GAP);
   const omitted = state.keyspaces.length - keyspaces.length;
 
@@ -269,7 +265,7 @@ function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, 
   const visible = allPauses.filter(({ from, to }) => to > start && from < end);
   const y = base - height - 4;
   const shown = runs.flat().findLast((point) => point.time <= (view.moment ?? end));
-  const rate = width < NARROW ? "" : `, ${number(shown?.rate ?? 0)}/s`;
+  const rate = `, ${number(shown?.rate ?? 0)}/s`;
   const titleEnd = (name.length + mode.length + rate.length + 3) * CHARACTER;
   const mark = ({ from, to, texts }) =>
     el("path.pause", { d: `M${x(from)} ${base}H${Math.max(x(to), x(from) + 2)}` }, el("title", null, texts[0]));

@@ -6,26 +6,30 @@ import { change } from "../view.js";
 import { control } from "./controls.js";
 
 const ICONS = {
-  kill: "M10 3v6M6 5.2a6.2 6.2 0 1 0 8 0",
   pause: "M7.5 5v10M12.5 5v10",
   isolate: "M2.5 10h4M13.5 10h4M12 4.5l-4 11",
   clock: "M10 3.8a6.2 6.2 0 1 0 0 12.4 6.2 6.2 0 0 0 0-12.4M10 7v3.2l2.2 1.3",
 };
-const DELAYS_MS = [1, 10, 40, 300, 1000, 2000];
+const EFFECTS = [["0", "cut it"], ...[1, 10, 40, 300, 1000, 2000].map((ms) => [`${ms}`, `slow it by ${limit(ms)}`])];
+const DIRECTIONS = [
+  ["both", "in both directions"],
+  ["forward", "only left to right"],
+  ["back", "only right to left"],
+];
 const CLIENTS = [
   [0, "off"],
   [4, "4 clients"],
   [32, "32 clients"],
 ];
 
-/** What a click on a link does. */
-const linkOptions = { delayMs: 40, both: false };
+/** What a click on a link does. The effect is a delay in milliseconds, or 0 for a cut. */
+const linkOptions = { effect: "0", direction: "both" };
 
 /** The first column of the console's matrix of replicas, with the faults and the controls of each node. */
 export function nodeColumn(lab, locked) {
-  const captions = ["kill", "pause", "cut", "clock"].map((name) => el("span", null, name));
+  const captions = ["pause", "isolate", "clock"].map((name) => el("span", null, name));
   return {
-    width: 248,
+    width: 272,
     heading: [el("span", null, "Node"), el("span.captions", { "aria-hidden": "true" }, captions)],
     describe: (node) => describeNode(node, lab, locked),
   };
@@ -70,40 +74,21 @@ function nodeControls({ id, state, clock_s }, locked) {
   return el(
     "span.controls",
     null,
-    button("kill", `Kill n${id}`, { do: "kill" }),
+    el("button.quiet.kill", { "aria-label": `Kill n${id}`, ...send({ do: "kill" }) }, "Kill"),
     button("pause", `Pause n${id}`, { do: "pause" }),
     button("isolate", `Cut n${id} off`, { do: "isolate" }),
     button("clock", `Set the clock of n${id} ${clock_s ? "right" : "1 h ahead"}`, { clock_s: clock_s ? 0 : 3600 }),
   );
 }
 
-/** The card with the faults that concern more than one node. `locked` disables its controls. */
+/** The card with the faults of zones and services. `locked` disables its controls. */
 export function faults(lab, locked) {
-  const heal = el(
-    "div.tools",
-    null,
-    el("button.quiet", { off: locked, onclick: () => control("heal") }, "Heal everything"),
-  );
-  const setOptions = (options) => {
-    Object.assign(linkOptions, options);
-    change();
-  };
-  const delays = DELAYS_MS.map((ms) => [String(ms), limit(ms)]);
   const setting = (name, input) => el("div.setting", null, el("span", null, name), input);
 
   return card(
     "faults",
-    { title: "Faults", tools: heal },
+    { title: "More faults" },
     zones(lab, locked),
-    el("p.note", null, "Click a network link to slow, cut or heal it."),
-    links(lab, locked),
-    setting(
-      "A slow link adds",
-      select("delay", "A slow link adds", delays, String(linkOptions.delayMs), (ms) =>
-        setOptions({ delayMs: Number(ms) }),
-      ),
-    ),
-    toggle("Change both directions", linkOptions.both, () => setOptions({ both: !linkOptions.both })),
     toggle("Metadata store answers", lab.metadata, () => control("metadata", { up: !lab.metadata }), locked),
     setting(
       "Workload",
@@ -148,31 +133,40 @@ function toggle(label, on, onclick, off) {
   );
 }
 
-/** The look of a link with this fault, and what a click does. Clicks cycle through slow, cut and open. */
-function linkState(fault) {
-  if (!fault) return { look: "open", text: "", verb: "Slow", next: { delay_ms: linkOptions.delayMs } };
-  if (fault.cut) return { look: "cut", text: "cut", verb: "Heal", next: {} };
-  return { look: "slow", text: limit(fault.delay_ms), verb: "Cut", next: { cut: true } };
+/** The card with one button for each pair of nodes. */
+export function links(lab, locked) {
+  const option = (name, options) =>
+    select(`link-${name}`, `The ${name} of a click`, options, linkOptions[name], (value) => {
+      linkOptions[name] = value;
+      change();
+    });
+  const note = ["Click a link to ", option("effect", EFFECTS), " ", option("direction", DIRECTIONS)];
+  const heal = el("button.quiet.tools", { off: locked, onclick: () => control("heal") }, "Heal everything");
+
+  const ids = lab.nodes.map((node) => node.id);
+  const buttons = ids.map((left, index) => ids.slice(index + 1).map((right) => link(left, right, lab, locked)));
+  return card("links", { title: "Network", note, tools: heal }, el("div.links", null, buttons));
 }
 
-/** A grid with one button for each direction between two nodes. */
-function links(lab, locked) {
-  const ids = lab.nodes.map((node) => node.id);
-  const link = (from, to) => {
+/** The button of the link between two nodes. It heals the link if a chosen direction has a fault. */
+function link(left, right, lab, locked) {
+  const faultOf = (from, to) => {
     const fault = lab.links.find((entry) => entry.from === from && entry.to === to);
-    const { look, text, verb, next } = linkState(fault);
-    const label = `${verb} the link from n${from} to n${to}${text && `, now ${text}`}`;
-    const onclick = () => control("links", { from, to, both: linkOptions.both, ...next });
-    return el("button", { class: look, title: label, "aria-label": label, off: locked, onclick }, text);
+    return fault ? (fault.cut ? "cut" : limit(fault.delay_ms)) : "";
   };
-  return el(
-    "div.links",
-    { "--nodes": ids.length },
-    el("span"),
-    ids.map((id) => el("span", null, `to n${id}`)),
-    ids.map((from) => [
-      el("span.from", null, `from n${from}`),
-      ids.map((to) => (from === to ? el("span") : link(from, to))),
-    ]),
-  );
+  const forward = faultOf(left, right);
+  const back = faultOf(right, left);
+  const text = forward === back ? forward : `${forward && `→\u00a0${forward}`} ${back && `←\u00a0${back}`}`.trim();
+
+  const [from, to] = linkOptions.direction === "back" ? [right, left] : [left, right];
+  const both = linkOptions.direction === "both";
+  const delay_ms = Number(linkOptions.effect);
+  const effect = delay_ms ? ["Slow", { delay_ms }] : ["Cut", { cut: true }];
+  const [verb, next] = (both ? text : faultOf(from, to)) ? ["Heal", {}] : effect;
+
+  const look = text.includes("cut") ? "cut" : text && "slow";
+  const onclick = () => control("links", { from, to, both, ...next });
+  const name = [el("span.unseen", null, `${verb} the link `), `n${left}`, el("i", null, " "), `n${right}`];
+  const title = `${verb} this link`;
+  return el("button", { class: look, title, off: locked, onclick }, name, el("small", null, text));
 }

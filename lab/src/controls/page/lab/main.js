@@ -4,7 +4,7 @@
 
 import { advice } from "../advice.js";
 import { start } from "../app.js";
-import { el } from "../dom.js";
+import { el, remembered } from "../dom.js";
 import { certificates, failovers } from "../failovers.js";
 import { terms } from "../frame.js";
 import { keys } from "../keys.js";
@@ -14,15 +14,18 @@ import { timeline } from "../timeline.js";
 import { change, view } from "../view.js";
 import { hasLabKey, notices, post, takeLabKey } from "./controls.js";
 import { diagram, keepingDiagramInView } from "./diagram.js";
-import { faults, nodeColumn } from "./faults.js";
+import { faults, links, nodeColumn } from "./faults.js";
 import { plot } from "./plot.js";
 import { ring } from "./ring.js";
 import { catalogue, hasPlot, isAboutRing, isPlaying, scenario, withoutEarlierWarnings } from "./scenarios.js";
 import { tradeoff } from "./tradeoff.js";
 
 const NO_KEY = "The controls need the key of this lab. Open the whole address that fulcrum lab printed.";
+/** The costs have over 100 changing figures, so the page updates them only at this interval. */
+const COSTS_MS = 2000;
+const rememberCosts = remembered();
 
-function cards({ state, history, width, lost }) {
+function cards({ state, history, widths, lost }) {
   const { live } = history;
   const { lab } = live;
   const busy = Boolean(lost || !hasLabKey() || isPlaying(lab) || lab.tradeoff?.running);
@@ -30,20 +33,19 @@ function cards({ state, history, width, lost }) {
   const locked = busy || view.moment !== null;
   const write = hasLabKey() ? (body) => post("write", body) : null;
 
-  const stage = [
-    isAboutRing(lab) && ring(live),
-    replicas(state, width, nodeColumn(state.lab, locked)),
-    timeline(state, history, width, lab.faults),
-    hasPlot(lab) && plot(lab.run, width),
-    diagram(live, width, busy),
-  ];
-  const records = el("div.pair", null, failovers(state), certificates(state));
+  const width = widths.replicas;
+  const nodes = [replicas(state, width, nodeColumn(state.lab, locked)), links(state.lab, locked)];
+  const course = el("a.play", { href: "#course" }, `${lab.scenarios.length} guided scenarios ↓`);
+  const stage = [isAboutRing(lab) && ring(live), hasPlot(lab) && plot(lab.run, width), diagram(live, width, busy)];
+  const costInputs = [Math.floor(state.time_ms / COSTS_MS), ...Object.values(view)];
   return [
     el("p.notice", { hidden: hasLabKey() }, NO_KEY),
-    columns(stage, scenario(history, busy), view.focus && "followed"),
+    columns("cluster", nodes, [timeline(state, history, widths.timeline, lab.faults), course]),
+    columns("course", [stage, catalogue(lab, busy)], scenario(history, busy)),
     columns(
-      [catalogue(lab, busy), costs(state, comparison(state)), advice(live), records],
-      [faults(state.lab, locked), inDoubt(state)],
+      "effects",
+      [rememberCosts(costInputs, () => costs(state, comparison(state))), advice(live)],
+      [faults(state.lab, locked), failovers(state), certificates(state), inDoubt(state)],
     ),
     !isAboutRing(lab) && ring(live),
     tradeoff(lab, busy),
@@ -53,8 +55,8 @@ function cards({ state, history, width, lost }) {
   ];
 }
 
-function columns(wide, rail, look) {
-  return el("div.columns.lab", { class: look }, el("div.wide", null, wide), el("div.rail", null, rail));
+function columns(id, wide, rail) {
+  return el("div.columns.lab", { id }, el("div.wide", null, wide), el("div.rail", null, rail));
 }
 
 /** Says whether the lab's rows compare the modes. The distance to a primary can cost more than its mode. */
@@ -74,9 +76,9 @@ addEventListener("hashchange", () => {
 start({
   badge: () => el("span.armed", null, "Lab", el("span", null, ": a test cluster that you can break")),
   sections: {
-    replicas: "Replicas",
+    main: "Nodes",
+    course: "Scenarios",
     diagram: "Messages",
-    catalogue: "Scenarios",
     faults: "Faults",
     ring: "Ring",
     tradeoff: "Trade-off",

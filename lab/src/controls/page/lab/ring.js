@@ -136,7 +136,7 @@ function placement(method, title, { [method]: { before, after }, groups, slots, 
     el(
       "p.located",
       { role: "status" },
-      el("code", null, key.key || "The empty key"),
+      el("code", null, key.key),
       ` hashes to slot ${key.slot}, and `,
       el("b", null, whereIs(key.slot)),
     ),

@@ -56,7 +56,7 @@ function choose(id) {
   chosenId = id;
   change();
   if (id === LESSON.id) showRing();
-  else document.getElementById("scenario").scrollIntoView({ block: "nearest" });
+  else document.getElementById("course").scrollIntoView();
 }
 
 function play(id) {
