@@ -131,8 +131,7 @@ class Scenario:
         arguments = [step[name] for name in ("key", "value", "keys", "values") if name in step]
         if "snapshot" in step:
             read = getattr(self.named[step["snapshot"]], step["do"])
-            result = await done(read(keyspace, *arguments, **options_of(step)))
-            return {"value": text(result)} if step["do"] == "get" else self.describe(step, result)
+            return self.describe(step, await done(read(keyspace, *arguments, **options_of(step))))
         return self.describe(step, await done(getattr(keyspace, step["do"])(*arguments, **options_of(step))))
 
     def describe(self, step: Step, result: Any) -> Step:

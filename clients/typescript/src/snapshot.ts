@@ -11,7 +11,7 @@ import { Keyspace } from './keyspace.js';
 import type { KeyRange, ScanOptions } from './options.js';
 import { Requests } from './requests.js';
 import { outsideTrace } from './trace.js';
-import type { Row } from './values.js';
+import type { Entry, Row } from './values.js';
 import { rpc, type v1 } from './wire.js';
 
 const BATCH_MAX_KEYS = 1024;
@@ -44,10 +44,10 @@ export class Snapshot implements AsyncDisposable {
   }
 
   /**
-   * Returns the row of a key, or undefined if it had no value.
+   * Returns the entry of a key, or undefined if it had no value.
    * @throws {@link DecodeError} if the codec rejects the value.
    */
-  async get<V>(keyspace: Keyspace<V>, key: Key, options: CallOptions = NO_OPTIONS): Promise<Row<V> | undefined> {
+  async get<V>(keyspace: Keyspace<V>, key: Key, options: CallOptions = NO_OPTIONS): Promise<Entry<V> | undefined> {
     checkOptions('get of a snapshot', options, check.CALL);
     return this.view(keyspace).get(key, options);
   }

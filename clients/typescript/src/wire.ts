@@ -35,9 +35,10 @@ export const bigintOf = (value: number | Long): bigint =>
 /** Empty bytes are decoded as an array, and all others as a `Buffer`. */
 export const bufferOf = (bytes: Uint8Array): Buffer => (bytes.length > 0 ? (bytes as Buffer) : Buffer.alloc(0));
 
-function levelOf(level: v1.Consistency | null): Level {
+function levelOf(level: v1.Consistency | null): Level | 'snapshot' {
   if (level?.linearizable) return 'linearizable';
   if (level?.session) return 'session';
+  if (level?.snapshot) return 'snapshot';
   return level?.boundedMs == null ? 'eventual' : { boundedMs: numberOf(level.boundedMs) };
 }
 

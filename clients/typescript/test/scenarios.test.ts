@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { before, describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { ConditionFailedError, connect, FulcrumError, type Snapshot } from 'fulcrum-client';
+import { ConditionFailedError, connect, type Entry, FulcrumError, type Snapshot } from 'fulcrum-client';
 import type { Keyspace, Lock, Row, ScanOptions, Transaction, Watch, WatchEvent, Written } from 'fulcrum-client';
 import { cluster, db, PACKAGE, PATIENT } from './support.js';
 
@@ -21,6 +21,13 @@ async function scanned(scan: AsyncIterable<Row>): Promise<Json> {
   const rows = [];
   for await (const row of scan) rows.push(row);
   return rowsOf(rows);
+}
+
+function entryOf(entry: Entry | undefined): Json {
+  if (!entry) return { value: null };
+  const { mode, asked, lowered = null } = entry.receipt;
+  const level = typeof asked === 'object' ? asked.boundedMs : asked;
+  return { value: text(entry), version: entry.version, expires: entry.expiresAtMs > 0, mode, asked: level, lowered };
 }
 
 function writtenOf({ receipt, ...written }: Written): Json {
@@ -95,7 +102,7 @@ class Scenario {
   }
 
   private async inSnapshot(step: Json, keyspace: Keyspace, s: Snapshot): Promise<Json> {
-    if (step.do === 'get') return { value: text(await s.get(keyspace, step.key)) };
+    if (step.do === 'get') return entryOf(await s.get(keyspace, step.key));
     if (step.do === 'get_many') return { values: (await s.getMany(keyspace, step.keys)).map(text) };
     if (step.do === 'count') return { count: await s.count(keyspace, optionsOf(step)) };
     assert.equal(step.do, 'scan');
@@ -127,14 +134,7 @@ class Scenario {
       unlock: () => this.locks.get(name)!.release(),
       watch: async () =>
         void this.watches.set(name, await keyspace.watch({ ...options, includeCurrent: true }).start()),
-      get: async () => {
-        const entry = await keyspace.get(key, options);
-        if (!entry) return { value: null };
-        const { mode, asked, lowered = null } = entry.receipt;
-        const level = typeof asked === 'object' ? asked.boundedMs : asked;
-        const expires = entry.expiresAtMs > 0;
-        return { value: text(entry), version: entry.version, expires, mode, asked: level, lowered };
-      },
+      get: () => keyspace.get(key, options).then(entryOf),
       scan: () => scanned(keyspace.scan(options as ScanOptions)),
       snapshot: async () => void this.snapshots.set(name, await db.snapshot(step.keyspaces)),
       close: () => this.snapshots.get(name)!.close(),

@@ -19,7 +19,7 @@ class Receipt:
     mode: str
     """The mode of the keyspace: `sync`, `async`, `raft`, `paxos` or `leaderless`."""
     asked: str | None
-    """The requested level: `linearizable`, `bounded:500ms`, `session` or `eventual`."""
+    """The requested level: `linearizable`, `bounded:500ms`, `session`, `eventual` or `snapshot`."""
     achieved: str | None
     """The level of the response. It differs from `asked` only if the read accepted a weaker level."""
     lowered: str | None

@@ -13,7 +13,7 @@ from fulcrum._codecs import BYTES, V
 from fulcrum._core import Core, Retries
 from fulcrum._keys import Key
 from fulcrum._keyspace import Keyspace, Scan
-from fulcrum._results import Row
+from fulcrum._results import Batch, Entry, Row
 from fulcrum._runtime import cancel, detach, spawn
 from fulcrum._session import Session
 from fulcrum._transaction import Handle
@@ -39,17 +39,18 @@ class Snapshot:
         self._is_closed = False
         self._renewals = detach(_renew(core, begun, weakref.ref(self)))
 
-    async def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Row[V] | None:
+    async def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Entry[V] | None:
         """Reads a key. Returns `None` if it had no value.
 
         Raises `InvalidError` with `SNAPSHOT_LOST` if the snapshot is closed or lost. Start again with a new one then.
         Raises `UnavailableError` after the timeout, and `InvalidError` for a keyspace outside the snapshot.
         """
-        return (await self.get_many(keyspace, [key], timeout=timeout))[0]
+        options: ReadOptions = {} if timeout is None else {"timeout": timeout}
+        return await self._view(keyspace).get(key, **options)
 
     async def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
-    ) -> list[Row[V] | None]:
+    ) -> Batch[Row[V] | None]:
         """Reads any number of keys, and returns a row or `None` for each. Raises the errors of `get`."""
         options: ReadOptions = {} if timeout is None else {"timeout": timeout}
         return await self._view(keyspace).get_many(keys, **options)

@@ -259,12 +259,12 @@ class Snapshot(_Wrapper):
         self._inner = inner
         self._token = inner._token
 
-    def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Row[V] | None:
+    def get(self, keyspace: Handle[V] | str, key: Key, *, timeout: Seconds = None) -> Entry[V] | None:
         return run(self._inner.get(keyspace, key, timeout=timeout))
 
     def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
-    ) -> list[Row[V] | None]:
+    ) -> Batch[Row[V] | None]:
         return run(self._inner.get_many(keyspace, encode_keys(keys), timeout=timeout))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
