@@ -262,7 +262,7 @@ impl SharedParts {
             clock: self.clock.clone(),
             dialer: self.dialer.clone(),
             backends: self.backends(),
-            metrics: PlacementMetrics::new(self.metrics.served()),
+            metrics: PlacementMetrics::new(self.metrics.served()).with_zero_counts(),
         };
 
         MetadataConnection::start(

@@ -32,6 +32,14 @@ fulcrum_server::declare_metrics! {
 }
 
 impl PlacementMetrics {
+    /// Begins the series of changes at 0, so that the first change shows as an increase.
+    pub(crate) fn with_zero_counts(self) -> Self {
+        for change in ["rebuild", "rebalance", "remove", "release", "hand_over", "split"] {
+            self.changes_total.with_label_values(&[change]);
+        }
+        self
+    }
+
     /// Resets the gauges, because placement is not active on this node.
     pub(crate) fn reset(&self) {
         let gauges = [
