@@ -5,7 +5,7 @@
 
 use super::prefix_hint::suggest_tuple;
 use crate::args::{ReadArgs, WatchArgs};
-use crate::context::{CommandResult, Context, key_from, note, print};
+use crate::context::{CommandResult, Context, key_from, note, print, print_if_open};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::key::{key_fields, show_key};
 use crate::render::{Paint, bytes_field, json_line, shorten, span, width};
@@ -42,7 +42,11 @@ pub async fn run(context: &Context, args: &WatchArgs) -> CommandResult {
     };
     let shown = tokio::select! {
         never = hint => never,
-        shown = show_all(context, args, &mut events) => shown,
+        shown = show_all(context, args, &mut events) => match shown {
+            // The token would skip the changes that the reader has not taken.
+            Ok(false) => return Ok(Exit::Ok),
+            shown => shown.map(drop),
+        },
         () = time_up => Ok(()),
         () = signals.received() => Ok(()),
     };
@@ -68,8 +72,8 @@ fn configure(watch: Watch, args: &WatchArgs) -> Result<Watch, CliError> {
     })
 }
 
-/// Prints events until the watch fails or reaches `--count`.
-async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents) -> Result<(), CliError> {
+/// Prints events until the watch fails or reaches `--count`. Returns false as soon as the output is closed.
+async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents) -> Result<bool, CliError> {
     let encoding = args.encoding.encoding();
     let what = format!("cannot watch '{}'", args.keyspace);
     let mut counted = 0;
@@ -81,10 +85,13 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
             WatchEvent::Progress(_) => events.token(),
             _ => None,
         };
-        if context.json() {
-            print(json_line(&as_json(&event, token.as_ref(), encoding)) + "\n")?;
+        let text = if context.json() {
+            json_line(&as_json(&event, token.as_ref(), encoding)) + "\n"
         } else {
-            print(line(&event, token.as_ref(), encoding, context.paint))?;
+            line(&event, token.as_ref(), encoding, context.paint)
+        };
+        if !print_if_open(&text)? {
+            return Ok(false);
         }
 
         // `--count` counts only the events that have a key.
@@ -95,7 +102,7 @@ async fn show_all(context: &Context, args: &WatchArgs, events: &mut WatchEvents)
             }
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Prints the token with which another run continues after the last printed event.

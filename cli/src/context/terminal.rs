@@ -10,19 +10,26 @@ use std::sync::LazyLock;
 
 /// Writes text to standard output.
 pub fn print(text: impl AsRef<str>) -> Result<(), CliError> {
+    print_if_open(text.as_ref()).map(drop)
+}
+
+/// Like [`print()`], but returns false if the reader of the pipe has ended.
+pub fn print_if_open(text: &str) -> Result<bool, CliError> {
     static PAINT: LazyLock<Paint> = LazyLock::new(Paint::for_stdout);
-    print_raw(PAINT.harmless(text.as_ref()).as_bytes())
+    write_if_open(PAINT.harmless(text).as_bytes())
 }
 
 /// Writes bytes to standard output unchanged. A closed pipe is not an error, as in `fulcrum scan | head`.
 pub fn print_raw(bytes: &[u8]) -> Result<(), CliError> {
+    write_if_open(bytes).map(drop)
+}
+
+fn write_if_open(bytes: &[u8]) -> Result<bool, CliError> {
     let mut output = io::stdout().lock();
-    let written = output.write_all(bytes).and_then(|()| output.flush());
-    match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(CliError::file("cannot write to standard output", error))
-        }
-        _ => Ok(()),
+    match output.write_all(bytes).and_then(|()| output.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(CliError::file("cannot write to standard output", error)),
     }
 }
 

@@ -181,6 +181,12 @@ fn watches(dev: &DevProcess) {
     assert_eq!(dev.exit(&["watch", "nowhere", "--for", "5s"]), Some(1));
     let shown = dev.ok(&["watch", "users", "alice", "--include-current", "--count", "1"]);
     assert!(shown.contains("current") && shown.contains("alice = 2"), "{shown}");
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let arguments = ["watch", "users", "--progress", "--for", "60s", "--router", &dev.router];
+    let unread = Command::new(FULCRUM).args(arguments).stdout(writer).output().unwrap();
+    assert!(unread.status.success() && unread.stderr.is_empty(), "it must end without a token: {unread:?}");
 }
 
 fn transactions(dev: &DevProcess) {
