@@ -165,7 +165,7 @@ pub struct DeleteRangeArgs {
     /// Delete every key of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
     pub all: bool,
-    /// Do not ask for confirmation. Required without a terminal, if the range holds every key of the keyspace
+    /// Do not ask for confirmation. Without a terminal, --all requires it
     #[arg(long)]
     pub yes: bool,
     /// Only show the plan and the number of keys in the range

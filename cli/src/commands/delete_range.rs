@@ -4,7 +4,7 @@
 
 use super::prefix_hint::suggest_tuple;
 use super::scan::resume_token;
-use crate::args::{DeleteRangeArgs, RangeArgs, ReadArgs};
+use crate::args::{DeleteRangeArgs, ReadArgs};
 use crate::context::{CommandResult, Context, confirm, key_from, show_plan};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{ProgressDisplay, number_of, receipt_json, visible};
@@ -34,7 +34,7 @@ pub async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandResult {
         return context.show(json!({"would_delete": keys}), format!("would delete {}\n", number_of(keys, "key")));
     }
 
-    if args.all || (!args.yes && holds_every_key(&keyspace, &args.range).await?) {
+    if args.all {
         confirm(args.yes, &format!("Delete every key of '{}'?", args.keyspace)).await?;
     }
 
@@ -92,24 +92,6 @@ fn describe_plan(args: &DeleteRangeArgs) -> Result<String, CliError> {
         plan += &format!(" {words} '{}'", visible(bound.as_bytes()));
     }
     Ok(plan)
-}
-
-/// Whether the range holds the first and the last key of the keyspace, and therefore all its keys.
-async fn holds_every_key(keyspace: &Keyspace, range: &RangeArgs) -> Result<bool, CliError> {
-    let what = format!("nothing was deleted; without --yes, the command must first read '{}'", keyspace.name());
-    let bound = |text: &Option<String>| key_from(text.as_deref().unwrap_or_default(), false);
-    let prefix = bound(&range.prefix)?;
-    let start = bound(&range.start)?;
-    let end = bound(&range.end)?;
-
-    let first = keyspace.scan(Range::all()).keys_only().limit(1);
-    for scan in [first.clone(), first.reverse()] {
-        let Some(row) = std::pin::pin!(scan.rows()).try_next().await.or_fail(&what)? else { return Ok(false) };
-        if !row.key.starts_with(&prefix) || row.key < start || (!end.is_empty() && row.key >= end) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Counts the keys of the range, if a terminal shows the progress bar.

@@ -260,7 +260,7 @@ fn a_killed_restore_brings_no_deleted_key_back_unless_the_user_asks_for_it() {
         signalled(child, Signal::KILL);
 
         // The deleted keys are the first ones. The key of a client keeps the keyspace from being empty.
-        dev.ok(&["delete-range", name, "--prefix", "cart ", "--yes"]);
+        dev.ok(&["delete-range", name, "--prefix", "cart "]);
         dev.ok(&["put", name, "live", "1"]);
         reported(&dev.run(&restore), 1, &["is absent", "--absent-keys"]);
         assert_eq!(dev.exit(&["get", name, "cart 0000"]), Some(3));

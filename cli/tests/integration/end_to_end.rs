@@ -323,12 +323,11 @@ fn files(dev: &DevProcess, folder: &Path) -> Vec<u8> {
 fn deleting_every_key_needs_a_confirmation(dev: &DevProcess) {
     dev.ok(&["delete-range", "copy", "--all", "--yes"]);
     dev.ok(&["txn", "run", "-e", "put copy k1 v", "-e", "put copy k2 v", "-e", "put copy k3 v"]);
-    for range in ["--all", "--prefix=k", "--prefix=b\"\"", "--start=k1", "--end=z"] {
+    for range in ["--all", "--prefix=", "--prefix=b\"\"", "--start=", "--end="] {
         assert_eq!(dev.exit(&["delete-range", "copy", range]), Some(2), "{range}");
     }
     assert_eq!(dev.ok(&["delete-range", "copy", "--start=k3"]), "deleted 1 key\n");
-    assert_eq!(dev.ok(&["delete-range", "copy", "--end=k2"]), "deleted 1 key\n");
-    assert_eq!(dev.ok(&["delete-range", "copy", "--prefix=k", "--yes"]), "deleted 1 key\n");
+    assert_eq!(dev.ok(&["delete-range", "copy", "--all", "--yes"]), "deleted 2 keys\n");
 }
 
 fn tuple_keys_and_touch(dev: &DevProcess) {
