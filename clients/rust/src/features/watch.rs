@@ -276,12 +276,13 @@ impl ActiveWatch {
         // The time in which the caller did not read is no stall.
         self.last_contact = Instant::now();
         loop {
+            let was_open = self.stream.is_some();
             match self.read().await {
                 Ok(response) => {
                     self.retries.reset();
                     return self.events_of(response);
                 }
-                Err(failure) => self.recover(failure).await?,
+                Err(failure) => self.recover(failure, was_open).await?,
             }
         }
     }
@@ -361,7 +362,7 @@ impl ActiveWatch {
     }
 
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
-    async fn recover(&mut self, failure: AttemptError) -> Result<(), Error> {
+    async fn recover(&mut self, failure: AttemptError, was_open: bool) -> Result<(), Error> {
         self.stream = None;
         self.last_progress = None;
         if let Some(router) = self.router
@@ -374,8 +375,9 @@ impl ActiveWatch {
             return Err(final_error.into());
         }
 
+        // A stream that was open always gets another attempt, because this process may have been suspended.
         let pause = backoff::pause_after(self.retries.failures());
-        if self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
+        if !was_open && self.last_contact.elapsed() + pause >= self.watch.stall_timeout {
             return Err(self.retries.last_error().into());
         }
         tokio::time::sleep(pause).await;

@@ -156,3 +156,12 @@ async fn a_broken_watch_fails_after_its_stall_timeout() {
     let last = watch.events().collect::<Vec<_>>().await.pop();
     assert!(matches!(last, Some(Err(Error::Unreachable { .. }))), "{last:?}");
 }
+
+#[tokio::test]
+async fn a_watch_that_breaks_after_its_stall_timeout_still_reconnects() {
+    let (fake, client) = connected().await;
+    fake.with(|state| state.scripts.extend([vec![start(behind(4))], vec![start(behind(4)), reported(5, 1)]]));
+    let mut events = client.keyspace("k").watch().stall_timeout(Duration::ZERO).events();
+    let event = events.try_next().await.unwrap().unwrap();
+    assert_eq!(value(&event).as_deref(), Some("5.0"));
+}
