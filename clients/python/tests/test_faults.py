@@ -63,11 +63,11 @@ async def test_a_batch_repeats_only_the_writes_that_can_still_succeed(
     keyspace, call = (await connect()).keyspace(shared.name), _pipeline.Router.call
     actions = {"OVERLOADED": types_pb2.ERROR_ACTION_RETRY, "UNKNOWN": types_pb2.ERROR_ACTION_CHECK_OUTCOME}
 
-    async def apply_only_the_first(router: Any, method: Any, request: Any, deadline: float) -> Any:
+    async def apply_only_the_first(router: Any, method: Any, request: Any, *rest: Any) -> Any:
         if not isinstance(request, kv_pb2.BatchWriteRequest):
-            return await call(router, method, request, deadline)
+            return await call(router, method, request, *rest)
         first = kv_pb2.BatchWriteRequest(keyspace=request.keyspace, writes=request.writes[:1])
-        response = await call(router, method, first, deadline)
+        response = await call(router, method, first, *rest)
         for code in (write.put.value.decode() for write in request.writes[1:]):
             response.items.add(error={"code": code, "action": actions[code]})
         return response
@@ -112,9 +112,9 @@ async def test_the_error_of_an_item_changes_the_router(
     keyspace = (await connect(f"{proxy.address},{fulcrum_router}")).keyspace(shared.name)
     call = _pipeline.Router.call
 
-    async def fail_batches(router: Any, method: Any, request: Any, deadline: float) -> Any:
+    async def fail_batches(router: Any, method: Any, request: Any, *rest: Any) -> Any:
         if not isinstance(request, kv_pb2.BatchWriteRequest):
-            return await call(router, method, request, deadline)
+            return await call(router, method, request, *rest)
         response = kv_pb2.BatchWriteResponse()
         response.items.add(error={"code": code, "action": types_pb2.ERROR_ACTION_RETRY})
         return response
@@ -129,7 +129,7 @@ async def test_a_retry_without_time_does_not_lead_back_to_the_faulty_router(
 ) -> None:
     keyspace = (await connect(f"{proxy.address},{fulcrum_router}")).keyspace(shared.name)
 
-    async def fail(router: Any, method: Any, request: Any, deadline: float) -> Any:
+    async def fail(router: Any, method: Any, request: Any, *rest: Any) -> Any:
         if router.address != proxy.address:
             await asyncio.sleep(0.2)
         raise fulcrum.UnavailableError("no response")

@@ -190,9 +190,9 @@ async def test_a_session_token_passes_between_clients(connect: Any, shared: Any,
     token = types_pb2.SessionToken.FromString(base64.urlsafe_b64decode(text + "=="))
     sent = []
 
-    async def record(router: Any, method: Any, request: Any, deadline: float) -> Any:
+    async def record(router: Any, method: Any, request: Any, *rest: Any) -> Any:
         # A failed attempt is repeated, and must not count twice.
-        response = await call(router, method, request, deadline)
+        response = await call(router, method, request, *rest)
         sent.append(request.options.session)
         return response
 

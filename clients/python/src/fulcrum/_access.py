@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from fulcrum import _wire as wire
 from fulcrum._codecs import BYTES, Codec
 from fulcrum._core import Core, Retries, backoff
+from fulcrum._history import History
 from fulcrum._keys import shown
 from fulcrum._results import Batch, Entry, Row, Written, values_of
 from fulcrum._runtime import Closing, now
@@ -32,7 +33,10 @@ OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
 
 class Access:
-    """The requests of one keyspace. Its handle, scans and leases share this object."""
+    """The requests of one keyspace. Its handle, scans and leases share this object.
+
+    A method that receives a `history` continues that call. Otherwise it begins a new one.
+    """
 
     def __init__(self, core: Core, name: str, codec: Codec[Any] = BYTES, own_session: Session | None = None) -> None:
         self.core = core
@@ -81,11 +85,19 @@ class Access:
         if receipts and "level" not in options and "max_stale" not in options:
             self.session.is_default_level = receipts[0].asked.HasField("session")
 
-    async def get(self, key: bytes, options: ReadOptions, deadline: float, *, at_primary: bool = False) -> Entry[Any]:
+    async def get(
+        self,
+        key: bytes,
+        options: ReadOptions,
+        deadline: float,
+        history: History | None = None,
+        *,
+        at_primary: bool = False,
+    ) -> Entry[Any]:
         request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
         if at_primary:
             request.options.ClearField("session")
-        response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session))
+        response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session, history or History()))
         entry: Entry[Any] = Entry(key, values_of(response), self.codec, response.context)
         receipt = response.receipt
         entry._receipt = receipt
@@ -102,12 +114,15 @@ class Access:
         """Keys that fail in a batch, for example because its response is full, are read singly."""
         rows: Batch[Row[Any]] = Batch()
         codec = self.codec
-        failed: list[int] = []
+        history = History()
         for part in wire.batches(list(map(len, keys))):
             asked = keys[part]
+            failed: list[int] = []
             request = kv.BatchGetRequest(keyspace=self.name, keys=asked, options=self.read_options(options))
-            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline, None, self.session))
+            response = await self.core.call(wire.BATCH_GET, request, Retries(deadline, None, self.session, history))
             rows._receipts += response.receipts
+            self._observe_read(response.receipts, options)
+            self.session.forget_contexts(asked)
 
             for key, item in zip(asked, response.items, strict=True):
                 if item.HasField("value"):
@@ -117,20 +132,22 @@ class Access:
                     failed.append(len(rows))
                 rows.append(Row(key, item.siblings.values, codec, item.context))
 
-        self._observe_read(rows._receipts, options)
-        self.session.forget_contexts(keys)
-
-        if failed:
-            entries = await asyncio.gather(*(self.get(keys[index], options, deadline) for index in failed))
-            for index, entry in zip(failed, entries, strict=True):
-                rows[index] = entry
-                rows._receipts.append(entry._receipt)
+            if failed:
+                entries = await asyncio.gather(*(self.get(keys[index], options, deadline, history) for index in failed))
+                for index, entry in zip(failed, entries, strict=True):
+                    rows[index] = entry
+                    rows._receipts.append(entry._receipt)
         return rows
 
     async def replace(
-        self, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions, deadline: float
+        self,
+        request: kv.PutRequest | kv.DeleteRequest,
+        options: WriteOptions,
+        deadline: float,
+        history: History | None = None,
     ) -> Written:
         """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
+        history = history or History()
         is_put = isinstance(request, kv.PutRequest)
         if options:
             wire.check_names(options, WriteOptions.__optional_keys__)
@@ -147,12 +164,12 @@ class Access:
             request.context = known or (await self.get(request.key, CONTEXT_READ, deadline)).context
 
         try:
-            response = await self.write(wire.PUT if is_put else wire.DELETE, request, deadline)
+            response = await self.write(wire.PUT if is_put else wire.DELETE, request, deadline, history)
         except InvalidError as error:
             # The known context is outdated, or the keyspace was created again in another mode.
             if not known or error.code not in ("TOO_MANY_SIBLINGS", "NOT_IN_MODE"):
                 raise
-            return await self.replace(request, {}, deadline)
+            return await self.replace(request, {}, deadline, history)
         if needs_context and not is_leaderless:
             self._check_still_ordered()
 
@@ -189,10 +206,12 @@ class Access:
             await self.rewrite(entry, stored.value, {"ttl_ms": ttl_ms}, deadline)
         return True
 
-    async def write(self, method: Method[kv.WriteResponse], request: OneWrite, deadline: float) -> kv.WriteResponse:
+    async def write(
+        self, method: Method[kv.WriteResponse], request: OneWrite, deadline: float, history: History | None = None
+    ) -> kv.WriteResponse:
         # The write makes the known context obsolete, even if its response is lost.
         self.session.contexts.pop(request.key, None)
-        response, _ = await self.send(method, request, deadline)
+        response, _ = await self.send(method, request, deadline, history)
         self.session.observe((response.receipt,))
         if response.outcome.HasField("condition_failed"):
             raise wire.condition_failed(self.name, request.key, response.outcome.condition_failed.current_version)
@@ -201,9 +220,10 @@ class Access:
     async def write_entry(self, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
         """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
         rejections = Retries(deadline, False, self.session)
+        history = History()
         while True:
             request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
-            response, retries = await self.send(wire.BATCH_WRITE, request, deadline)
+            response, retries = await self.send(wire.BATCH_WRITE, request, deadline, history)
             self.session.observe(response.receipts)
             errors = [wire.error_of(item.error) for item in response.items if item.HasField("error")]
             if not errors:
@@ -227,9 +247,12 @@ class Access:
 
         versions: Batch[int] = Batch()
         errors: dict[bytes, FulcrumError] = {}
+        history = History()
         for batch in requests:
+            if errors:
+                history.keep_failed()
             try:
-                written = await self._write_batch(batch, errors, deadline)
+                written = await self._write_batch(batch, errors, deadline, history)
             except FulcrumError as error:
                 if len(requests) == 1 or (batch is requests[0] and error.nothing_applied):
                     raise
@@ -245,7 +268,7 @@ class Access:
         return versions
 
     async def _write_batch(
-        self, request: kv.BatchWriteRequest, errors: dict[bytes, FulcrumError], deadline: float
+        self, request: kv.BatchWriteRequest, errors: dict[bytes, FulcrumError], deadline: float, history: History
     ) -> Batch[int]:
         """Adds failed writes to `errors`. Writes that were certainly not applied are sent singly first."""
         is_leaderless = await self.mode(deadline) == pb.MODE_LEADERLESS
@@ -254,34 +277,37 @@ class Access:
             for write, row in zip(request.writes, rows, strict=True):
                 write.context = row.context
 
-        response, retries = await self.send(wire.BATCH_WRITE, request, deadline)
+        response, retries = await self.send(wire.BATCH_WRITE, request, deadline, history)
         versions = Batch([item.outcome.applied.version for item in response.items], response.receipts)
         self.session.observe(versions._receipts)
         if not is_leaderless:
             self._check_still_ordered()
 
-        async def repeat(index: int, write: pb.Write, error: FulcrumError) -> None:
-            self.session.observe_error(error)
-            is_transient = isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"
-            if retries.is_in_doubt or not is_transient:
-                errors[write.key] = retries.final(error) if error.nothing_applied else error
-                return
-
+        async def repeat(index: int, write: pb.Write) -> None:
             try:
-                written = await self.replace(self._single_request(write), {}, deadline)
+                written = await self.replace(self._single_request(write), {}, deadline, history)
                 versions[index] = written.version
                 versions._receipts.append(written._receipt)
             except FulcrumError as failure:
                 errors[write.key] = failure
 
         # A failed write has the version 0.
-        if not all(versions):
-            repeats = [
-                repeat(index, request.writes[index], wire.error_of(item.error))
-                for index, item in enumerate(response.items)
-                if item.HasField("error")
-            ]
-            await asyncio.gather(*repeats)
+        if all(versions):
+            return versions
+
+        repeats = []
+        for index, (write, item) in enumerate(zip(request.writes, response.items, strict=True)):
+            if not item.HasField("error"):
+                continue
+            error = wire.error_of(item.error)
+            self.session.observe_error(error)
+            is_transient = isinstance(error, UnavailableError) or error.code == "OUTCOME_EXPIRED"
+            if is_transient and not retries.is_in_doubt:
+                repeats.append(repeat(index, write))
+            else:
+                errors[write.key] = retries.final(error) if error.nothing_applied else error
+                history.keep_failed()
+        await asyncio.gather(*repeats)
         return versions
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
@@ -290,7 +316,13 @@ class Access:
         return kv.DeleteRequest(keyspace=self.name, key=write.key)
 
     async def send(
-        self, method: Method[R], request: OneWrite | kv.BatchWriteRequest, deadline: float, *, is_new_id: bool = False
+        self,
+        method: Method[R],
+        request: OneWrite | kv.BatchWriteRequest,
+        deadline: float,
+        history: History | None = None,
+        *,
+        is_new_id: bool = False,
     ) -> tuple[R, Retries]:
         """Sends all attempts of a write under one idempotency key."""
 
@@ -305,8 +337,8 @@ class Access:
         if self.session.mode in (pb.MODE_ASYNC, pb.MODE_LEADERLESS) and (token := self.session.token()):
             request.session.CopyFrom(token)
 
+        retries = Retries(deadline, may_repeat, self.session, history or History())
         client_id = await self.core.client_id(deadline)
-        retries = Retries(deadline, may_repeat, self.session)
         sequence = client_id.begin_write(request.idempotency)
         try:
             return await self.core.call(method, request, retries), retries
@@ -314,7 +346,7 @@ class Access:
             # The cluster's time has jumped. No attempt was in doubt, so the write can take a new id.
             if error.code != "OUTCOME_EXPIRED" or is_new_id:
                 raise
-            return await self.send(method, request, deadline, is_new_id=True)
+            return await self.send(method, request, deadline, retries.history, is_new_id=True)
         finally:
             client_id.unfinished.discard(sequence)
 
@@ -354,7 +386,8 @@ class Access:
         """Yields the pages of a range, and resumes after failures. The timeout applies to each page."""
         # A range delete is a write, and is always safe to repeat.
         may_repeat = True if isinstance(request, kv.DeleteRangeRequest) else None
-        retries = Retries(self.core.deadline(timeout), may_repeat, self.session)
+        history = History()
+        retries = Retries(self.core.deadline(timeout), may_repeat, self.session, history)
 
         async with Closing(self.core.stream(method, request, retries)) as pages:
             async for page in pages:
@@ -363,6 +396,7 @@ class Access:
                 if not page.resume_token:
                     return
                 request.resume_token = page.resume_token
+                history.begun = now()
                 retries.restart(self.core.deadline(timeout))
 
 

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from google.protobuf.message import Message
 
+from fulcrum._history import ANSWERED, NO_RESPONSE, History, State, state_after
 from fulcrum._pipeline import Router
 from fulcrum._runtime import Closing, forget_closed_loops, now, spawn
 from fulcrum._session import ClientId, Session
@@ -63,7 +64,7 @@ class Retries:
     """The state of one request over all its attempts.
 
     A write has `may_repeat`, which decides whether to send it again after a lost response. Its outcome is then unknown
-    until an attempt succeeds, whatever errors follow.
+    until an attempt succeeds, whatever errors follow. A request has a `history` if routers count its call.
     """
 
     def __init__(
@@ -71,7 +72,9 @@ class Retries:
         deadline: float,
         may_repeat: Callable[[], Awaitable[bool]] | bool | None = None,
         session: Session | None = None,
+        history: History | None = None,
     ) -> None:
+        self.history = history
         self._may_repeat = may_repeat
         self._session = session
         self.restart(deadline)
@@ -197,12 +200,15 @@ class Core:
             self._addresses = addresses[steps:] + addresses[:steps]
             self._switched_at = now()
 
-    def _observe_items(self, response: Message, router: Router, deadline: float) -> None:
-        """The response to a batch reports its failures per item."""
+    def _observe_items(self, response: Message, router: Router, deadline: float) -> State:
+        """The response to a batch reports its failures per item. Returns the state of the call."""
+        state = ANSWERED
         if isinstance(response, (kv.BatchGetResponse, kv.BatchWriteResponse)):
             for item in response.items:
                 if item.HasField("error"):
                     self._switch_if_at_fault(router, item.error.code, deadline)
+                    state = max(state, state_after(item.error))
+        return state
 
     def observe_error(self, error: FulcrumError, router: Router | None, deadline: float) -> FulcrumError:
         """Stops using the router or the client id that caused the error, and returns it."""
@@ -217,40 +223,57 @@ class Core:
             reason = "the timeout passed before the request was sent; nothing was applied; use a longer timeout"
             raise UnavailableError(reason, code="DEADLINE_EXCEEDED")
 
+        history = retries.history
         while True:
             router = None
+            state = NO_RESPONSE
+            sent = history.begin_request() if history else None
             try:
                 router = self._router()
-                response = await router.call(method, request, retries.deadline)
-                self._observe_items(response, router, retries.deadline)
+                response = await router.call(method, request, retries.deadline, sent)
+                state = self._observe_items(response, router, retries.deadline)
                 return response
             except FulcrumError as error:
-                await retries.after(self.observe_error(error, router, retries.deadline))
+                state = state_after(error.details)
+                failure = self.observe_error(error, router, retries.deadline)
+            finally:
+                if history:
+                    history.end_request(sent, state)
+            await retries.after(failure)
 
     async def stream(self, method: Method[R], request: Message, retries: Retries) -> AsyncGenerator[R]:
         """Yields responses until the caller stops. After a failure, it sends `request` again.
 
         The caller keeps the position of `request` up to date, and restarts `retries` after each progress.
         """
+        history = retries.history
         while True:
             router = None
+            state = NO_RESPONSE
+            sent = history.begin_request() if history else None
             try:
                 router = self._router()
                 # Only scans need a deadline at the router. A scan that outlasts it resumes.
-                responses = router.responses(method, request, retries.deadline if method is SCAN else math.inf)
+                responses = router.responses(method, request, retries.deadline if method is SCAN else math.inf, sent)
                 async with Closing(responses):
                     while True:
                         async with asyncio.timeout(retries.deadline - now()):
                             response = await spawn(anext(responses))
+                        state = ANSWERED
                         yield response
             except TimeoutError:
                 # The wait for a lock can time out at a healthy router.
                 if method is AWAIT_LOCK and router and router.is_connected():
                     raise UnavailableError("the lock is held", code="LOCK_TIMEOUT") from None
                 self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
-                await retries.after(UnknownOutcomeError("no response from the router (timed out)"))
+                failure: FulcrumError = UnknownOutcomeError("no response from the router (timed out)")
             except FulcrumError as error:
-                await retries.after(self.observe_error(error, router, retries.deadline))
+                state = state_after(error.details) or state
+                failure = self.observe_error(error, router, retries.deadline)
+
+            if history:
+                history.end_request(sent, state)
+            await retries.after(failure)
 
     async def client_id(self, deadline: float) -> ClientId:
         state = self._state()

@@ -18,6 +18,7 @@ from fulcrum._runtime import cancel, current_trace, detach, now
 from fulcrum._settings import Address, Credentials
 from fulcrum._wire import Method, R, error_of
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
+from fulcrum.v1.types_pb2 import CallHistory
 
 # After this many seconds, a call tries the next router. The connection continues to open, for a later attempt.
 CONNECT_TIMEOUT = 2.0
@@ -40,7 +41,11 @@ class Endpoint:
         self._opening: asyncio.Future[str] | None = None
 
     async def responses(
-        self, method: Method[R], request: Message | Callable[[Call], object], deadline: float = math.inf
+        self,
+        method: Method[R],
+        request: Message | Callable[[Call], object],
+        deadline: float = math.inf,
+        history: CallHistory | None = None,
     ) -> AsyncGenerator[R]:
         """Yields the responses of a call. Its end is an error, because callers know which response is the last.
 
@@ -49,7 +54,7 @@ class Endpoint:
         token = self.credentials.token()
         connection = await self._reserve(deadline)
         try:
-            async with _new_call(connection, method, token, deadline) as call:
+            async with _new_call(connection, method, token, deadline, history) as call:
                 await call.send_request()
                 if connection.protocol.failure:
                     raise ConnectionError(connection.protocol.failure)
@@ -126,10 +131,14 @@ class Endpoint:
             connection.close()
 
 
-def _new_call(connection: Connection, method: Method[Any], token: str, deadline: float) -> Call:
-    headers = {"authorization": f"Bearer {token}"} if token else {}
+def _new_call(
+    connection: Connection, method: Method[Any], token: str, deadline: float, history: CallHistory | None
+) -> Call:
+    headers: dict[str, str | bytes] = {"authorization": f"Bearer {token}"} if token else {}
     if trace := current_trace():
         headers["traceparent"] = f"00-{trace[:16].hex()}-{trace[16:24].hex()}-{trace[24:].hex()}"
+    if history is not None:
+        headers["fulcrum-call-bin"] = history.SerializeToString()
 
     path = f"/fulcrum.v1.{method.name}"
     timeout = None if deadline == math.inf else min(max(deadline - now(), CALL_TIMEOUT_MIN), CALL_TIMEOUT_MAX)

@@ -13,6 +13,7 @@ from fulcrum._settings import Address, Credentials
 from fulcrum._wire import BATCH_MAX, CALL_BYTES_MAX, KV_PIPELINE, Method, R, error_of
 from fulcrum.errors import FulcrumError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv, transactions_pb2 as txn
+from fulcrum.v1.types_pb2 import CallHistory
 
 # A larger request gets its own gRPC call, so that it does not delay others.
 PIPELINED_BYTES_MAX = 64 << 10
@@ -33,11 +34,11 @@ class Router(Endpoint):
         super().__init__(address, credentials)
         self._pipelines: dict[Method[Any], Pipeline] = {}
 
-    async def call(self, method: Method[R], request: Message, deadline: float) -> R:
+    async def call(self, method: Method[R], request: Message, deadline: float, history: CallHistory | None) -> R:
         """Makes one attempt of a call."""
         size = request.ByteSize() if method.pipeline else 0
         if not method.pipeline or size > PIPELINED_BYTES_MAX:
-            async with contextlib.aclosing(self.responses(method, request, deadline)) as responses:
+            async with contextlib.aclosing(self.responses(method, request, deadline, history)) as responses:
                 return await spawn(anext(responses))
 
         pipeline = self._pipelines.get(method.pipeline)
@@ -45,7 +46,7 @@ class Router(Endpoint):
             pipeline = Pipeline(self, method.pipeline)
             self._pipelines[method.pipeline] = pipeline
 
-        answer = await pipeline.call(method.field, request, size, deadline)
+        answer = await pipeline.call(method.field, request, size, deadline, history)
         field = answer.WhichOneof("answer")
         if field in ("error", None):
             raise self.unless_token_changed(error_of(answer.error), pipeline.token)
@@ -65,6 +66,7 @@ class _UnsentCall:
     size: int
     deadline: float
     trace: bytes
+    history: CallHistory | None
 
 
 class Pipeline:
@@ -101,10 +103,12 @@ class Pipeline:
             self._has_unsent.set()
         return self._is_open and not self._is_retired
 
-    async def call(self, field: str, request: Message, size: int, deadline: float) -> Any:
+    async def call(self, field: str, request: Message, size: int, deadline: float, history: CallHistory | None) -> Any:
+        if history is not None:
+            size += history.ByteSize()
         self._last_id += 1
         call_id = self._last_id
-        self._unsent[call_id] = _UnsentCall(field, request, size, deadline, current_trace())
+        self._unsent[call_id] = _UnsentCall(field, request, size, deadline, current_trace(), history)
         self._bytes_left -= size + CALL_OVERHEAD_BYTES
         self._has_unsent.set()
 
@@ -164,6 +168,8 @@ class Pipeline:
                 sent = add(id=call_id, deadline_ms=deadline_ms, **{call.field: call.request})
                 if call.trace:
                     sent.trace = call.trace
+                if call.history is not None:
+                    sent.history.CopyFrom(call.history)
 
             total_size += call.size
             if total_size > MESSAGE_BYTES_MAX:

@@ -5,6 +5,7 @@ from collections import defaultdict
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
+from fulcrum._history import History
 from fulcrum._runtime import spawn
 from fulcrum._session import Session
 from fulcrum.errors import FulcrumError
@@ -17,7 +18,10 @@ RELEASE_TIMEOUT = 1.0
 
 
 class Reader:
-    def __init__(self, core: Core, commit: txn.CommitRequest, deadline: float, takes_locks: bool) -> None:
+    def __init__(
+        self, core: Core, commit: txn.CommitRequest, deadline: float, takes_locks: bool, history: History
+    ) -> None:
+        self.history = history
         self.is_snapshot = False
         """Whether all results came from one consistent read."""
         self.sessions: defaultdict[str, set[Session]] = defaultdict(set)
@@ -81,7 +85,8 @@ class Reader:
                 txn.TransactionReadRequest(id=request.id, keys=refs, ranges=ranges, locking=request.LOCKING_RELEASE)
             )
 
-        response = await self._core.call(wire.READ, request, Retries(self._deadline))
+        self.history.keyspace = self.history.keyspace or (refs or ranges)[0].keyspace
+        response = await self._core.call(wire.READ, request, Retries(self._deadline, history=self.history))
         for name in {name for name, _ in keys} | {read.keyspace for read in ranges}:
             for session in list(self.sessions[name]):
                 session.observe(response.receipts)

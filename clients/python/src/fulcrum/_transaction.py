@@ -12,6 +12,7 @@ from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
+from fulcrum._history import History
 from fulcrum._keys import Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, receipt_of
@@ -286,8 +287,11 @@ class Transaction:
         for (name, key), write in self._writes.items():
             request.writes.add(keyspace=name, write=write).write.key = key
 
+        history = self._reader.history
+        history.keyspace = history.keyspace or (request.writes or request.conditions)[0].keyspace
+        retries = Retries(self._deadline, bool(self._writes) or None, history=history)
         try:
-            response = await self._core.call(wire.COMMIT, request, Retries(self._deadline, bool(self._writes) or None))
+            response = await self._core.call(wire.COMMIT, request, retries)
         except FulcrumError as error:
             # `OUTCOME_EXPIRED` does not prove that nothing was applied.
             if not (self._writes and error.code in ("UNKNOWN", "OUTCOME_EXPIRED")):
@@ -406,7 +410,8 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
             async with outer.inner_call:
                 return await function(transaction)
 
-    locks_from = now() + TIME_WITHOUT_LOCKS
+    history = History()
+    locks_from = history.begun + TIME_WITHOUT_LOCKS
     aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
     deadline = lookup_deadline - min((lookup_deadline - now()) / 4, LOOKUP_RESERVE)
@@ -419,9 +424,10 @@ async def transact(core: Core, function: Callable[[Transaction], Awaitable[T]], 
         # Every attempt has the age of the first one, so it eventually wins its conflicts.
         first_id = first_id or request.id
         attempt += 1
+        history.transaction_attempt = attempt
 
         takes_locks = attempt > ATTEMPTS_WITHOUT_LOCKS and now() >= locks_from
-        reader = Reader(core, request, deadline, takes_locks)
+        reader = Reader(core, request, deadline, takes_locks, history)
         transaction = Transaction(core, request, reader, attempt, deadline)
 
         try:

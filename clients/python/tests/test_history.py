@@ -1,0 +1,162 @@
+"""The history that requests carry. Scripted gRPC servers take the place of the routers."""
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+import grpclib.server
+import pytest
+from grpclib.const import Cardinality, Handler
+
+import fulcrum
+from fulcrum._history import ANSWERED, CONCURRENT, FAILED, NO_RESPONSE
+from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, transactions_pb2 as txn, types_pb2 as pb
+
+pytestmark = pytest.mark.usefixtures("runner")
+
+BUSY = {"error": {"code": "OVERLOADED", "action": pb.ERROR_ACTION_RETRY}}
+STOPPED = {"error": {"code": "STOPPED", "action": pb.ERROR_ACTION_RETRY}}
+UNKNOWN = {"error": {"code": "UNKNOWN", "action": pb.ERROR_ACTION_CHECK_OUTCOME}}
+EXPIRED = {"error": {"code": "OUTCOME_EXPIRED", "action": pb.ERROR_ACTION_FIX_REQUEST}}
+ABORTED = {"error": {"code": "ABORTED", "action": pb.ERROR_ACTION_RESTART_TRANSACTION}}
+GOT = {"get": kv.GetResponse()}
+APPLIED = {"outcome": {"applied": {"version": 1}}}
+WRITTEN = {"write": APPLIED}
+READ = {"read": {"observed": [txn.Observed()]}}
+COMMITTED = {"commit": txn.CommitResponse(committed={})}
+LOST = "ends the stream"
+SILENT = "sends nothing"
+
+
+class Routers:
+    """Gives each request the next response of a script, and records its history."""
+
+    def __init__(self, script: tuple[Any, ...]) -> None:
+        self._script = iter(script)
+        self.histories: list[Any] = []
+
+    def states(self) -> list[int | None]:
+        return [history and history.state for history in self.histories]
+
+    def __mapping__(self) -> dict[str, Handler]:
+        methods = {
+            "Kv/Pipeline": (self._pipeline, kv.PipelineRequest, kv.PipelineResponse),
+            "Transactions/Pipeline": (self._pipeline, txn.TransactionPipelineRequest, txn.TransactionPipelineResponse),
+            "Kv/Scan": (self._single, kv.ScanRequest, kv.ScanPage),
+            "Kv/Put": (self._single, kv.PutRequest, kv.WriteResponse),
+            "Kv/OpenSession": (self._unscripted, kv.OpenSessionRequest, kv.OpenSessionResponse),
+            "Admin/GetKeyspace": (self._unscripted, admin.GetKeyspaceRequest, admin.Keyspace),
+        }
+        return {
+            f"/fulcrum.v1.{name}": Handler(serve, Cardinality.STREAM_STREAM, request, response)
+            for name, (serve, request, response) in methods.items()
+        }
+
+    async def _pipeline(self, stream: Any) -> None:
+        await stream.send_initial_metadata()
+        async for message in stream:
+            for call in message.ops if isinstance(message, kv.PipelineRequest) else message.calls:
+                self.histories.append(call.history if call.HasField("history") else None)
+                answer = next(self._script)
+                if answer == LOST:
+                    return
+                if answer != SILENT:
+                    await stream.send_message(stream._send_type(answers=[{"id": call.id, **answer}]))
+
+    async def _single(self, stream: Any) -> None:
+        await stream.recv_message()
+        header = stream.metadata.get("fulcrum-call-bin")
+        self.histories.append(header and pb.CallHistory.FromString(header))
+        if (response := next(self._script)) != LOST:
+            await stream.send_message(stream._send_type(**response))
+
+    async def _unscripted(self, stream: Any) -> None:
+        if isinstance(await stream.recv_message(), kv.OpenSessionRequest):
+            await stream.send_message(kv.OpenSessionResponse())
+        else:
+            await stream.send_message(admin.Keyspace(options={"mode": pb.MODE_SYNC}, may_repeat_puts=True))
+
+
+@contextlib.asynccontextmanager
+async def scripted(*script: Any) -> AsyncIterator[tuple[Any, Routers]]:
+    routers = Routers(script)
+    addresses = []
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(2):
+            listener = socket.create_server(("127.0.0.1", 0))
+            addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
+            server = grpclib.server.Server([routers])
+            await server.start(sock=listener)
+            stack.callback(server.close)
+        yield await stack.enter_async_context(fulcrum.aio.connect(",".join(addresses), timeout=30)), routers
+
+
+async def test_retries_carry_the_last_response_of_any_router() -> None:
+    async with scripted(LOST, STOPPED, UNKNOWN, LOST, GOT, GOT) as (db, routers):
+        await db.keyspace("a").get("key")
+        await db.keyspace("a").get("key")
+
+    assert routers.states() == [None, NO_RESPONSE, NO_RESPONSE, FAILED, FAILED, None]
+    # The four pauses take at least 37 ms.
+    assert 37_000 < routers.histories[4].elapsed_us < 30e6
+
+
+async def test_a_write_stays_one_call_under_a_new_id_and_outside_the_pipeline() -> None:
+    async with scripted(BUSY, EXPIRED, WRITTEN, LOST, APPLIED) as (db, routers):
+        await db.keyspace("a").put("key", "")
+        await db.keyspace("a").put("key", bytes(100_000))
+    assert routers.states() == [None, FAILED, ANSWERED, None, NO_RESPONSE]
+
+
+async def test_a_resumed_scan_omits_the_time_of_the_application() -> None:
+    async with scripted({"rows": [{"key": b"key", "value": {}}], "resume_token": b"1"}, LOST, {}) as (db, routers):
+        async for _ in db.keyspace("a").scan():
+            await asyncio.sleep(0.1)
+            asked_at = time.monotonic()
+        assert routers.histories[2].elapsed_us <= (time.monotonic() - asked_at) * 1e6
+    assert routers.states() == [None, ANSWERED, ANSWERED]
+
+
+async def test_the_parts_and_repeated_items_of_a_batch_are_one_call() -> None:
+    first = {"batch_get": {"items": [BUSY, BUSY, *[{}] * 1022]}}
+    async with scripted(first, GOT, GOT, {"batch_get": {"items": [{}]}}) as (db, routers):
+        await db.keyspace("a").get_many([str(number) for number in range(1025)])
+    assert routers.states() == [None, FAILED, CONCURRENT, ANSWERED]
+
+
+async def test_a_batch_with_a_final_failure_does_not_recover() -> None:
+    async with scripted({"batch_write": {"items": [BUSY, UNKNOWN]}}, WRITTEN) as (db, routers):
+        with pytest.raises(fulcrum.BatchError):
+            await db.keyspace("a").put_many({"1": "", "2": ""})
+    assert routers.states() == [None, CONCURRENT]
+
+
+async def test_a_transaction_has_one_history_over_all_runs() -> None:
+    async def work(t: Any) -> None:
+        await t.get("a" if t.attempt == 1 else "b", "key")
+        t.put("c", "key", "")
+
+    async with scripted(READ, ABORTED, READ, COMMITTED) as (db, routers):
+        await db.transact(work)
+
+    assert routers.states() == [NO_RESPONSE, ANSWERED, FAILED, ANSWERED]
+    assert [history.transaction_attempt for history in routers.histories] == [1, 1, 2, 2]
+    assert {history.keyspace for history in routers.histories} == {"a"}
+    times = [history.elapsed_us for history in routers.histories]
+    assert times == sorted(set(times))
+
+
+async def test_one_read_holds_the_state_until_it_is_cancelled() -> None:
+    async def work(t: Any) -> None:
+        holder = asyncio.ensure_future(t.get("a", "1"))
+        await asyncio.ensure_future(t.get("a", "2"))
+        holder.cancel()
+        await asyncio.wait([holder])
+        t.put("a", "key", "")
+
+    async with scripted(SILENT, BUSY, READ, COMMITTED) as (db, routers):
+        await db.transact(work)
+    assert routers.states() == [NO_RESPONSE, CONCURRENT, CONCURRENT, NO_RESPONSE]
