@@ -73,7 +73,10 @@ impl MetricsServer {
 }
 
 async fn metrics(State(registry): State<Registry>) -> Response {
-    match TextEncoder::new().encode_to_string(&registry.gather()) {
+    // The default registry has only the `process_*` metrics. They need Linux, and the feature of the programs.
+    let mut families = registry.gather();
+    families.extend(prometheus::gather());
+    match TextEncoder::new().encode_to_string(&families) {
         Ok(metrics) => text(StatusCode::OK, metrics),
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
@@ -123,6 +126,16 @@ mod tests {
         assert_eq!(status, 200, "{answer}");
         assert!(answer.contains("# HELP fulcrum_tests_total Tests run."), "{answer}");
         assert!(answer.contains("fulcrum_tests_total{kind=\"unit\"} 3"), "{answer}");
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_scrape_returns_the_standard_metrics_of_the_process() {
+        let (server, _) = server(Arc::new(|| Ok(()))).await;
+        let (_, answer) = get(server.address(), "/metrics").await;
+        for name in ["cpu_seconds_total", "resident_memory_bytes", "open_fds", "max_fds", "start_time_seconds"] {
+            assert!(answer.contains(&format!("\nprocess_{name} ")), "{name} is missing in {answer}");
+        }
     }
 
     #[tokio::test]
