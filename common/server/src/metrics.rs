@@ -125,6 +125,12 @@ impl Metric for IntCounter {
     }
 }
 
+impl Metric for prometheus::Counter {
+    fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
+        metrics.register_series(prometheus::CounterVec::new(options.common_opts, labels)).with_label_values(NO_LABELS)
+    }
+}
+
 impl<P: Atomic + 'static> Metric for GenericGauge<P> {
     fn register(metrics: &Metrics, options: HistogramOpts, labels: &[&str]) -> Self {
         GenericGaugeVec::<P>::register(metrics, options, labels).with_label_values(NO_LABELS)

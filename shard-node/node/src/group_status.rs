@@ -22,6 +22,8 @@ pub struct GroupStatus {
     pub min_in_sync: u32,
     /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
+    /// At a primary: the members that answer, including itself. A dead voter of `raft` or `paxos` stays a member.
+    pub live_members: usize,
     /// Status of the protocol core.
     pub core: Status,
     /// How much data the replica holds, as of the last entry applied.

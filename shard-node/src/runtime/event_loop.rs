@@ -275,6 +275,7 @@ impl EventLoop {
         let disk_healthy = self.disk.is_healthy(now.mono);
         self.node.handle(now, Event::Tick { disk_healthy });
         self.effects.traces().tick(now.mono);
+        self.metrics.refresh_load();
 
         if now.mono >= self.next_refresh {
             self.next_refresh = now.mono + REFRESH_EVERY;

@@ -84,13 +84,15 @@ fulcrum_server::declare_metrics! {
         pub(crate) peer_messages_unknown_total: IntCounterVec[peer] =
             "Messages from a peer that this release cannot decode. The node drops them.",
         peer_messages_sent_total: IntCounterVec[peer] = "Messages sent to a peer.",
+        event_loop_busy_seconds_total: Counter =
+            "Time in which the thread of the event loop has worked, also for connections. Its rate is the load, 0 to 1.",
         queue_depth: IntGaugeVec[queue] = "Requests in flight, and messages waiting to be sent to peers.",
         link_up: IntGaugeVec[peer] = "1 while the connection to a peer is open.",
 
         replicas: IntGaugeVec[keyspace, role] = "Replicas on this node, by role.",
         epoch: IntGaugeVec[keyspace, group] = "Epoch of each ordered group with a replica on this node.",
         in_sync_replicas: IntGaugeVec[keyspace, group] =
-            "Size of the in-sync set of each group led by this node, without silent members that min_in_sync keeps.",
+            "Members of the in-sync set, or voters, that answer the primary, for each group led by this node.",
         min_in_sync: IntGaugeVec[keyspace, group] =
             "Minimum in-sync replicas required to accept writes, for each group led by this node.",
         group_ready: IntGaugeVec[keyspace, group] =
@@ -170,16 +172,15 @@ impl NodeMetrics {
                 }
             }
             Observation::ElectionStarted { .. } => self.elections_total.with_label_values(&[keyspace, "started"]).inc(),
-            Observation::TookOver { epoch, phases, .. } => {
-                // The lookup creates the series at 0, so that the first failover shows as an increase.
-                let failovers = self.failovers_total.with_label_values(&[keyspace]);
-                if is_failover(*epoch, phases) {
-                    failovers.inc();
-                }
+            Observation::TookOver { epoch, phases, .. } if is_failover(*epoch, phases) => {
+                count(&self.failovers_total, 1);
                 self.record_takeover_phases(keyspace, phases);
             }
-            Observation::FirstAcknowledgement { phases, .. } => {
+            Observation::FirstAcknowledgement { epoch, phases, .. } if is_failover(*epoch, phases) => {
                 self.record_phase(keyspace, "first_acknowledgement", phases.first_acknowledgement);
+            }
+            Observation::TookOver { .. } | Observation::FirstAcknowledgement { .. } => {
+                self.add_failover_series(keyspace)
             }
 
             // Replication.
@@ -247,6 +248,14 @@ impl NodeMetrics {
         }
     }
 
+    /// Creates the series of failovers at 0, so that the first failover shows as an increase.
+    fn add_failover_series(&self, keyspace: &str) {
+        self.failovers_total.with_label_values(&[keyspace]);
+        for phase in ["detect", "fence", "catch_up", "first_acknowledgement"] {
+            self.failover_phase_seconds.with_label_values(&[keyspace, phase]);
+        }
+    }
+
     fn record_takeover_phases(&self, keyspace: &str, phases: &FailoverPhases) {
         self.record_phase(keyspace, "detect", phases.detect);
         self.record_phase(keyspace, "fence", phases.fence);
@@ -295,6 +304,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_phases_of_failovers_start_at_0_and_exclude_new_groups_and_planned_transfers() {
+        let metrics = NodeMetrics::new(&Metrics::new());
+        let counts = || -> Vec<u64> {
+            let families = prometheus::core::Collector::collect(&metrics.failover_phase_seconds);
+            families[0].get_metric().iter().map(|series| series.get_histogram().get_sample_count()).collect()
+        };
+        let take_over = |epoch, is_planned| {
+            let group = GroupId(1);
+            let phases = FailoverPhases { is_planned, ..FailoverPhases::default() };
+            metrics.observe("users", &Observation::TookOver { group, epoch, from: None, phases });
+            metrics.observe("users", &Observation::FirstAcknowledgement { group, epoch, phases });
+        };
+        metrics.refresh_replicas(&[status(1, Role::Backup, 2)]);
+        take_over(Epoch(1), false);
+        take_over(Epoch(2), true);
+        assert_eq!(counts(), [0; 4]);
+        take_over(Epoch(3), false);
+        assert_eq!(counts(), [1; 4]);
+    }
+
     fn status(group: u64, role: Role, min_in_sync: u32) -> GroupStatus {
         let core = Status {
             role,
@@ -325,6 +355,7 @@ mod tests {
             min_in_sync,
             core,
             missing_voters: Vec::new(),
+            live_members: 3,
             size: DataSize { keys: 10 * group, bytes: 1000 * group },
             largest_slot: DataSize::default(),
             has_foreign_keys: false,

@@ -197,3 +197,19 @@ async fn metrics_cover_requests_replicas_and_disks() {
         assert!(reported, "{name} has no help text");
     }
 }
+
+/// The value of a series at a node, if the node exports it.
+async fn value_at(cluster: &Cluster, node: u64, series: &str) -> Option<f64> {
+    let metrics = scrape(cluster.nodes[&node].metrics_addr().unwrap()).await;
+    metrics.lines().find_map(|line| line.strip_prefix(&format!("fulcrum_shard_node_{series} "))?.parse().ok())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_busy_time_of_the_event_loop_grows_with_work_and_not_with_waiting() {
+    let cluster = Cluster::start(1).await;
+    let busy = async || value_at(&cluster, 1, "event_loop_busy_seconds_total").await.unwrap();
+    let started = eventually!("the start has counted", { Some(busy().await).filter(|busy| *busy > 0.0) });
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let worked = busy().await - started;
+    assert!(worked > 0.0 && worked < 1.5, "{worked}");
+}

@@ -17,6 +17,9 @@ impl KeyValueService {
         let replica = &self.replica;
         let keyspace = replica.keyspace();
         let last_status = replica.log.last_status();
+        let core = self.core_status(now);
+        let grace = keyspace.options.timing.grace;
+        let live_peers = core.peers.iter().filter(|peer| peer.in_sync && peer.silent_for <= grace).count();
 
         GroupStatus {
             group: replica.id,
@@ -25,7 +28,8 @@ impl KeyValueService {
             mode: last_status.mode,
             min_in_sync: keyspace.options.min_in_sync,
             missing_voters: last_status.missing_voters.clone(),
-            core: self.core_status(now),
+            live_members: core.present_members().min(live_peers + 1),
+            core,
             size: replica.machine.applied().size,
             largest_slot: replica.machine.largest_slot(),
             has_foreign_keys: false,

@@ -24,6 +24,7 @@ impl LeaderlessService {
             mode: Mode::Leaderless,
             min_in_sync: self.keyspace.options.write_quorum,
             missing_voters: Vec::new(),
+            live_members: 0,
             core: self.common_status(&status),
             size: status.totals.size(),
             largest_slot: self.core.largest_slot(),

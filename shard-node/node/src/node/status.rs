@@ -151,10 +151,15 @@ impl Node {
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {
         let store = &self.context.io.store;
         let replicas = self.replicas.running().iter();
-        replicas.map(move |(id, replica)| GroupStatus {
-            has_foreign_keys: store.has_foreign_keys(*id),
-            sealed_for: replica.is_sealed().then(|| self.splits.sealed_for(*id, now.mono)),
-            ..replica.status(now)
+        replicas.map(move |(id, replica)| {
+            let mut status = replica.status(now);
+            status.has_foreign_keys = store.has_foreign_keys(*id);
+            status.sealed_for = replica.is_sealed().then(|| self.splits.sealed_for(*id, now.mono));
+            // The core of a quiescent replica sees no heartbeats. A silent member would have resumed it.
+            if self.replicas.quiescence().contains(*id) {
+                status.live_members = status.core.configuration.in_sync.len();
+            }
+            status
         })
     }
 

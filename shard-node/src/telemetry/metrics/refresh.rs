@@ -92,8 +92,7 @@ impl NodeMetrics {
         // Alerts expect a primary for each group that has an epoch.
         if status.mode.is_ordered() {
             self.epoch.with_label_values(labels).set(gauge(status.core.epoch.0));
-            // The first failover is visible as an increase only if the series starts at 0.
-            self.failovers_total.with_label_values(&[keyspace]);
+            self.add_failover_series(keyspace);
         }
         if status.mode.is_voting() {
             self.majority_lost.with_label_values(labels).set(i64::from(!status.missing_voters.is_empty()));
@@ -102,7 +101,7 @@ impl NodeMetrics {
 
     /// Sets the gauges that only a group's primary exports, so that each group has one series.
     fn add_primary(&self, status: &GroupStatus, labels: &[&str]) {
-        self.in_sync_replicas.with_label_values(labels).set(gauge(status.core.present_members()));
+        self.in_sync_replicas.with_label_values(labels).set(gauge(status.live_members));
         self.min_in_sync.with_label_values(labels).set(i64::from(status.min_in_sync));
         self.group_ready.with_label_values(labels).set(i64::from(status.core.ready));
         self.add_transactions(&status.name, &status.transactions);
@@ -166,6 +165,13 @@ impl NodeMetrics {
             raise(&self.peer_messages_sent_total, &peer, link.sent);
         }
         self.queue_depth.with_label_values(&["peer_messages"]).set(gauge(waiting));
+    }
+
+    /// Updates the load of the calling thread. The event loop shares it with the services, so their time counts too.
+    pub(crate) fn refresh_load(&self) {
+        let busy = tokio::runtime::Handle::current().metrics().worker_total_busy_duration(0);
+        let counter = &self.event_loop_busy_seconds_total;
+        counter.inc_by((busy.as_secs_f64() - counter.get()).max(0.0));
     }
 
     /// Updates the gauges of the node itself.

@@ -46,6 +46,20 @@ fn an_idle_group_sends_no_messages_of_its_own() {
 }
 
 #[test]
+fn the_live_members_of_an_idle_group_exclude_only_a_dead_node() {
+    for mode in MODES {
+        let (mut world, primary) = World::quiescent(mode);
+        let live = |world: &World| world.nodes[&primary].group_statuses(at(world.ms)).next().unwrap().live_members;
+        assert_eq!(live(&world), 3, "{mode}");
+        world.crash(backup_of(primary));
+        for wait_ms in [2_000, 30_000] {
+            world.pass(wait_ms);
+            assert_eq!(live(&world), 2, "{mode} after {wait_ms} ms");
+        }
+    }
+}
+
+#[test]
 fn a_quiescent_primary_serves_at_once_with_all_its_backups() {
     for mode in MODES {
         let (mut world, primary) = World::quiescent(mode);
