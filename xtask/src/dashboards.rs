@@ -1,10 +1,10 @@
 //! `cargo xtask dashboards check`: checks what the Grafana dashboards show about a real cluster.
 //!
-//! The JSON files in `deploy/helm/fulcrum/dashboards` are their source. The unit tests of this module check them
+//! `cargo xtask deploy write` generates their JSON files. The unit tests of this module check them
 //! without a cluster: every metric that a panel, a rule or a runbook names must exist in the code of the services.
 //!
 //! The command starts a cluster and a Prometheus with the committed configuration. It puts load on the cluster, kills a
-//! node ([`scenario`]), and stops the cluster. The tests in `tests/end-to-end/dashboards` then display the recorded
+//! node and etcd ([`scenario`]), and stops the cluster. The tests in `tests/end-to-end/dashboards` then display the
 //! data with Grafana's library. The command also checks the `fulcrum` commands in the runbooks ([`runbooks`]).
 //!
 //! Prometheus comes from the system. If it is missing, apt-get downloads Debian's package into `target/prometheus`.
@@ -78,6 +78,7 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let mut report = Report::new("dashboards check");
     let up = UpArgs { base_port: Some(args.base_port), programs: args.programs.clone(), ..UpArgs::default() };
     let mut cluster = cluster::start(&folder.join("cluster"), &up)?;
+    scenario::give_router_a_zone(&mut cluster)?;
     let address = format!("127.0.0.1:{}", args.base_port + PROMETHEUS_AT);
     let prometheus = Prometheus::start(&program, &folder.join("prometheus"), &address, &cluster)?;
     report.step("commands in the runbooks", || runbooks::check(root(), &cluster.programs.join("fulcrum")))?;
@@ -88,9 +89,14 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let ended = prometheus.now()?;
     report.step("evaluation of the rules", || prometheus.check_rules())?;
 
+    scenario::kill_etcd(&mut cluster);
+    let without_etcd = prometheus.now()?;
+
     drop(cluster);
     scenario::wait_for_scrapes();
-    let recording = serde_json::json!({"prometheus": address, "from": begun, "to": ended, "outage": prometheus.now()?});
+    let recording = serde_json::json!({
+        "prometheus": address, "from": begun, "to": ended, "withoutEtcd": without_etcd, "outage": prometheus.now()?,
+    });
     tests.env("FULCRUM_RECORDING", recording.to_string());
     report.step("panels", || process::run(&mut tests))?;
     Ok(report.finish())

@@ -1,4 +1,4 @@
-//! `cargo xtask deploy`: checks the Helm chart, `k8s/` and the alert rules without a cluster.
+//! `cargo xtask deploy`: checks the Helm chart, `k8s/`, the dashboards and the alert rules without a cluster.
 //!
 //! The programs in `deploy/check` run Helm and kustomize, and compare their output. `promtool` tests the rules.
 
@@ -20,9 +20,9 @@ const PROMTOOL: Package = Package { name: "promtool", program: "usr/bin/promtool
 
 pub(crate) const HELP: &str = "\
 Examples:
-  cargo xtask deploy check   lint the chart, try invalid values, compare k8s/ with the chart, and test
-                             the alert rules
-  cargo xtask deploy write   generate the chart's table of values and k8s/base
+  cargo xtask deploy check   lint the chart, try invalid values, compare k8s/ with the chart and the
+                             dashboards with their source, and test the alert rules
+  cargo xtask deploy write   generate the chart's table of values, its dashboards and k8s/base
 
 Needs Python 3.11 or newer. If helm or kubectl is missing, micromamba downloads both into target/k8s.
 If promtool is missing, apt-get downloads it. `cargo xtask k8s test` sends the manifests to an API server.
@@ -37,9 +37,9 @@ pub(crate) struct DeployArgs {
 
 #[derive(Subcommand)]
 enum DeployCommand {
-    /// Check the chart, k8s/ and the alert rules. Writes only below target/
+    /// Check the chart, k8s/, the dashboards and the alert rules. Writes only below target/
     Check,
-    /// Generate the chart's table of values and k8s/base
+    /// Generate the chart's table of values, its dashboards and k8s/base
     Write,
 }
 

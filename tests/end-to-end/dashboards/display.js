@@ -34,14 +34,14 @@ grafana.standardFieldConfigEditorRegistry.setInit(() =>
   PROPERTIES.map((id) => ({ id, path: id, process: (value) => value, shouldApply: (field) => field.type !== "time" })),
 );
 
-/** Replaces the variables of a query, as Grafana does when all values are selected. */
-function interpolate(expr, { from, to }) {
+/** Replaces the variables of a query, as Grafana does. A variable that is not in `selected` has all values. */
+function interpolate(expr, { from, to, selected = {} }) {
   const builtIn = {
     __interval: `${STEP_SECONDS}s`,
     __range: `${Math.round(to - from)}s`,
     __rate_interval: RATE_INTERVAL,
   };
-  return expr.replace(/\$(\w+)/g, (_, name) => builtIn[name] ?? ".*");
+  return expr.replace(/\$(\w+)/g, (_, name) => builtIn[name] ?? selected[name] ?? ".*");
 }
 
 /** Runs a query, and returns its series. */
@@ -55,7 +55,7 @@ async function query({ expr, instant }, range) {
   }));
 }
 
-function toFrames({ format, refId }, series) {
+function toFrames({ format, refId }, series, isOnlyQuery) {
   const frame = (times, ...fields) =>
     grafana.toDataFrame({ refId, fields: [{ name: "Time", type: "time", values: times }, ...fields] });
   if (format !== "table" || series.length === 0) {
@@ -65,9 +65,8 @@ function toFrames({ format, refId }, series) {
   const names = [...new Set(series.flatMap((one) => Object.keys(one.labels)))].sort();
   const labels = names.map((name) => ({ name, type: "string", values: series.map((one) => one.labels[name]) }));
   const times = series.map((one) => one.times[0]);
-  return [
-    frame(times, ...labels, { name: `Value #${refId}`, type: "number", values: series.map((one) => one.values[0]) }),
-  ];
+  const name = isOnlyQuery ? "Value" : `Value #${refId}`;
+  return [frame(times, ...labels, { name, type: "number", values: series.map((one) => one.values[0]) })];
 }
 
 /** The field configuration as Grafana loads it. JSON stores the lowest threshold, minus infinity, as null. */
@@ -79,7 +78,8 @@ function fieldConfigOf(panel) {
 
 /** The data frames of a panel, after its transformations and overrides. */
 async function framesOf(panel, range) {
-  const frames = await Promise.all(panel.targets.map(async (target) => toFrames(target, await query(target, range))));
+  const load = async (target) => toFrames(target, await query(target, range), panel.targets.length === 1);
+  const frames = await Promise.all(panel.targets.map(load));
   const data = await new Promise((next, error) =>
     grafana.transformDataFrame(panel.transformations ?? [], frames.flat()).subscribe({ next, error }),
   );
@@ -103,7 +103,11 @@ async function stat(panel, range) {
 /** What a table shows: an object for each row, with the titles of the columns as keys. */
 async function table(panel, range) {
   const [frame] = await framesOf(panel, range);
-  const cell = (field, row) => [grafana.getFieldDisplayName(field, frame), describe(field.display(field.values[row]))];
+  const cell = (field, row) => {
+    const display = field.display(field.values[row]);
+    // The colour of a mode identifies it, and does not rate it.
+    return [grafana.getFieldDisplayName(field, frame), field.name === "mode" ? display.text : describe(display)];
+  };
   return Array.from({ length: frame?.length }, (_, row) =>
     Object.fromEntries(frame.fields.map((one) => cell(one, row))),
   );

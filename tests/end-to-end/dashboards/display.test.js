@@ -8,6 +8,7 @@ const { dashboards, panelsOf, prometheus, recording } = require("./recording.js"
 const panels = dashboards.flatMap(panelsOf);
 const stats = panels.filter((panel) => panel.type === "stat");
 const titled = (title) => panels.find((panel) => panel.title === title) ?? assert.fail(`no panel "${title}"`);
+const MODES = "Modes: median latency, availability and consistency";
 const hasNumber = (series) => series.some((one) => one.values.some(Number.isFinite));
 
 /** A copy of a panel whose queries all return `value`. */
@@ -66,16 +67,18 @@ test("a stat panel is green only for good values", async () => {
     ["Available", 0.9996, "99.960% (orange)"],
     ["Available", 0, "0.000% (red)"],
     ["Within the latency goal", 0.98, "98.000% (orange)"],
-    ["Longest pause", 0.02, "20 ms (green)"],
-    ["Longest pause", 6, "6 s (red)"],
     ["Reads lowered by lag or silence", 0.00001, "0.001% (orange)"],
     ["Processes up", 100, "100"],
-    ["Processes down", 1, "1 (red)"],
-    ["Groups", 100, "100"],
+    ["Verdict", 1, "Act now (red)"],
+    ["Verdict", 2, "Act soon (orange)"],
+    ["Verdict", 3, "No action needed (green)"],
     ["Groups without primary", 1, "1 (red)"],
     ["Groups without quorum", 1, "1 (red)"],
     ["Under-replicated groups", 1, "1 (orange)"],
-    ["Invalid results", 1, "1 (red)"],
+    ["Age of the last verified backup", 2 * 86400, "2 days (orange)"],
+    ["Age of the last verified backup", -1, "no backup (orange)"],
+    ["Next certificate expires in", 0, "0 s (red)"],
+    ["Next certificate expires in", -1, "no TLS"],
   ];
   for (const [title, value, expected] of cases) {
     assert.deepEqual([title, await stat(withValue(title, value), recording)], [title, expected]);
@@ -83,25 +86,30 @@ test("a stat panel is green only for good values", async () => {
   assert.deepEqual(new Set(cases.map(([title]) => title)), new Set(stats.map(({ title }) => title)));
 });
 
-test("the table is green only for good values", async () => {
+test("the tables are green only for good values", async () => {
   for (const [column, value, expected] of [
     ["available", 0.9996, "99.960% (orange)"],
     ["available", NaN, "–"],
     ["within goal", 0.5, "50.000% (red)"],
-    ["requests", 100, "100 req/s"],
+    ["calls", 100, "100 req/s"],
     ["p99", 0.002, "2 ms"],
-    ["longest pause", 2, "2 s (orange)"],
-    ["proved bound", 10, "no bound (orange)"],
-    ["visibility p99", 10, "over 10 s (red)"],
-    ["visibility p99", -1, "unknown (orange)"],
+    ["writes available", 0.9996, "99.960% (orange)"],
+    ["reads available", 0.5, "50.000% (red)"],
+    ["longest pause", 0.02, "20 ms (green)"],
+    ["longest pause", 6, "6 s (red)"],
+    ["pause", 2, "2 s (orange)"],
+    ["bound", 10, "no bound (orange)"],
+    ["visibility", 10, "over 10 s (red)"],
+    ["visibility", -1, "unknown (orange)"],
     ["stale reads", 0.025, "2.5%"],
     ["stale reads", -1, "unknown (orange)"],
-    ["lowered reads", 1, "100.000%"],
+    ["lowered", 1, "100.000%"],
     ["lost writes", 5, "5 (red)"],
     ["lost writes", -1, "unknown (orange)"],
   ]) {
-    const [row] = await table(withValue("Modes and levels", value), recording);
-    assert.deepEqual([column, row[column]], [column, expected]);
+    const [mode] = await table(withValue(MODES, value), recording);
+    const [level] = await table(withValue("Modes and levels", value), recording);
+    assert.deepEqual([column, mode[column] ?? level[column]], [column, expected]);
   }
 });
 
@@ -111,17 +119,59 @@ test("the table shows the trade-off of each mode and level, including transactio
   const byName = Object.fromEntries(rows.map((row) => [`${row.mode} ${row.level}`, row]));
   assert.equal(Object.keys(byName).length, rows.length, "the queries were not merged");
   for (const name of ["raft transaction", "sync write", "sync linearizable", "async eventual", "leaderless write"]) {
-    for (const column of ["requests", "p50", "p99", "within goal", "available", "longest pause"]) {
+    for (const column of ["calls", "p50", "p99", "within goal", "available", "pause"]) {
       assert.match(byName[name]?.[column] ?? "", /^(over )?[\d.]+K? ?(req\/s|[mµ]?s|%)/, `${name}: ${column}`);
     }
   }
 
-  assert.equal(byName["sync linearizable"]["proved bound"], "0 s");
-  assert.match(byName["sync bounded"]["proved bound"], /^[\d.]+ [mµ]?s$/);
-  assert.equal(byName["sync linearizable"]["lowered reads"], "0.000%");
-  assert.match(byName["async linearizable"]["lowered reads"], /^[1-9][\d.]+%$/);
-  assert.equal(byName["sync write"]["proved bound"], "–");
-  assert.equal(byName["sync write"]["lost writes"], "0 (green)");
+  assert.equal(byName["sync linearizable"]["bound"], "0 s");
+  assert.match(byName["sync bounded"]["bound"], /^[\d.]+ [mµ]?s$/);
+  assert.equal(byName["sync linearizable"]["lowered"], "0.000%");
+  assert.match(byName["async linearizable"]["lowered"], /^[1-9][\d.]+%$/);
+  assert.equal(byName["sync write"]["bound"], "–");
+});
+
+test("the first screen has one row for each mode, with sync first", async () => {
+  const rows = await table(titled(MODES), recording);
+  console.table(rows);
+  assert.equal(rows.map((row) => row.mode).join(), "sync,raft,paxos,async,leaderless");
+  rows.forEach((row) => assert.match(`${row.write}, ${row["writes available"]}`, /^[\d.]+ [mµ]?s, [\d.]+%/));
+  assert.equal(rows[0]["lost writes"], "0 (green)");
+  assert.equal(rows[3]["linearizable read"], "not offered");
+});
+
+test("the selected zone limits the calls to those of its routers", async () => {
+  const available = (zone) => stat(titled("Available"), { ...recording, selected: { zone } });
+  assert.match(await available("zone-1"), /%/);
+  assert.equal(await available("zone-2"), "unknown (orange)");
+});
+
+test("no query shows the data of another cluster", async () => {
+  assert.deepEqual(await queriesWith({ ...recording, selected: { cluster: "other" } }, hasNumber), []);
+});
+
+/** The verdict of the dashboard Cluster at a time, followed by its problems. */
+async function health(to) {
+  const range = { from: recording.from, to };
+  const problems = (await table(titled("Problems"), range)).map((row) => Object.values(row).join(", "));
+  return [await stat(titled("Verdict"), range), ...problems].join("\n");
+}
+
+test("Cluster says whether to act, and names what is down", async () => {
+  const [stopped] = await query({ expr: 'count(up{service="shard-node"} == 0)' }, recording);
+  const killed = stopped.times[0] / 1000;
+  assert.equal(await health(killed - 4), "No action needed (green)\nnone");
+  assert.match(await health(killed), /^Act now \(red\)\nNode is down, n2, now \(red\)/);
+  assert.doesNotMatch(await health(recording.to), /is down|etcd/);
+  assert.match(await health(recording.withoutEtcd), /^Act now \(red\)\netcd is unavailable/);
+  assert.match(await health(recording.outage), /^Act now \(red\)\nAll processes are down, router/);
+});
+
+test("the phases of failovers are 0 until the first failover", async () => {
+  const [{ expr }] = titled("Phases of failovers").targets;
+  const [shown] = await query({ expr: `sum(${expr}) > 0` }, recording);
+  const [counted] = await query({ expr: "sum(fulcrum_shard_node_failovers_total) > 0" }, recording);
+  assert.equal(shown.times[0], counted.times[0]);
 });
 
 /** A copy of a panel, with a text replaced in all its queries. */
@@ -133,7 +183,7 @@ test("the table shows the measured staleness, unless it has too few samples", as
   const cells = async (panel) => {
     const rows = await table(panel, recording);
     const row = (level) => rows.find((one) => one.mode === "async" && one.level === level);
-    return `${row("write")["visibility p99"]}, ${row("eventual")["stale reads"]}`;
+    return `${row("write")["visibility"]}, ${row("eventual")["stale reads"]}`;
   };
   const panel = titled("Modes and levels");
   assert.match(await cells(panel), /^(over 10 s \(red\)|[\d.]+ [mµ]?s), [\d.]+%$/);
@@ -165,25 +215,25 @@ test("reads that are always lowered cause no warning", async () => {
   assert.equal(await stat(edited(strict, '"distance"', '"lag"'), recording), "0.000% (green)");
 });
 
-test("the first screen shows the lost writes and failed requests that the router counted", async () => {
+test("the first screen shows the lost writes and failed calls that the router counted", async () => {
   const total = async (series) =>
     (await query({ expr: `sum(${series})`, instant: true }, recording))[0]?.values[0] ?? 0;
   const lost = await total("fulcrum_router_lost_writes");
   const expected = `${lost.toLocaleString()} (${lost > 0 ? "red" : "green"})`;
-  const rows = await table(titled("Modes and levels"), recording);
+  const rows = await table(titled(MODES), recording);
   assert.equal(await stat(titled("Acknowledged writes lost"), recording), expected);
-  assert.equal(rows.find((row) => row.mode === "async" && row.level === "write")["lost writes"], expected);
+  assert.equal(rows.find((row) => row.mode === "async")["lost writes"], expected);
 
-  assert.ok((await total('fulcrum_router_requests_total{outcome=~"retry|check_outcome"}')) > 0, "no request failed");
+  assert.ok((await total("fulcrum_router_calls_failed_total")) > 0, "no call failed");
   assert.match(await stat(titled("Available"), recording), /^\d\d\.\d+%/);
 });
 
 test("lost writes are not 0 while an old primary has not reported", async () => {
   const [unreported] = await query({ expr: "sum(fulcrum_router_unknown_losses) > 0" }, recording);
   const range = { from: recording.from, to: unreported.times[0] / 1000 };
-  const rows = await table(titled("Modes and levels"), range);
+  const rows = await table(titled(MODES), range);
   assert.match(await stat(titled("Acknowledged writes lost"), range), /unknown|red/);
-  assert.match(rows.find((row) => row.mode === "async" && row.level === "write")["lost writes"], /unknown|red/);
+  assert.match(rows.find((row) => row.mode === "async")["lost writes"], /unknown|red/);
 });
 
 test("every dashboard marks the first failover", async () => {
@@ -198,7 +248,7 @@ test("every dashboard marks the first failover", async () => {
 test("no stat panel keeps its last value when the cluster is down", async () => {
   for (const panel of stats) {
     const shown = await stat(panel, { from: recording.from, to: recording.outage });
-    assert.match(`${panel.title}: ${shown}`, /: unknown \(orange\)$|^Processes (up|down): \d+ \(red\)$/);
+    assert.match(`${panel.title}: ${shown}`, /: unknown \(orange\)$|^(Processes up: 0|Verdict: Act now) \(red\)$/);
   }
 });
 

@@ -8,7 +8,10 @@ const DEPLOY = path.join(__dirname, "../../../deploy");
 const FOLDER = path.join(DEPLOY, "helm/fulcrum/dashboards");
 const dashboards = fs.readdirSync(FOLDER).map((name) => JSON.parse(fs.readFileSync(path.join(FOLDER, name))));
 
-/** The cluster had load and failures between `from` and `to`, and was down at `outage`. Times are Unix seconds. */
+/**
+ * The cluster had load and failures between `from` and `to`. It had no etcd at `withoutEtcd`, and was down at `outage`.
+ * Times are Unix seconds.
+ */
 const recording = JSON.parse(process.env.FULCRUM_RECORDING);
 
 /** All panels of a dashboard, including those of collapsed rows. */

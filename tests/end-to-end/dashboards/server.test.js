@@ -59,8 +59,8 @@ async function checkPanels(page, dashboard) {
   for (const { title, type } of panelsOf(dashboard)) {
     const content = byId(byId(page, `Panel header ${title}`), "panel content");
     const drawn = {
-      stat: content.getByText(/\d/),
-      table: content.getByText("lost writes"),
+      stat: content.getByText(/\d|^Act|^no /i),
+      table: content.getByRole("cell"),
       timeseries: content.locator("canvas"),
     };
     await drawn[type].first().waitFor();

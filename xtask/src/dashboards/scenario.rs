@@ -1,6 +1,6 @@
 //! Generates load and failures for the dashboard check. The scenario reads at every level in `sync` and `async`
-//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes. It also loads a `leaderless`
-//! keyspace.
+//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes. It also loads a keyspace of each
+//! other mode.
 //!
 //! The data loss panels have data only after a lost write. The check therefore kills nodes while it writes to an
 //! `async` keyspace, until an acknowledged write is lost. It kills at most 3 nodes.
@@ -21,7 +21,8 @@ use crate::process::{self, Background, succeeds};
 
 const SYNC: &str = "check-sync";
 const ASYNC: &str = "check-async";
-const LEADERLESS: &str = "check-leaderless";
+const OTHER_MODES: [(&str, &str); 3] =
+    [("check-raft", "raft"), ("check-paxos", "paxos"), ("check-leaderless", "leaderless")];
 const BANK: &str = "check-bank";
 const RECORDS: &str = "500";
 const LOAD_DURATION: &str = "90s";
@@ -68,6 +69,18 @@ pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -
     Ok(())
 }
 
+/// Restarts the router in the zone of node 1. The coordinator stays without a zone, so the panels get both cases.
+pub(super) fn give_router_a_zone(cluster: &mut Cluster) -> Result<()> {
+    cluster.kill(Member::Router(1));
+    cluster.config_mut(Member::Router(1)).zone = Some(1);
+    repair(cluster)
+}
+
+pub(super) fn kill_etcd(cluster: &mut Cluster) {
+    cluster.kill(Member::Etcd);
+    wait_for_scrapes();
+}
+
 /// Waits until Prometheus has seen the current state of the cluster.
 pub(super) fn wait_for_scrapes() {
     pause(FINAL_SCRAPES);
@@ -95,9 +108,8 @@ impl Clients<'_> {
     }
 
     fn prepare(&self) -> Result<()> {
-        // Some panels show only groups that vote.
         self.run(&["keyspace", "create", BANK, "--mode", "raft"])?;
-        for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async"), (LEADERLESS, "leaderless")] {
+        for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async")].into_iter().chain(OTHER_MODES) {
             self.run(&["bench", keyspace, "--mode", mode, "--records", RECORDS, "--clients", "1", "--duration", "1s"])?;
         }
         Ok(())
@@ -126,7 +138,9 @@ impl Clients<'_> {
         for level in ["bounded:500ms", "session", "eventual"] {
             self.load(&format!("async-{level}"), ASYNC, "A", &["--level", level, "--clients", "1"])?;
         }
-        self.load("leaderless", LEADERLESS, "A", &["--clients", "1"])?;
+        for (keyspace, mode) in OTHER_MODES {
+            self.load(mode, keyspace, "A", &["--clients", "1"])?;
+        }
         self.load("scans", SYNC, "E", &["--clients", "1"])?;
         self.load("weaker", ASYNC, "C", &["--level", "linearizable", "--accept", "session", "--clients", "1"])?;
         self.load("pipelined", ASYNC, "A", &["--level", "eventual", "--clients", "4", "--pipeline", "16"])?;

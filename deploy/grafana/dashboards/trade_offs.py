@@ -1,0 +1,242 @@
+"""The dashboard Trade-offs: what each mode costs the application, and what it guarantees."""
+
+from dataclasses import replace
+
+from .calls import HIGHEST_BUCKET, LOST_WRITES, READS, UNREPORTED_LOSSES, WEAK_READS, WRITES, Calls, lost_writes_by_mode
+from .layout import dashboard, keyspaces, selection
+from .panels import MODES, Style, graph, stat, table
+from .promql import GROUP, KEYSPACE, RANGE, ROUTERS, labelled, or_zero, ratio, router, union
+
+#: Values that stand for a text in a cell.
+UNKNOWN = -1
+NOT_OFFERED = -2
+TEXTS = {UNKNOWN: ("unknown", "orange"), NOT_OFFERED: ("not offered", "text")}
+
+MODE = Style("string", texts={mode: (mode, colour) for mode, colour in MODES.items()})
+LATENCY = Style("s", texts=TEXTS | {HIGHEST_BUCKET: ("over 10 s", "red")})
+AVAILABLE = Style("percentunit", 3, {0: "red", 0.99: "orange", 0.9999: "green"})
+WITHIN_GOAL = Style("percentunit", 3, {0: "red", 0.94: "orange", 0.99: "green"})
+PAUSE = Style("s", colours={0: "green", 0.5: "orange", 5: "red"})
+SHARE = Style("percentunit", 1, texts=TEXTS)
+LOST = Style(colours={0: "green", 1: "red"}, texts=TEXTS)
+BOUND = Style("s", colours={1: "orange"}, texts={HIGHEST_BUCKET: ("no bound", "orange")})
+
+WRITE = 'level="write"'
+LINEARIZABLE = 'level="linearizable"'
+WEAK_MODES = 'mode=~"async|leaderless"'
+#: Covers all zones, because a mode without calls in the selected zone can still have lost writes.
+MODES_IN_USE = f"group by (mode) (last_over_time({router('calls_total', KEYSPACE)}[{RANGE}]))"
+
+UNSEEN = (
+    "No router sees the calls that reach no router, or the time between client and router. If an application or a "
+    "plain gRPC client repeats a call by itself, that counts as a new call."
+)
+
+total = Calls(window=RANGE)
+by_mode = Calls("mode", RANGE)
+by_level = Calls("mode, level", RANGE)
+over_time = Calls("mode")
+
+
+def while_routers_respond(query):
+    """A figure of the time range would otherwise stay green after all routers have stopped."""
+    return f"{query} and on () {ROUTERS}"
+
+
+def in_order_of_modes(rows):
+    ranks = union(*(labelled(f"vector({rank})", mode=mode) for rank, mode in enumerate(MODES)))
+    return f"0 * {rows} + on (mode) group_left () {ranks}"
+
+
+def line_per_mode(figure):
+    """Uses a query for each mode, because the legend follows the order of the queries."""
+    return {mode: figure(over_time.where(f'mode="{mode}"')) for mode in MODES}
+
+
+def stale_or_unknown(calls):
+    return union(calls.stale(), calls.where(WEAK_READS).constant(UNKNOWN))
+
+
+def linearizable_latency():
+    return union(by_mode.where(WEAK_MODES).constant(NOT_OFFERED), by_mode.where(LINEARIZABLE).latency(0.5))
+
+
+def unexpectedly_lowered():
+    lowered = total.at_routers("rate", "lowered_reads_total", 'reason!="distance"')
+    always = total.at_routers("rate", "lowered_reads_total", WEAK_MODES, LINEARIZABLE, 'reason="lag"')
+    return total.lowered(f"sum({lowered} unless {always})")
+
+
+def local_reads():
+    served = total.rate("local_reads_total", 'outcome="served"')
+    reads = by_level.rate("requests_total", 'mode="sync"', LINEARIZABLE, 'operation!="changes"')
+    return union(f"clamp_max({served} / on () group_right () ({reads} > 0), 1)", f"0 * ({reads} > 0)")
+
+
+def visibility_delay():
+    return union(labelled(by_mode.visibility_delay(), level="write"), by_level.where(WRITE).constant(UNKNOWN))
+
+
+def cross_zone_share():
+    requests = over_time.where('operation!~"changes|commit|transaction_read"')
+    return ratio(requests.rate("cross_zone_requests_total"), requests.rate("requests_total"))
+
+
+FIRST_SCREEN = [
+    stat(
+        "Available",
+        "Share of the calls in the time range that were answered, rounded down. A call counts once, however often its "
+        f"client library repeats it. An error of the caller is an answer. {UNSEEN}",
+        while_routers_respond(total.available()),
+        AVAILABLE,
+        caption="of the calls that reached a router",
+    ).span(9),
+    stat(
+        "Within the latency goal",
+        "Share of the answered calls in the time range that met their goal, rounded down. The goal is the setting "
+        "latency_goal, plus the round trips between zones that the call needs. The objective is 99 %.",
+        while_routers_respond(total.within_goal()),
+        WITHIN_GOAL,
+        alerts=["LatencyBudgetBurns"],
+    ).span(5),
+    stat(
+        "Reads lowered by lag or silence",
+        "Share of the reads in the time range that got a weaker level, which their clients had accepted. It excludes "
+        "reads that are always lowered: by distance, or because their mode has no linearizable reads.",
+        while_routers_respond(unexpectedly_lowered()),
+        Style("percentunit", 3, {0: "green", 0.00001: "orange"}),
+    ).span(5),
+    stat(
+        "Acknowledged writes lost",
+        "Writes of all zones that any failover has lost, also before the time range. `fulcrum failover report` lists "
+        "them. Unknown while an old primary has not reported its log.",
+        f"sum(max by ({GROUP}) ({LOST_WRITES})) > 0 or 0 * {ROUTERS} unless on () {UNREPORTED_LOSSES}",
+        LOST,
+    ).span(5),
+    table(
+        "Modes: median latency, availability and consistency",
+        "The calls of the time range. Weak reads have the level bounded, session or eventual. Stale reads are the weak "
+        "reads that missed an acknowledged write. Available writes include transactions. Lost writes cover all zones. "
+        "Leaderless keyspaces have no failovers: the dashboard Cluster shows their conflicts.",
+        in_order_of_modes(MODES_IN_USE),
+        {"mode": MODE},
+        [
+            ("write", by_mode.where(WRITE).latency(0.5), LATENCY),
+            ("linearizable read", linearizable_latency(), LATENCY),
+            ("weak read", by_mode.where(WEAK_READS).latency(0.5), LATENCY),
+            ("writes available", by_mode.where(WRITES).available(), AVAILABLE),
+            ("reads available", by_mode.where(READS).available(), AVAILABLE),
+            ("longest pause", by_mode.longest_pause(), PAUSE),
+            ("stale reads", stale_or_unknown(by_mode), SHARE),
+            ("lost writes", lost_writes_by_mode(UNKNOWN), LOST),
+        ],
+    ),
+    graph(
+        "Latency: median write, without the time between client and router",
+        f"Latency of the answered writes, including their earlier attempts. {UNSEEN}",
+        line_per_mode(lambda calls: calls.where(WRITE).latency(0.5)),
+        "s",
+    ).span(12),
+    graph(
+        "Availability: answered calls, without those that reached no router",
+        "A call counts as failed until one of its attempts is answered. If you select a zone, a call that recovered in "
+        f"another zone stays failed. {UNSEEN}",
+        line_per_mode(Calls.available),
+        "percentunit",
+        alerts=["RequestErrors"],
+    )
+    .axis_soft_min(0.99)
+    .max(1)
+    .span(12),
+]
+
+DETAILS = [
+    table(
+        "Modes and levels",
+        "The calls of the time range, by requested level. Local reads are linearizable gets that a near sync backup "
+        "served. Visibility is the p99 of the delay in the slowest keyspace and zone. 99 % of the reads proved the "
+        "bound of their staleness. Stale reads count at their achieved level.",
+        in_order_of_modes(by_level.per_second()),
+        {"mode": MODE, "level": Style("string")},
+        [
+            ("calls", by_level.per_second(), Style("reqps")),
+            ("p50", by_level.latency(0.5), LATENCY),
+            ("p99", by_level.latency(0.99), LATENCY),
+            ("within goal", by_level.within_goal(), WITHIN_GOAL),
+            ("available", by_level.available(), AVAILABLE),
+            ("pause", by_level.longest_pause(), PAUSE),
+            ("local reads", local_reads(), SHARE),
+            ("visibility", visibility_delay(), LATENCY),
+            ("stale reads", stale_or_unknown(by_level), SHARE),
+            ("bound", by_level.quantile(0.99, "served_staleness_seconds"), BOUND),
+            ("lowered", by_level.lowered(by_level.rate("lowered_reads_total")), replace(SHARE, decimals=3)),
+        ],
+    ).height(19),
+    graph(
+        "Calls",
+        "A batch, a scan and a transaction are one call each. The rate falls if clients reach no router.",
+        {"{{mode}}": over_time.rate("calls_total")},
+        "reqps",
+    ),
+    graph(
+        "Attempts per call",
+        "Above 1, client libraries repeat calls. The application sees only the latency of the repeated attempts.",
+        {"{{mode}}": over_time.attempts()},
+        "short",
+    ).axis_soft_min(1),
+    graph(
+        "Failed requests by cause",
+        "Requests from routers to groups, in all attempts. The runbook on request errors explains the causes.",
+        {"all": Calls().rate("errors_total"), "{{cause}}": f"{Calls('cause').rate('errors_total')} > 0"},
+        "reqps",
+    ).axis_soft_max(1),
+    graph(
+        "Latency of all calls, p99",
+        "99 % of the answered calls were faster, including their earlier attempts. 10 s means 10 s or more.",
+        {"{{mode}}": over_time.latency(0.99)},
+        "s",
+    ),
+    graph(
+        "Longest pause",
+        "Longest time for which clients waited for a group. A pause stays visible for up to 2 minutes after its end.",
+        {"{{mode}}": over_time.longest_pause()},
+        "s",
+    ),
+    graph(
+        "Requests that leave the clients' zone",
+        "Share of the requests that went to a node in another zone, without transactions. It is 0 without zones.",
+        {"{{mode}}": cross_zone_share()},
+        "percentunit",
+    ).max(1),
+    graph(
+        "Stale reads",
+        "Share of the weak reads that missed an acknowledged write, or whose freshness is unknown. A gap means fewer "
+        "than 20 samples.",
+        {"{{mode}}": over_time.stale()},
+        "percentunit",
+    )
+    .axis_soft_max(0.01)
+    .no_value("Fewer than 20 samples"),
+    graph(
+        "Visibility delay, p99",
+        "Time from the acknowledgement of a write until the slowest zone serves it. 10 s means 10 s or more. A gap "
+        "means fewer than 20 samples.",
+        {"{{mode}}": over_time.visibility_delay()},
+        "s",
+    ).no_value("Fewer than 20 samples"),
+    graph(
+        "Lowered reads by reason",
+        "distance: the primary is too far away for the latency target. silence: no response arrived in time. lag: the "
+        "replica could not prove the level.",
+        {"lowered {{reason}}": or_zero(Calls("reason").rate("lowered_reads_total"), ROUTERS)},
+        "reqps",
+    ).axis_soft_max(1),
+]
+
+DASHBOARD = dashboard(
+    "Trade-offs",
+    "Latency and availability beside stale reads and lost writes, for each mode.",
+    [keyspaces(), selection("zone", "Clients' zone", router("info"), "router_zone")],
+    FIRST_SCREEN,
+    {"Levels, attempts, pauses and staleness": DETAILS},
+)
