@@ -45,9 +45,9 @@ def run(*words):
     return done.stdout
 
 
-def helm(*words):
+def helm(*words, namespace=NAMESPACE):
     """Runs Helm for a fixed version of Kubernetes, so that the result does not depend on the version of Helm."""
-    return run("helm", *words, "--namespace", NAMESPACE, "--kube-version", "1.34.0")
+    return run("helm", *words, "--namespace", namespace, "--kube-version", "1.34.0")
 
 
 def render(files, *flags):

@@ -1,14 +1,16 @@
 """Checks the Helm chart and k8s/ without a cluster. `cargo xtask deploy` runs this with helm and kubectl on the path.
 
-The exit code is 1 if a step found a problem. `--write` writes the generated files instead: the chart's table of values
-and k8s/base. The scenario `smoke` of tests/k8s sends the manifests to an API server.
+The exit code is 1 if a step found a problem. `--write` writes the generated files instead: the chart's table of values,
+its dashboards and k8s/base. The scenario `smoke` of tests/k8s sends the manifests to an API server.
 """
 
 import sys
 
 import chart
+import grafana
 import kustomize
 import readme
+import releases
 
 
 def lint():
@@ -37,7 +39,10 @@ def check():
         "README.md, values.yaml and values.schema.json agree": lambda: readme.findings(chart.FOLDER),
         "Helm lints and renders the chart with each file of helm/ci": lint,
         "Helm rejects each file of helm/ci/bad": bad_values,
+        "the rules of each release select only that release": releases.findings,
         "k8s/ and the chart contain the same objects": kustomize.findings,
+        "the dashboards match their source": grafana.outdated_files,
+        "every alert has a panel": grafana.alerts_without_panel,
     }
     failed = False
     for what, step in steps.items():
@@ -49,8 +54,9 @@ def check():
 
 def write():
     (chart.FOLDER / "README.md").write_text(readme.written(chart.FOLDER))
+    grafana.write()
     kustomize.write_base()
-    print("written: deploy/helm/fulcrum/README.md, k8s/base")
+    print("written: deploy/helm/fulcrum/README.md, deploy/helm/fulcrum/dashboards, k8s/base")
 
 
 if __name__ == "__main__":

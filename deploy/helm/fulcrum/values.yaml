@@ -308,8 +308,10 @@ monitoring:
     # -- Additional labels, by which Prometheus selects the object
     labels: {}
   prometheusRule:
-    # -- Creates a PrometheusRule with the rules in deploy/prometheus
+    # -- Creates a PrometheusRule with the rules in deploy/prometheus, for targets with `cluster="NAMESPACE/RELEASE"`
     enabled: false
+    # -- URL of a copy of docs/runbooks, for the links of alerts. Empty: Prometheus's external label `runbook_base`
+    runbookBaseUrl: ""
     # -- Additional labels, by which Prometheus selects the object
     labels: {}
   dashboards:

@@ -12,6 +12,8 @@ tests:
         values: "1x4 0x20"
       - series: up{cluster="c",service="router",instance="r1"}
         values: "1x24"
+      - series: up{cluster="c",service="shard-node",instance="n2"}
+        values: "1x24"
       - series: up{cluster="c",service="metadata",instance="e1"}
         values: "0x24"
     alert_rule_test:
@@ -19,9 +21,10 @@ tests:
       - eval_time: 3m
         alertname: FulcrumProcessDown
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, service: shard-node, instance: n1 }
+          - exp_labels: { severity: page, cluster: c, kind: process_down, incident: "1" }
             exp_annotations:
-              summary: shard-node n1 of c does not respond
+              summary: "1 processes of c do not respond"
+              description: "Problems: process_down n1"
               runbook_url: docs/runbooks/process-down.md
 
   - name: fires if all targets of a service disappear or never appear, but not if one is left
@@ -36,17 +39,19 @@ tests:
       - series: service:expected{cluster="d",service="router"}
         values: "_x20 1x60"
     alert_rule_test:
-      - { eval_time: 2m, alertname: FulcrumServiceDown }
+      - { eval_time: 1m30s, alertname: FulcrumServiceDown }
       - eval_time: 20m
         alertname: FulcrumServiceDown
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, service: shard-node }
+          - exp_labels: { severity: page, cluster: c, kind: service_down, incident: "1" }
             exp_annotations:
-              summary: "no shard-node of c responds: the cluster does not serve its clients"
+              summary: "no shard-node or no router of c responds: the cluster does not serve its clients"
+              description: "Problems: service_down shard-node"
               runbook_url: docs/runbooks/process-down.md
-          - exp_labels: { severity: page, cluster: d, service: router }
+          - exp_labels: { severity: page, cluster: d, kind: service_down, incident: "1" }
             exp_annotations:
-              summary: "no router of d responds: the cluster does not serve its clients"
+              summary: "no shard-node or no router of d responds: the cluster does not serve its clients"
+              description: "Problems: service_down router"
               runbook_url: docs/runbooks/process-down.md
 
   - name: fires if etcd is more than half full
@@ -111,9 +116,10 @@ tests:
       - eval_time: 3m
         alertname: FulcrumGroupWithoutPrimary
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: users, group: "7" }
+          - exp_labels: { severity: page, cluster: c, kind: outage, incident: "1" }
             exp_annotations:
-              summary: group 7 of users has no primary that serves requests
+              summary: "groups of c have no primary that serves requests"
+              description: "Problems: outage users"
               runbook_url: docs/runbooks/group-without-primary.md
 
   - name: fires if a primary never becomes ready
@@ -127,9 +133,10 @@ tests:
       - eval_time: 2m
         alertname: FulcrumGroupWithoutPrimary
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: users, group: "7" }
+          - exp_labels: { severity: page, cluster: c, kind: outage, incident: "1" }
             exp_annotations:
-              summary: group 7 of users has no primary that serves requests
+              summary: "groups of c have no primary that serves requests"
+              description: "Problems: outage users"
               runbook_url: docs/runbooks/group-without-primary.md
 
   - name: fires if no majority of the voters is left, but not if the others serve on their side of a partition
@@ -152,9 +159,10 @@ tests:
       - eval_time: 3m
         alertname: FulcrumMajorityLost
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: accounts, group: "7" }
+          - exp_labels: { severity: page, cluster: c, kind: outage, incident: "1" }
             exp_annotations:
-              summary: "group 7 of accounts has lost the majority of its voters: it rejects writes"
+              summary: "groups of c have lost the majority of their voters: they reject writes"
+              description: "Problems: outage accounts"
               runbook_url: docs/runbooks/majority-lost.md
 
   - name: compares the in-sync set of each group with its own min_in_sync
@@ -185,13 +193,10 @@ tests:
       - eval_time: 4m
         alertname: FulcrumInSyncBelowMinimum
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: users, group: "7" }
+          - exp_labels: { severity: page, cluster: c, kind: outage, incident: "1" }
             exp_annotations:
-              summary: "group 7 of users has 1 in-sync replicas, fewer than min_in_sync: it rejects writes"
-              runbook_url: docs/runbooks/in-sync-below-minimum.md
-          - exp_labels: { severity: page, cluster: c, keyspace: strict, group: "9" }
-            exp_annotations:
-              summary: "group 9 of strict has 2 in-sync replicas, fewer than min_in_sync: it rejects writes"
+              summary: "groups of c have fewer in-sync replicas than min_in_sync: they reject writes"
+              description: "Problems: outage strict, outage users"
               runbook_url: docs/runbooks/in-sync-below-minimum.md
 
   - name: fires if groups stay under-replicated or cannot be rebuilt, but not if they recover within minutes
@@ -235,7 +240,11 @@ tests:
       - eval_time: 12m
         alertname: FulcrumAcknowledgedWritesLost
         exp_alerts: &lost
-          - exp_labels: { severity: page, cluster: c, keyspace: feed, group: g2 }
+          - exp_labels: { severity: page, cluster: c }
+            exp_annotations:
+              summary: "c lost writes that were acknowledged, or may have been"
+              runbook_url: docs/runbooks/acknowledged-writes-lost.md
+          - exp_labels: { severity: ticket, cluster: c, keyspace: feed, group: g2 }
             exp_annotations:
               summary: g2 of feed lost writes that were acknowledged, or may have been
               runbook_url: docs/runbooks/acknowledged-writes-lost.md
@@ -276,11 +285,33 @@ tests:
       - eval_time: 4m
         alertname: FulcrumWatchFallsBehind
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: feed }
+          - exp_labels: { severity: page, cluster: c, kind: watch_lag, incident: "1" }
             exp_annotations:
-              summary: a watch of feed is 4m 0s behind, over half of the history
+              summary: "a watch of c is behind by over half of the history"
+              description: "Problems: watch_lag feed"
               runbook_url: docs/runbooks/watch-falls-behind.md
       - { eval_time: 5m, alertname: FulcrumWatchFallsBehind }
+
+  - name: fires for COMPACTED, also before the first scrape, but not again after a gap in the scrapes
+    interval: 1m
+    input_series:
+      - series: fulcrum_router_watches_ended_total{cluster="c",instance="r1",keyspace="feed",cause="compacted"}
+        values: "0x4 1x19 stale _ 1x20"
+      - series: fulcrum_router_watches_ended_total{cluster="c",instance="r2",keyspace="jobs",cause="compacted"}
+        values: "_x5 1x40"
+      - series: fulcrum_router_watches_ended_total{cluster="c",instance="r1",keyspace="users",cause="client"}
+        values: "0+1x45"
+    alert_rule_test:
+      - { eval_time: 4m, alertname: FulcrumWatchCompacted }
+      - eval_time: 6m
+        alertname: FulcrumWatchCompacted
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, kind: watch_compacted, incident: "1" }
+            exp_annotations:
+              summary: "a watch of c failed with COMPACTED: its client has missed changes"
+              description: "Problems: watch_compacted feed, watch_compacted jobs"
+              runbook_url: docs/runbooks/watch-falls-behind.md
+      - { eval_time: 41m, alertname: FulcrumWatchCompacted }
 
   - name: fires for slow fsyncs and for a disk that hangs, but not for a single slow fsync of an idle node
     interval: 15s
@@ -324,9 +355,10 @@ tests:
       - eval_time: 10m
         alertname: FulcrumDiskUnhealthy
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, instance: slow }
+          - exp_labels: { severity: page, cluster: c, kind: disk_hangs, incident: "1" }
             exp_annotations:
-              summary: "an fsync at slow is overdue: the node stops leading its groups"
+              summary: "an fsync is overdue at 1 shard-nodes of c: they stop leading their groups"
+              description: "Problems: disk_hangs slow"
               runbook_url: docs/runbooks/fsync-slow.md
 
   - name: fires for a full disk, for repaired damage, and for a replica that stays damaged
@@ -346,9 +378,10 @@ tests:
       - eval_time: 10m
         alertname: FulcrumDiskFull
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, instance: a }
+          - exp_labels: { severity: page, cluster: c, kind: disk_space, incident: "1" }
             exp_annotations:
-              summary: "the disk of a is full: its groups continue without it, or reject new data"
+              summary: "1 shard-nodes of c have a full disk: groups continue without them, or reject new data"
+              description: "Problems: disk_space a"
               runbook_url: docs/runbooks/disk-almost-full.md
       - eval_time: 10m
         alertname: FulcrumDataDamaged
@@ -415,11 +448,29 @@ tests:
       - eval_time: 90m
         alertname: FulcrumDiskAlmostFull
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, instance: full }
+          - exp_labels: { severity: page, cluster: c, kind: disk_space, incident: "1" }
             exp_annotations:
-              summary: "the disk of full of c has 14% left"
+              summary: "1 shard-nodes of c are running out of disk space"
+              description: "Problems: disk_space full"
               runbook_url: docs/runbooks/disk-almost-full.md
-          - exp_labels: { severity: page, cluster: c, instance: filling }
+          - exp_labels: { severity: page, cluster: c, kind: disk_space, incident: "2" }
             exp_annotations:
-              summary: "the disk of filling of c has 40% left"
+              summary: "1 shard-nodes of c are running out of disk space"
+              description: "Problems: disk_space filling"
               runbook_url: docs/runbooks/disk-almost-full.md
+
+  - name: takes the base of a link from an external label
+    interval: 1m
+    external_labels: { runbook_base: "https://example.com/runbooks" }
+    input_series:
+      - series: fulcrum_shard_node_disk_full{cluster="c",instance="a"}
+        values: "1x2"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: FulcrumDiskFull
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, kind: disk_space, incident: "1" }
+            exp_annotations:
+              summary: "1 shard-nodes of c have a full disk: groups continue without them, or reject new data"
+              description: "Problems: disk_space a"
+              runbook_url: https://example.com/runbooks/disk-almost-full.md

@@ -100,9 +100,10 @@ tests:
       - eval_time: 8m
         alertname: FulcrumWriteQuorumLost
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: carts, group: g1 }
+          - exp_labels: { severity: page, cluster: c, kind: outage, incident: "1" }
             exp_annotations:
-              summary: "no replica of group g1 of carts reaches the write quorum: the group rejects writes"
+              summary: "leaderless groups of c do not reach the write quorum: they reject writes"
+              description: "Problems: outage carts"
               runbook_url: docs/runbooks/write-quorum-lost.md
 
   - name: fires while any replica of a group waits for a forced start
@@ -117,8 +118,8 @@ tests:
       - eval_time: 10m
         alertname: FulcrumMembersLostData
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: carts, group: g1 }
+          - exp_labels: { severity: page, cluster: c }
             exp_annotations:
-              summary: "group g1 of carts may have lost acknowledged writes, and waits for a forced start"
+              summary: "1 groups of c may have lost acknowledged writes, and wait for a forced start"
               runbook_url: docs/runbooks/members-lost-data.md
       - { eval_time: 25m, alertname: FulcrumMembersLostData }

@@ -14,26 +14,36 @@ tests:
       - series: fulcrum_shard_node_metadata_calls_total{cluster="quiet",instance="n1",operation="renew_lease",outcome="unknown"}
         values: "0x4 0+4x30"
       # In this cluster, a shard-node relays the calls of a router.
-      - series: fulcrum_metadata_disconnected{cluster="relayed",instance="r1"}
+      - series: fulcrum_metadata_disconnected{cluster="relayed",service="router",instance="r1"}
         values: "0x4 1x30"
       - series: fulcrum_shard_node_metadata_calls_total{cluster="well",instance="n1",operation="compare_and_swap",outcome="answered"}
         values: "0+1x34"
     alert_rule_test:
       - { eval_time: 1m, alertname: FulcrumMetadataUnreachable }
-      - eval_time: 6m
+      - eval_time: 8m
         alertname: FulcrumMetadataUnreachable
         exp_alerts:
-          - exp_labels: { severity: page, cluster: lost }
+          - exp_labels: { severity: page, cluster: lost, kind: metadata, incident: "1" }
             exp_annotations:
-              summary: "processes of lost cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              summary: "the metadata store of lost does not respond: only raft and paxos groups can fail over"
+              description: "Problems: metadata"
               runbook_url: docs/runbooks/metadata-unreachable.md
-          - exp_labels: { severity: page, cluster: relayed }
+          - exp_labels: { severity: page, cluster: quiet, kind: metadata, incident: "1" }
             exp_annotations:
-              summary: "processes of relayed cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              summary: "the metadata store of quiet does not respond: only raft and paxos groups can fail over"
+              description: "Problems: metadata"
               runbook_url: docs/runbooks/metadata-unreachable.md
-          - exp_labels: { severity: page, cluster: quiet }
+          - exp_labels: { severity: ticket, cluster: lost }
             exp_annotations:
-              summary: "processes of quiet cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              summary: "processes of lost cannot reach the metadata store"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: ticket, cluster: quiet }
+            exp_annotations:
+              summary: "processes of quiet cannot reach the metadata store"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: ticket, cluster: relayed }
+            exp_annotations:
+              summary: "processes of relayed cannot reach the metadata store"
               runbook_url: docs/runbooks/metadata-unreachable.md
 
   - name: a metadata store that was restored from an older state, and that is repaired
@@ -70,13 +80,15 @@ tests:
       - eval_time: 6m
         alertname: FulcrumMetadataUnreachable
         exp_alerts:
-          - exp_labels: { severity: page, cluster: leaderless }
+          - exp_labels: { severity: page, cluster: leaderless, kind: metadata, incident: "1" }
             exp_annotations:
-              summary: "processes of leaderless cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              summary: "the metadata store of leaderless does not respond: only raft and paxos groups can fail over"
+              description: "Problems: metadata"
               runbook_url: docs/runbooks/metadata-unreachable.md
-          - exp_labels: { severity: page, cluster: gone }
+          - exp_labels: { severity: page, cluster: gone, kind: metadata, incident: "1" }
             exp_annotations:
-              summary: "processes of gone cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              summary: "the metadata store of gone does not respond: only raft and paxos groups can fail over"
+              description: "Problems: metadata"
               runbook_url: docs/runbooks/metadata-unreachable.md
 
   - name: a transaction that stays in doubt, and one that is resolved by its participants
@@ -91,9 +103,10 @@ tests:
       - eval_time: 4m
         alertname: FulcrumTransactionInDoubt
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: bank }
+          - exp_labels: { severity: page, cluster: c, kind: in_doubt, incident: "1" }
             exp_annotations:
-              summary: a transaction in bank has been in doubt for 2m 45s and keeps its locks
+              summary: "a transaction in c has been in doubt for more than 10 s and keeps its locks"
+              description: "Problems: in_doubt"
               runbook_url: docs/runbooks/transaction-in-doubt.md
 
   - name: fires for an abort request for a committed transaction
@@ -108,9 +121,9 @@ tests:
       - eval_time: 2m
         alertname: FulcrumInvalidAborts
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: bank }
+          - exp_labels: { severity: page, cluster: c }
             exp_annotations:
-              summary: "a committed transaction in bank received an abort request: this is a bug"
+              summary: "a committed transaction in c received an abort request: this is a bug"
               runbook_url: docs/runbooks/invalid-aborts.md
 
   - name: fires for a new violation and for a router that starts with one, and ends after 15 minutes
@@ -139,124 +152,116 @@ tests:
               runbook_url: docs/runbooks/receipt-violated.md
       - { eval_time: 39m, alertname: FulcrumReceiptViolated }
 
-  - name: fires for missing replicas, but not for invalid requests, rare errors or idle keyspaces
+  - name: fires for failed calls, but not for rare ones or those that another router answers
     interval: 15s
     input_series:
-      - series: fulcrum_router_errors_total{cluster="c",instance="r1",keyspace="users",mode="sync",cause="no_quorum"}
-        values: "0+30x40"
-      - series: fulcrum_router_requests_total{cluster="c",instance="r1",keyspace="users",mode="sync",level="write",operation="write",outcome="retry"}
-        values: "0+30x40"
-      - series: fulcrum_router_requests_total{cluster="c",instance="r1",keyspace="users",mode="sync",level="write",operation="write",outcome="ok"}
-        values: "0+270x40"
-      - series: fulcrum_router_errors_total{cluster="c",instance="r1",keyspace="mistaken",mode="sync",cause="request"}
-        values: "0+150x40"
-      - series: fulcrum_router_requests_total{cluster="c",instance="r1",keyspace="mistaken",mode="sync",level="write",operation="write",outcome="fix_request"}
-        values: "0+150x40"
-      - series: fulcrum_router_errors_total{cluster="c",instance="r1",keyspace="rare",mode="sync",cause="deadline"}
-        values: "0+1x40"
-      - series: fulcrum_router_requests_total{cluster="c",instance="r1",keyspace="rare",mode="sync",level="write",operation="write",outcome="ok"}
-        values: "0+999x40"
-      - series: fulcrum_router_errors_total{cluster="c",instance="r1",keyspace="quiet",mode="async",cause="deadline"}
-        values: "0+1x40"
-      - series: fulcrum_router_requests_total{cluster="c",instance="r1",keyspace="quiet",mode="async",level="write",operation="write",outcome="ok"}
-        values: "0+2x40"
+      - series: fulcrum_router_calls_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0+30x80"
+      - series: fulcrum_router_calls_recovered_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0x80"
+      - series: fulcrum_router_calls_total{cluster="rare",instance="r1",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="rare",instance="r1",keyspace="users"}
+        values: "0+1x80"
+      - series: fulcrum_router_calls_recovered_total{cluster="rare",instance="r1",keyspace="users"}
+        values: "0x80"
+      - series: fulcrum_router_calls_total{cluster="repeated",instance="r1",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="repeated",instance="r1",keyspace="users"}
+        values: "0+30x80"
+      - series: fulcrum_router_calls_recovered_total{cluster="repeated",instance="r1",keyspace="users"}
+        values: "0x80"
+      - series: fulcrum_router_calls_total{cluster="repeated",instance="r2",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="repeated",instance="r2",keyspace="users"}
+        values: "0x80"
+      - series: fulcrum_router_calls_recovered_total{cluster="repeated",instance="r2",keyspace="users"}
+        values: "0+30x80"
     alert_rule_test:
+      - { eval_time: 0m, alertname: FulcrumRequestErrors }
       - eval_time: 9m
         alertname: FulcrumRequestErrors
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: users, mode: sync, cause: no_quorum }
+          - exp_labels: { severity: page, cluster: c, kind: failed_calls, incident: "1" }
             exp_annotations:
-              summary: "10% of the requests to users fail: no_quorum"
+              summary: "more than 1 % of the calls to a keyspace of c fail"
+              description: "Problems: failed_calls"
+              runbook_url: docs/runbooks/request-errors.md
+          - exp_labels: { severity: ticket, cluster: c, keyspace: users }
+            exp_annotations:
+              summary: "10% of the calls to users fail"
               runbook_url: docs/runbooks/request-errors.md
 
-  - name: fires for transactions that an unavailable group aborts, but not for conflicts
-    interval: 15s
-    input_series:
-      - series: fulcrum_router_errors_total{cluster="c",keyspace="bank",mode="raft",cause="not_prepared"}
-        values: "0+30x40"
-      - series: fulcrum_router_requests_total{cluster="c",keyspace="bank",mode="raft",level="transaction",operation="commit",outcome="retry"}
-        values: "0+30x40"
-      - series: fulcrum_router_errors_total{cluster="c",keyspace="contended",mode="raft",cause="aborted"}
-        values: "0+30x40"
-      - series: fulcrum_router_requests_total{cluster="c",keyspace="contended",mode="raft",level="transaction",operation="commit",outcome="restart_transaction"}
-        values: "0+30x40"
-    alert_rule_test:
-      - { eval_time: 1m, alertname: FulcrumRequestErrors }
-      - eval_time: 9m
-        alertname: FulcrumRequestErrors
-        exp_alerts:
-          - exp_labels: { severity: page, cluster: c, keyspace: bank, mode: raft, cause: not_prepared }
-            exp_annotations:
-              summary: "100% of the requests to bank fail: not_prepared"
-              runbook_url: docs/runbooks/request-errors.md
-
-  # In `slow`, 20 % of the requests are slow, which is 20 times the budget. In `quiet`, half of them are slow, but there is
-  # only one request every two seconds.
-  - name: fires if the latency budget burns fast, but not without traffic
+  # The shares of slow calls are 20 %, 8 %, 0.5 % and 50 %. `quiet` has only one call every two seconds.
+  - name: pages once if the latency budget burns fast, but not without traffic
     interval: 1m
     input_series:
-      - series: fulcrum_router_requests_within_goal_total{cluster="slow",instance="r1",operation="commit"}
-        values: "0+480x140"
-      - series: fulcrum_router_requests_total{cluster="slow",instance="r1",operation="commit"}
+      - series: fulcrum_router_calls_slow_total{cluster="slow",instance="r1"}
+        values: "0+120x140"
+      - series: fulcrum_router_request_duration_seconds_count{cluster="slow",instance="r1"}
         values: "0+600x140"
-      - series: fulcrum_router_requests_within_goal_total{cluster="well",instance="r1",operation="get"}
-        values: "0+597x140"
-      - series: fulcrum_router_requests_total{cluster="well",instance="r1",operation="get"}
+      - series: fulcrum_router_calls_slow_total{cluster="steady",instance="r1"}
+        values: "0+48x140"
+      - series: fulcrum_router_request_duration_seconds_count{cluster="steady",instance="r1"}
         values: "0+600x140"
-      - series: fulcrum_router_requests_within_goal_total{cluster="quiet",instance="r1",operation="get"}
+      - series: fulcrum_router_calls_slow_total{cluster="well",instance="r1"}
+        values: "0+3x140"
+      - series: fulcrum_router_request_duration_seconds_count{cluster="well",instance="r1"}
+        values: "0+600x140"
+      - series: fulcrum_router_calls_slow_total{cluster="quiet",instance="r1"}
         values: "0+15x140"
-      - series: fulcrum_router_requests_total{cluster="quiet",instance="r1",operation="get"}
+      - series: fulcrum_router_request_duration_seconds_count{cluster="quiet",instance="r1"}
         values: "0+30x140"
-      # Polls of watches wait for changes.
-      - series: fulcrum_router_requests_within_goal_total{cluster="well",instance="r1",operation="changes"}
-        values: "0x140"
-      - series: fulcrum_router_requests_total{cluster="well",instance="r1",operation="changes"}
-        values: "0+600x140"
     alert_rule_test:
       - eval_time: 2h
         alertname: FulcrumLatencyBudgetBurns
         exp_alerts:
-          - exp_labels: { severity: page, window: 1h, cluster: slow }
+          - exp_labels: { severity: page, cluster: slow, kind: slow_calls, incident: "1" }
             exp_annotations:
-              summary: 20% of the requests to slow missed the latency goal in the last hour
+              summary: "too many calls to slow miss their latency goal"
+              description: "Problems: slow_calls"
               runbook_url: docs/runbooks/latency-budget-burns.md
-          - exp_labels: { severity: page, window: 6h, cluster: slow }
+          - exp_labels: { severity: page, cluster: steady, kind: slow_calls, incident: "1" }
             exp_annotations:
-              summary: 20% of the requests to slow missed the latency goal in the last 6 hours
+              summary: "too many calls to steady miss their latency goal"
+              description: "Problems: slow_calls"
               runbook_url: docs/runbooks/latency-budget-burns.md
-          - exp_labels: { severity: ticket, window: 3d, cluster: slow }
+          - exp_labels: { severity: ticket, cluster: slow }
             exp_annotations:
-              summary: 20% of the requests to slow missed the latency goal in the last 3 days
+              summary: "20% of the calls to slow missed the latency goal in the last 3 days"
+              runbook_url: docs/runbooks/latency-budget-burns.md
+          - exp_labels: { severity: ticket, cluster: steady }
+            exp_annotations:
+              summary: "8% of the calls to steady missed the latency goal in the last 3 days"
               runbook_url: docs/runbooks/latency-budget-burns.md
 
   - name: opens a ticket if the budget burns slowly, and stops paging once it no longer burns
     interval: 1m
     input_series:
-      - series: fulcrum_router_requests_within_goal_total{cluster="slowly",instance="r1",operation="get"}
-        values: "0+588x600"
-      - series: fulcrum_router_requests_total{cluster="slowly",instance="r1",operation="get"}
+      - series: fulcrum_router_calls_slow_total{cluster="slowly",instance="r1"}
+        values: "0+12x600"
+      - series: fulcrum_router_request_duration_seconds_count{cluster="slowly",instance="r1"}
         values: "0+600x600"
-      - series: fulcrum_router_requests_within_goal_total{cluster="over",instance="r1",operation="get"}
-        values: "0+300x60 18600+600x40"
-      - series: fulcrum_router_requests_total{cluster="over",instance="r1",operation="get"}
-        values: "0+600x101"
+      - series: fulcrum_router_calls_slow_total{cluster="over",instance="r1"}
+        values: "0+300x50 15000x9"
+      - series: fulcrum_router_request_duration_seconds_count{cluster="over",instance="r1"}
+        values: "0+600x60"
     alert_rule_test:
-      - eval_time: 58m
+      - eval_time: 48m
         alertname: FulcrumLatencyBudgetBurns
         exp_alerts:
-          - exp_labels: { severity: page, window: 1h, cluster: over }
+          - exp_labels: { severity: page, cluster: over, kind: slow_calls, incident: "1" }
             exp_annotations:
-              summary: 50% of the requests to over missed the latency goal in the last hour
+              summary: "too many calls to over miss their latency goal"
+              description: "Problems: slow_calls"
               runbook_url: docs/runbooks/latency-budget-burns.md
-          - exp_labels: { severity: page, window: 6h, cluster: over }
-            exp_annotations:
-              summary: 50% of the requests to over missed the latency goal in the last 6 hours
-              runbook_url: docs/runbooks/latency-budget-burns.md
-      - { eval_time: 1h34m, alertname: FulcrumLatencyBudgetBurns }
+      - { eval_time: 54m, alertname: FulcrumLatencyBudgetBurns }
       - eval_time: 10h
         alertname: FulcrumLatencyBudgetBurns
         exp_alerts:
-          - exp_labels: { severity: ticket, window: 3d, cluster: slowly }
+          - exp_labels: { severity: ticket, cluster: slowly }
             exp_annotations:
-              summary: 2% of the requests to slowly missed the latency goal in the last 3 days
+              summary: "2% of the calls to slowly missed the latency goal in the last 3 days"
               runbook_url: docs/runbooks/latency-budget-burns.md

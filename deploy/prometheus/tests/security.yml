@@ -21,9 +21,9 @@ tests:
       - eval_time: 10m
         alertname: FulcrumCertificateExpires
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, service: shard-node, instance: now }
+          - exp_labels: { severity: page, cluster: c }
             exp_annotations:
-              summary: the certificate of shard-node now of c expires in 23h 50m 0s
+              summary: a certificate of c expires in 23h 50m 0s
               runbook_url: docs/runbooks/certificate-expires.md
       - eval_time: 20m
         alertname: FulcrumCertificateExpires
@@ -36,9 +36,9 @@ tests:
             exp_annotations:
               summary: the certificate of shard-node now of c expires in 23h 40m 0s
               runbook_url: docs/runbooks/certificate-expires.md
-          - exp_labels: { severity: page, cluster: c, service: shard-node, instance: now }
+          - exp_labels: { severity: page, cluster: c }
             exp_annotations:
-              summary: the certificate of shard-node now of c expires in 23h 40m 0s
+              summary: a certificate of c expires in 23h 40m 0s
               runbook_url: docs/runbooks/certificate-expires.md
 
   - name: fires for a client that is rejected repeatedly, but not for a single rejection or port probes
@@ -97,9 +97,9 @@ tests:
       - eval_time: 10m
         alertname: FulcrumTokensUnreadable
         exp_alerts:
-          - exp_labels: { severity: page, cluster: c, service: router }
+          - exp_labels: { severity: page, cluster: c }
             exp_annotations:
-              summary: "routers of c cannot read the tokens in the metadata store: revocations have no effect"
+              summary: "processes of c cannot read the tokens in the metadata store: revocations have no effect"
               runbook_url: docs/runbooks/tokens-unreadable.md
       - { eval_time: 20m, alertname: FulcrumTokensUnreadable }
 

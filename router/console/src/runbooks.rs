@@ -58,8 +58,8 @@ mod tests {
     #[test]
     fn the_runbook_of_every_alert_is_embedded() {
         let alerts = include_str!("../../../deploy/helm/fulcrum/files/rules/alerts.yml");
-        let names = alerts.lines().filter_map(|line| line.split_once("runbook_url: docs/runbooks/"));
-        let names: Vec<&str> = names.map(|(_, name)| name).collect();
+        let names = alerts.lines().filter_map(|line| line.split_once("docs/runbooks\" }}/"));
+        let names: Vec<&str> = names.map(|(_, name)| name.trim_end_matches('\'')).collect();
         assert!(!names.is_empty());
         for name in names {
             assert!(find(name).is_some(), "add {name} to RUNBOOKS");

@@ -28,9 +28,15 @@ const TARGETS: usize = 7;
 /// How long to wait for Prometheus to have data. Rates need several scrapes, and the rules are evaluated after those
 /// scrapes.
 const SEEN_WITHIN: Duration = Duration::from_secs(120);
-/// Recording rules without data in this test, because no request fails.
-const NEED_NOT_HAVE_DATA: [&str; 2] =
-    ["keyspace_cause:fulcrum_errors:rate5m", "keyspace_cause:fulcrum_errors:ratio_rate5m"];
+/// Recording rules without data in this test, because the cluster has no problem.
+const NEED_NOT_HAVE_DATA: [&str; 6] = [
+    "cluster:fulcrum_restarting",
+    "group:fulcrum_outage_reason",
+    "incident:fulcrum_outage_reason",
+    "incident:fulcrum_problem",
+    "kind:fulcrum_problem",
+    "problem:fulcrum_incident",
+];
 /// Deadline of each client command. It is longer than a restart.
 const DEADLINE: &str = "30s";
 
@@ -213,7 +219,7 @@ mod tests {
 
     #[test]
     fn the_rules_without_data_exist() {
-        let committed = std::fs::read_to_string(root().join("deploy/prometheus/rules/recording.yml")).unwrap();
+        let committed = std::fs::read_to_string(root().join("deploy/prometheus/rules/alerts.yml")).unwrap();
         for name in NEED_NOT_HAVE_DATA {
             assert!(committed.contains(&format!("record: {name}\n")), "{name}");
         }

@@ -78,7 +78,7 @@ fn every_metric_occurs_in_a_dashboard_rule_guide_or_test() {
 fn every_metric_in_dashboards_rules_and_runbooks_exists() {
     let reference = read(REFERENCE);
     let registered = metrics(reference.split_once("-->").unwrap().1);
-    let rules = read(RECORDING);
+    let rules = [RECORDING, ALERTS].map(read).concat();
     let mut unknown = Vec::new();
     for path in [files(FOLDER), files(RUNBOOKS), vec![RECORDING.to_owned(), ALERTS.to_owned()]].concat() {
         let text = read(&path);
@@ -105,7 +105,7 @@ fn dashboards_are_complete_and_work_with_any_data_source() {
             }
         }
         for variable in json["templating"]["list"].as_array().unwrap() {
-            assert!(variable["type"] == "datasource" || variable["allValue"] == ALL, "{path}: {variable}");
+            assert!(variable["includeAll"] != true || variable["allValue"] == ALL, "{path}: {variable}");
         }
         check_data_sources(&path, &json);
     }
@@ -123,9 +123,11 @@ fn the_dashboards_have_at_most_60_panels_and_open_on_one_screen() {
     for path in files(FOLDER) {
         let json: Value = serde_json::from_str(&read(&path)).unwrap();
         count += panels_of(&json).len();
+        // Each collapsed row takes one unit below the panels.
+        let rows = panels_of(&json).iter().filter(|panel| panel["collapsed"] == true).count() as u64;
         for panel in json["panels"].as_array().unwrap().iter().filter(|panel| panel["collapsed"] != true) {
             let bottom = panel["gridPos"]["y"].as_u64().unwrap() + panel["gridPos"]["h"].as_u64().unwrap();
-            assert!(bottom <= SCREEN_HEIGHT, "{path}: move {} into a collapsed row", panel["title"]);
+            assert!(bottom + rows <= SCREEN_HEIGHT, "{path}: move {} into a collapsed row", panel["title"]);
         }
     }
     assert!(count <= 60, "{count} panels and rows");
@@ -166,9 +168,10 @@ fn every_alert_has_a_runbook_and_tests() {
     let mut pages = BTreeSet::new();
     for alert in alerts.split("- alert: ").skip(1) {
         let name = alert.lines().next().unwrap();
-        let page = alert.lines().find_map(|line| line.trim().strip_prefix("runbook_url: "));
-        let page = page.unwrap_or_else(|| panic!("{name} has no runbook"));
-        assert!(read(page).lines().next().unwrap().contains(name), "{page} is not about {name}");
+        let url = alert.lines().find_map(|line| line.trim().strip_prefix("runbook_url: "));
+        let url = url.unwrap_or_else(|| panic!("{name} has no runbook"));
+        let page = format!("{RUNBOOKS}/{}", url.trim_end_matches('\'').rsplit('/').next().unwrap());
+        assert!(read(&page).lines().next().unwrap().contains(name), "{page} is not about {name}");
         assert!(list.contains(name), "{RUNBOOKS}/README.md does not list {name}");
         // Each alert needs one test case in which it fires and one in which it does not.
         let cases = tests.matches(&format!("alertname: {name}")).count();

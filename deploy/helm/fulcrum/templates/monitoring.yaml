@@ -1,4 +1,6 @@
 {{- $own := dict "root" $ "component" "monitoring" -}}
+{{- /* Unlike clusterId, this name differs between any two releases. */ -}}
+{{- $cluster := printf "%s/%s" .Release.Namespace .Release.Name -}}
 {{- with .Values.monitoring.serviceMonitor }}
 {{- if .enabled }}
 apiVersion: monitoring.coreos.com/v1
@@ -26,7 +28,7 @@ spec:
       {{- end }}
       # Rules and dashboards need these two labels.
       relabelings:
-        - {targetLabel: cluster, replacement: {{ $.Values.clusterId | quote }}}
+        - {targetLabel: cluster, replacement: {{ $cluster | quote }}}
         - {sourceLabels: [__meta_kubernetes_service_label_app_kubernetes_io_component], targetLabel: service}
         - {sourceLabels: [service], regex: etcd, targetLabel: service, replacement: metadata}
         # Panels and alerts then name pods, not their changing addresses.
@@ -53,15 +55,28 @@ spec:
     - name: release
       rules:
         {{- range list "shard-node" "router" }}
-        - {record: "service:expected", expr: vector(1), labels: {cluster: {{ $.Values.clusterId | quote }}, service: {{ . }}}}
+        - {record: "service:expected", expr: vector(1), labels: {cluster: {{ $cluster | quote }}, service: {{ . }}}}
         {{- end }}
         {{- if $.Values.backup.target }}
         - record: cluster:backup_age_limit:seconds
           expr: vector({{ mul $.Values.backup.maxAgeHours 3600 }})
-          labels: {cluster: {{ $.Values.clusterId | quote }}}
+          labels: {cluster: {{ $cluster | quote }}}
         {{- end }}
+    {{- $base := .runbookBaseUrl | trimSuffix "/" }}
+    {{- $metric := `\b(up|ALERTS|service:expected|(cluster:|etcd_|(\w+:)?fulcrum_)[\w:]+)\b` }}
     {{- range list "files/rules/recording.yml" "files/rules/alerts.yml" }}
-    {{- ($.Files.Get . | fromYaml).groups | toYaml | nindent 4 }}
+    {{- $text := $.Files.Get . }}
+    {{- if $base }}
+    {{- $text = replace `{{ or $externalLabels.runbook_base "docs/runbooks" }}` $base $text }}
+    {{- end }}
+    {{- $groups := (fromYaml $text).groups }}
+    {{- /* Each selector gets this release's cluster. Otherwise, each release would repeat the alerts of all others. */}}
+    {{- range $groups }}
+    {{- range .rules }}
+    {{- $_ := regexReplaceAll $metric .expr (printf "${1}{cluster=%q}" $cluster) | replace "}{" ", " | set . "expr" }}
+    {{- end }}
+    {{- end }}
+    {{- toYaml $groups | nindent 4 }}
     {{- end }}
 {{- end }}
 {{- end }}

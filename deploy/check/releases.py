@@ -1,0 +1,46 @@
+"""Checks that releases which share a Prometheus neither hide nor repeat each other's alerts."""
+
+import re
+
+import chart
+
+RUNBOOKS = "https://example.com/runbooks/"
+VALUES = [
+    "--set=monitoring.serviceMonitor.enabled=true",
+    "--set=monitoring.prometheusRule.enabled=true",
+    f"--set=monitoring.prometheusRule.runbookBaseUrl={RUNBOOKS}",
+]
+RELEASES = [("staging", "db"), ("production", "db"), ("production", "cache")]
+# Label matchers, strings, lists of labels, operators and the names of functions. Any other word of PromQL is a metric.
+SYNTAX = r'\{.*?\}|".*?"|(\w+\s+by|\w+\s+without|\bon|group_left)\s*\(.*?\)|\b(and|or|unless|offset|group_left)\b|\w+\('
+
+
+def unscoped_metrics(expression, cluster):
+    """Returns the metrics that an expression also selects in other clusters."""
+    rest = re.sub(r'[\w:]+\{cluster="%s".*?\}' % re.escape(cluster), " ", expression)
+    return re.findall(r"\b[A-Za-z][\w:]*", re.sub(SYNTAX, " ", rest))
+
+
+def rule_findings(rule, cluster):
+    name = rule.get("alert") or rule["record"]
+    for metric in unscoped_metrics(rule["expr"], cluster):
+        yield f"{name} of {cluster} reads {metric} of other releases"
+    if "alert" in rule:
+        url = rule["annotations"]["runbook_url"]
+        if not (chart.DEPLOY.parent / "docs/runbooks" / url.removeprefix(RUNBOOKS)).is_file():
+            yield f"{name} links to {url}, which is no runbook below {RUNBOOKS}"
+
+
+def findings():
+    clusters = set()
+    for namespace, release in RELEASES:
+        text = chart.helm("template", release, chart.FOLDER, *VALUES, namespace=namespace)
+        specs = {item["kind"]: item.get("spec") for item in chart.documents(text)}
+        steps = specs["ServiceMonitor"]["endpoints"][0]["relabelings"]
+        cluster = next(step["replacement"] for step in steps if step["targetLabel"] == "cluster")
+        if cluster in clusters:
+            yield f"two releases have the label cluster={cluster}"
+        clusters.add(cluster)
+        for group in specs["PrometheusRule"]["groups"]:
+            for rule in group["rules"]:
+                yield from rule_findings(rule, cluster)

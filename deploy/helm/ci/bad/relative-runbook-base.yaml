@@ -1,0 +1,3 @@
+# refused: runbookBaseUrl
+monitoring:
+  prometheusRule: {enabled: true, runbookBaseUrl: docs/runbooks}
