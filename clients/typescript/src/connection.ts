@@ -10,7 +10,7 @@ import type { Deadline } from './deadline.js';
 import { type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { dial, type Link } from './link.js';
 import { traceparent } from './trace.js';
-import { hasCode, invalid, type Method, notSent } from './wire.js';
+import { hasCode, invalid, type Method, notSent, v1 } from './wire.js';
 
 /** Routers reject requests with more than 8 MiB of keys and values. A message above 16 MiB would end a pipeline. */
 const REQUEST_MAX_BYTES = 12 << 20;
@@ -60,12 +60,21 @@ export class Connection {
   }
 
   /** Yields the responses of a call. Each must arrive before the current deadline in `limit`. */
-  async *responses<Q, R>(method: Method<Q, R>, request: Q, limit: { deadline: Deadline }): AsyncGenerator<R, void> {
+  async *responses<Q, R>(
+    method: Method<Q, R>,
+    request: Q,
+    limit: { deadline: Deadline },
+    history?: v1.ICallHistory,
+  ): AsyncGenerator<R, void> {
     const bytes = encode(method, request);
     while (!this.isReady) await limit.deadline.race(this.connect(), () => this.notConnected(limit.deadline));
 
     const timeout = method.isEndless ? undefined : `${wireTimeoutMs(limit.deadline.leftMs)}m`;
-    const call = this.startWith(method.path, bytes, { 'grpc-timeout': timeout, traceparent: traceparent() });
+    const call = this.startWith(method.path, bytes, {
+      'grpc-timeout': timeout,
+      traceparent: traceparent(),
+      'fulcrum-call-bin': history && Buffer.from(v1.CallHistory.encode(history).finish()).toString('base64'),
+    });
     const responses = call.responses(method.decode);
 
     try {

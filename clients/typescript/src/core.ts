@@ -3,6 +3,7 @@
 import { Connection } from './connection.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
+import { type History, stateAfter, stateAfterBatch } from './history.js';
 import { Pipeline } from './pipeline.js';
 import { ClientId, type Session } from './session.js';
 import { hasCode, type Method, notSent, numberOf, type Receipt, rpc, type v1 } from './wire.js';
@@ -53,6 +54,8 @@ export class Router extends Connection {
   failedAt = -Infinity;
 }
 
+type Attempt<T> = (router: Router, history: v1.ICallHistory | undefined) => Promise<T>;
+
 /** The failed attempts of one request. After an attempt that may have been applied, later errors prove nothing. */
 export class Retries {
   isInDoubt = false;
@@ -66,11 +69,12 @@ export class Retries {
 
   /**
    * A write has `mayRepeat`, which decides whether to send it again after an attempt with an unknown outcome. `session`
-   * is the session whose token the request carries.
+   * is the session whose token the request carries. A request has a `history` if routers count its call.
    */
   constructor(
     public deadline: Deadline,
     request?: { mayRepeat?: () => boolean | Promise<boolean>; session?: Session },
+    readonly history?: History,
   ) {
     this.mayRepeat = request?.mayRepeat;
     this.session = request?.session;
@@ -202,15 +206,19 @@ export class Core {
   }
 
   /** Repeats `attempt` until it succeeds, fails for good, or the deadline passes. */
-  async call<T>(attempt: (router: Router) => Promise<T>, retries: Retries): Promise<T> {
+  async call<T>(attempt: Attempt<T>, retries: Retries, stateOf?: (result: T) => v1.CallHistory.State): Promise<T> {
     if (retries.deadline.isOver) throw retries.deadline.error();
 
     for (;;) {
       const router = this.routers[0]!;
+      const sent = retries.history?.beginRequest();
       try {
         if (this.isClosed) throw new errors.InvalidError('CLOSED', 'the client is closed; connect again');
-        return await attempt(router);
+        const result = await attempt(router, sent);
+        retries.history?.endRequest(sent, stateOf?.(result));
+        return result;
       } catch (error) {
+        retries.history?.endRequest(sent, stateAfter(error instanceof errors.FulcrumError ? error.details : undefined));
         this.observeError(error, router, retries.deadline);
         await retries.after(error);
       }
@@ -221,16 +229,17 @@ export class Core {
   callKeys(request: v1.IPipelineOp, retries: Retries): Promise<v1.PipelineAnswer> {
     const { deadline } = retries;
     if (!request.batchGet && !request.batchWrite) {
-      return this.call((router) => router.keys.send(request, deadline), retries);
+      return this.call((router, history) => router.keys.send(request, deadline, history), retries);
     }
 
-    return this.call(async (router) => {
-      const answer = await router.keys.send(request, deadline);
+    const attempt: Attempt<v1.PipelineAnswer> = async (router, history) => {
+      const answer = await router.keys.send(request, deadline, history);
       for (const { error } of (answer.batchGet ?? answer.batchWrite)!.items) {
         if (error) this.switchIfAtFault(router, error.code, deadline);
       }
       return answer;
-    }, retries);
+    };
+    return this.call(attempt, retries, stateAfterBatch);
   }
 
   private switchIfAtFault(router: Router, code: string, deadline: Deadline): void {
@@ -270,8 +279,8 @@ export class Core {
    */
   async *stream<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): AsyncGenerator<R, void> {
     let responses: AsyncGenerator<R, void> | undefined;
-    const attempt = async (router: Router) => {
-      const current = responses ?? router.responses(method, request, retries);
+    const attempt: Attempt<R> = async (router, history) => {
+      const current = responses ?? router.responses(method, request, retries, history);
       // If the read fails, the next attempt opens a new stream.
       responses = undefined;
       const { value } = await current.next();

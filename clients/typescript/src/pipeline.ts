@@ -26,7 +26,7 @@ const TOKEN_CHECK_MS = 1000;
 const CALLS_TAG = 10;
 const CALL_OVERHEAD_BYTES = 5;
 
-type AnyRequest = Pick<v1.IPipelineOp, 'id' | 'deadlineMs' | 'trace'>;
+type AnyRequest = Pick<v1.IPipelineOp, 'id' | 'deadlineMs' | 'trace' | 'history'>;
 
 interface Stream {
   call: Call;
@@ -62,9 +62,10 @@ export class Pipeline<Request extends AnyRequest, Answer extends Pick<v1.Pipelin
   ) {}
 
   /** Makes one attempt of a call. */
-  send(request: Request, deadline: Deadline): Promise<Answer> {
+  send(request: Request, deadline: Deadline, history?: v1.ICallHistory): Promise<Answer> {
     const trace = traceBytes();
     if (trace) request.trace = trace;
+    if (history) request.history = history;
 
     return new Promise((resolve, reject) => {
       const id = ++this.lastId;

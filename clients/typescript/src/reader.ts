@@ -2,6 +2,7 @@
 
 import { type Core, Retries } from './core.js';
 import { Deadline } from './deadline.js';
+import type { History } from './history.js';
 import { toBinary } from './keys.js';
 import { v1 } from './wire.js';
 
@@ -37,6 +38,7 @@ export class Reader {
     readonly ids: AttemptIds,
     private readonly deadline: Deadline,
     private readonly takesLocks: boolean,
+    readonly history: History,
   ) {}
 
   /** Repeats the reads of an aborted attempt in one request. After a failure, the function sends its own. */
@@ -76,19 +78,20 @@ export class Reader {
   }
 
   private async send(keys: Key[], ranges: v1.IRangeRead[], consistent?: boolean): Promise<Results> {
+    this.history.keyspace ??= (keys[0] ?? ranges[0])?.keyspace;
     const read = { ...this.ids, keys, ranges, consistent };
-    if (!this.takesLocks) return this.call(read, this.deadline);
+    if (!this.takesLocks) return this.call(read, this.deadline, this.history);
 
     // The release is recorded first, because a failed read may have taken locks too.
     const id = (await this.core.clientId(this.deadline)).beginTransaction();
     this.releases.push({ ...read, id, locking: LOCKING_RELEASE });
-    return this.call({ ...read, id, locking: LOCKING_ACQUIRE }, this.deadline);
+    return this.call({ ...read, id, locking: LOCKING_ACQUIRE }, this.deadline, this.history);
   }
 
-  private async call(read: v1.ITransactionReadRequest, deadline: Deadline): Promise<Results> {
+  private async call(read: v1.ITransactionReadRequest, deadline: Deadline, history?: History): Promise<Results> {
     const answer = await this.core.call(
-      (router) => router.transactions.send({ read }, deadline),
-      new Retries(deadline),
+      (router, sent) => router.transactions.send({ read }, deadline, sent),
+      new Retries(deadline, undefined, history),
     );
     return answer.read!;
   }

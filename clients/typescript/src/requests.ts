@@ -1,9 +1,10 @@
 // Reads and writes of keys in the form of the wire. This layer adds the session token, idempotency keys and causal
-// contexts.
+// contexts. A method that receives a `history` continues that call. Otherwise it begins a new one.
 
 import { type CallOptions, type Core, Retries } from './core.js';
-import type { Deadline } from './deadline.js';
+import { type Deadline, now } from './deadline.js';
 import { BatchError, type FulcrumError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { levelToWire, type ReadOptions } from './options.js';
 import { Session } from './session.js';
@@ -68,9 +69,15 @@ export class Requests {
     return this.get(key, deadline, options);
   }
 
-  async get(key: Buffer, deadline: Deadline, options: ReadOptions, read = this.readOptions(options)): Promise<Found> {
+  async get(
+    key: Buffer,
+    deadline: Deadline,
+    options: ReadOptions,
+    read = this.readOptions(options),
+    history = new History(),
+  ): Promise<Found> {
     const get = { keyspace: this.keyspace, key, options: read };
-    const answer = await this.core.callKeys({ get }, new Retries(deadline, this));
+    const answer = await this.core.callKeys({ get }, new Retries(deadline, this, history));
     const { value, siblings, context } = answer.get!;
     const receipt = this.observeRead(answer.get!.receipt, options);
 
@@ -84,20 +91,21 @@ export class Requests {
   /** Reads keys in as many requests as they need. */
   async getMany(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
     const values = [];
+    const history = new History();
     for (let start = 0; start < keys.length; start += BATCH_MAX_KEYS) {
-      values.push(...(await this.getBatch(keys.slice(start, start + BATCH_MAX_KEYS), deadline, options)));
+      values.push(...(await this.getBatch(keys.slice(start, start + BATCH_MAX_KEYS), deadline, options, history)));
     }
     return values;
   }
 
   /** Reads keys in one request. Keys that fail in it, for example because the response is full, are read singly. */
-  private async getBatch(keys: Buffer[], deadline: Deadline, options: ReadOptions) {
+  private async getBatch(keys: Buffer[], deadline: Deadline, options: ReadOptions, history: History) {
     const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(options) };
-    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this));
+    const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this, history));
     for (const receipt of answer.batchGet!.receipts) this.observeRead(receipt, options);
 
     const values = answer.batchGet!.items.map(({ value, siblings, error }, index) => {
-      if (error) return this.get(keys[index]!, deadline, options).then(({ values }) => values);
+      if (error) return this.get(keys[index]!, deadline, options, undefined, history).then(({ values }) => values);
       this.session.takeContext(keys[index]!);
       return value ? [value] : (siblings?.values ?? []);
     });
@@ -105,32 +113,37 @@ export class Requests {
   }
 
   /** Applies one write. A leaderless put or delete without a context gets the last known one, or reads it first. */
-  async write(write: Write, deadline: Deadline, options: CallOptions): ReturnType<Requests['writeOne']> {
+  async write(
+    write: Write,
+    deadline: Deadline,
+    options: CallOptions,
+    history = new History(),
+  ): ReturnType<Requests['writeOne']> {
     // The write makes the known context obsolete, even if its response is lost.
     const known = this.session.takeContext(write.key);
-    if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options);
+    if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options, history);
 
     const mode = this.session.mode || (await this.mode(deadline));
     if (mode !== v1.Mode.MODE_LEADERLESS) {
-      const result = await this.writeOne(write, deadline, options);
+      const result = await this.writeOne(write, deadline, options, history);
       if (result.outcome.stored) throw recreatedError();
       return result;
     }
 
     const context = known ?? (await this.get(write.key, deadline, CONTEXT_READ)).context;
     this.session.takeContext(write.key);
-    return this.writeOne({ ...write, context }, deadline, options).catch((error) => {
+    return this.writeOne({ ...write, context }, deadline, options, history).catch((error) => {
       // The known context is outdated, or the keyspace was created again in another mode.
       if (!known || !hasCode(error, 'TOO_MANY_SIBLINGS', 'NOT_IN_MODE')) throw error;
-      return this.write(write, deadline, options);
+      return this.write(write, deadline, options, history);
     });
   }
 
   /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
-  async writeMany(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
+  async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
-    if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options);
-    const writeSingly = this.singleWriter(writes, deadline, options);
+    if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
+    const writeSingly = this.singleWriter(writes, deadline, options, history);
 
     const mode = await this.mode(deadline);
     if (mode === v1.Mode.MODE_LEADERLESS) {
@@ -138,33 +151,44 @@ export class Requests {
       return;
     }
 
-    const response = await this.batch(writes, deadline, options).catch((error: FulcrumError) => {
+    const response = await this.batch(writes, deadline, options, history).catch((error: FulcrumError) => {
       if (!error.isTooLarge || writes.length === 1) throw error;
     });
-    if (!response) return this.writeInHalves(writes, deadline, options);
+    if (!response) return this.writeInHalves(writes, deadline, options, history);
 
     const { items, retries } = response;
     if (items.some((item) => item.outcome?.stored)) throw recreatedError();
     if (!items.some((item) => item.error)) return;
 
     // A write is sent again only if no attempt of the batch can have applied it.
-    const failures = items.map((item, index) => {
+    const failures = items.map((item) => {
       if (!item.error) return undefined;
       const error = wire.errorOf(item.error);
       if (error.nothingApplied && retries.isInDoubt) return retries.final(error) as FulcrumError;
 
       const isTransient = error instanceof UnavailableError || error.code === 'OUTCOME_EXPIRED';
-      return isTransient ? writeSingly(writes[index]!) : error;
+      return isTransient ? undefined : error;
     });
-    throwIfAny(await Promise.all(failures));
+    if (failures.some(Boolean)) history.keepFailed();
+
+    const results = writes.map(
+      (write, index) => failures[index] ?? (items[index]!.error ? writeSingly(write) : undefined),
+    );
+    throwIfAny(await Promise.all(results));
   }
 
   /** Splits a batch that is too large for a router or proxy. The halves take turns, to keep the order of each key. */
-  private async writeInHalves(writes: Write[], deadline: Deadline, options: CallOptions): Promise<void> {
+  private async writeInHalves(
+    writes: Write[],
+    deadline: Deadline,
+    options: CallOptions,
+    history: History,
+  ): Promise<void> {
     const middle = writes.length >> 1;
     const failures: (FulcrumError | undefined)[][] = [];
     for (const half of [writes.slice(0, middle), writes.slice(middle)]) {
-      const error = await this.writeMany(half, deadline, options).catch((error) => error);
+      const error = await this.writeMany(half, deadline, options, history).catch((error) => error);
+      if (error) history.keepFailed();
       failures.push(error instanceof BatchError ? error.errors : half.map(() => error));
     }
     throwIfAny(failures.flat());
@@ -174,13 +198,13 @@ export class Requests {
    * Returns a function that sends a write of a batch alone, and resolves to its error, if any.
    * A key's writes must not become siblings or overtake each other, so it sends only the last one, and only once.
    */
-  private singleWriter(writes: Write[], deadline: Deadline, options: CallOptions) {
+  private singleWriter(writes: Write[], deadline: Deadline, options: CallOptions, history: History) {
     let lastWrites: Map<string, { write: Write; result?: Promise<FulcrumError | undefined> }> | undefined;
 
     return ({ key }: Write) => {
       lastWrites ??= new Map(writes.map((write) => [toBinary(write.key), { write }]));
       const last = lastWrites.get(toBinary(key))!;
-      last.result ??= this.write(last.write, deadline, options).then(
+      last.result ??= this.write(last.write, deadline, options, history).then(
         () => undefined,
         (error: FulcrumError) => error,
       );
@@ -189,8 +213,8 @@ export class Requests {
   }
 
   /** Sends writes in one request. Each item of the result has an outcome or an error. */
-  async batch(writes: Write[], deadline: Deadline, options?: CallOptions) {
-    const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline);
+  async batch(writes: Write[], deadline: Deadline, options?: CallOptions, history = new History()) {
+    const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
   }
@@ -203,7 +227,8 @@ export class Requests {
   ) {
     // A range delete is a write, and is always safe to repeat.
     const mayRepeat = method.path === wire.rpc.scan.path ? undefined : () => true;
-    const retries = new Retries(this.core.deadline(options), { mayRepeat, session: this.session });
+    const history = new History();
+    const retries = new Retries(this.core.deadline(options), { mayRepeat, session: this.session }, history);
 
     for await (const page of this.core.stream(method, request, retries)) {
       for (const receipt of page.receipts) this.session.observe(receipt, options);
@@ -211,6 +236,7 @@ export class Requests {
 
       if (page.resumeToken.length === 0) return;
       request.resumeToken = page.resumeToken;
+      history.begunAt = now();
       retries.restart(this.core.deadline(options));
     }
   }
@@ -220,14 +246,19 @@ export class Requests {
     return this.session.observe(message, options);
   }
 
-  private async writeOne({ key, condition, context, put, increment }: Write, deadline: Deadline, options: CallOptions) {
+  private async writeOne(
+    { key, condition, context, put, increment }: Write,
+    deadline: Deadline,
+    options: CallOptions,
+    history: History,
+  ) {
     const operation: Operation = ({ keyspace, idempotency, session }) => {
       if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
       const { value, ttlMs, expiresAtMs } = put;
       return { put: { keyspace, key, value, ttlMs, expiresAtMs, condition, context, idempotency, session } };
     };
-    const { answer } = await this.send(operation, deadline);
+    const { answer } = await this.send(operation, deadline, history);
 
     const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);
@@ -240,7 +271,7 @@ export class Requests {
   }
 
   /** Sends all attempts of a write under one idempotency key. */
-  private async send(operation: Operation, deadline: Deadline) {
+  private async send(operation: Operation, deadline: Deadline, history: History) {
     for (let isNewId = false; ; isNewId = true) {
       const id = await this.core.clientId(deadline);
       const idempotency = id.beginWrite();
@@ -252,7 +283,7 @@ export class Requests {
         const found = await this.describe(deadline).catch(() => undefined);
         return Boolean(request.increment ? found?.mayRepeatIncrements : found?.mayRepeatPuts);
       };
-      const retries = new Retries(deadline, { mayRepeat, session: this.session });
+      const retries = new Retries(deadline, { mayRepeat, session: this.session }, history);
 
       try {
         const answer = await this.core.callKeys(request, retries);

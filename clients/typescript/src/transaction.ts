@@ -12,6 +12,7 @@ import {
   TransactionAbortedError,
   UnknownOutcomeError,
 } from './errors.js';
+import { History } from './history.js';
 import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
@@ -378,8 +379,14 @@ export class Transaction {
   }
 
   private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
-    const retries = new Retries(this.limits.deadline, { mayRepeat: commit.writes?.length ? () => true : undefined });
-    const answer = await this.core.call((router) => router.transactions.send({ commit }, retries.deadline), retries);
+    const { history } = this.reader;
+    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0])?.keyspace;
+    const mayRepeat = commit.writes?.length ? () => true : undefined;
+    const retries = new Retries(this.limits.deadline, { mayRepeat }, history);
+    const answer = await this.core.call(
+      (router, sent) => router.transactions.send({ commit }, retries.deadline, sent),
+      retries,
+    );
 
     this.addToSessions(answer.commit!.receipts);
     for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
@@ -445,7 +452,8 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
   const outer = uncommittedScopes().find((scope) => scope.core === core);
   if (outer) return outer.transaction.join(outer, work);
 
-  const locksFrom = now() + WITHOUT_LOCKS_MS;
+  const history = new History();
+  const locksFrom = history.begunAt + WITHOUT_LOCKS_MS;
   const lookUp = core.deadline(options);
   const reserveMs = Math.min(lookUp.leftMs / 4, LOOK_UP_MAX_MS);
   const deadline = new Deadline(lookUp.leftMs - reserveMs, options.signal);
@@ -453,9 +461,10 @@ export async function transact<T>(core: Core, work: Work<T>, options: CallOption
   let aborted: { reader: Reader; isReadOnly: boolean } | undefined;
   let firstAttempt: v1.ITransactionId | undefined;
   for (let count = 1; ; count++) {
+    history.transactionAttempt = count;
     const id = (await core.clientId(deadline)).beginTransaction();
     const takesLocks = count > ATTEMPTS_WITHOUT_LOCKS && now() >= locksFrom;
-    const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks);
+    const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks, history);
     const transaction = new Transaction(core, reader, { deadline, lookUp, options });
     if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
 

@@ -3,6 +3,7 @@
 import './arguments.test.js';
 import './connection.test.js';
 import './links.test.js';
+import './history.test.js';
 import './scenarios.test.js';
 import './calls.test.js';
 import './values.test.js';

@@ -1,0 +1,55 @@
+// The history of a call. With it, routers count the call once, however many requests it needs.
+
+import { now } from './deadline.js';
+import { v1 } from './wire.js';
+
+type State = v1.CallHistory.State;
+const { STATE_UNSPECIFIED, STATE_ANSWERED, STATE_FAILED, STATE_CONCURRENT } = v1.CallHistory.State;
+/** No router's metrics keep a request that ends with these errors. */
+const UNCOUNTED_CODES = ['STOPPED', 'UNAUTHENTICATED'];
+
+/** Routers count an error of the caller as an answer. Undefined is an error that no router has sent. */
+export function stateAfter(error: v1.Error | undefined): State {
+  if (!error || UNCOUNTED_CODES.includes(error.code)) return STATE_UNSPECIFIED;
+  return error.action === v1.ErrorAction.ERROR_ACTION_FIX_REQUEST ? STATE_ANSWERED : STATE_FAILED;
+}
+
+export function stateAfterBatch(answer: v1.PipelineAnswer): State {
+  const { items } = (answer.batchGet ?? answer.batchWrite)!;
+  return items.some(({ error }) => stateAfter(error ?? undefined) === STATE_FAILED) ? STATE_FAILED : STATE_ANSWERED;
+}
+
+/** All requests of a call share this object. One at a time holds the state, so that each change counts once. */
+export class History {
+  begunAt = now();
+  transactionAttempt = 0;
+  /** The keyspace in which a transaction counts. */
+  keyspace?: string;
+  private state: State = STATE_UNSPECIFIED;
+  private isHeld = false;
+  private isFirst = true;
+
+  /** Returns what the request carries. The caller passes that to `endRequest`, also after a cancellation. */
+  beginRequest(): v1.ICallHistory | undefined {
+    const state = this.isHeld ? STATE_CONCURRENT : this.state;
+    this.isHeld = true;
+    if (this.isFirst && this.transactionAttempt === 0) {
+      this.isFirst = false;
+      return undefined;
+    }
+
+    const elapsedUs = Math.round((now() - this.begunAt) * 1000);
+    return { elapsedUs, state, transactionAttempt: this.transactionAttempt, keyspace: this.keyspace };
+  }
+
+  endRequest(sent: v1.ICallHistory | undefined, state: State = STATE_ANSWERED): void {
+    if (sent?.state === STATE_CONCURRENT) return;
+    this.isHeld = false;
+    this.state = state || this.state;
+  }
+
+  /** A part of a batch has failed for good. Answers to its other parts must not count as a recovery. */
+  keepFailed(): void {
+    this.isHeld ||= this.state === STATE_FAILED;
+  }
+}
