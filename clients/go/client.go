@@ -124,7 +124,7 @@ func (c *Client) Keyspace(name string) *Keyspace[[]byte] {
 		shared, _ = c.keyspaces.LoadOrStore(name, newKeyspace(c, name))
 	}
 	state := shared.(*keyspace)
-	return &Keyspace[[]byte]{requests: requests{state, state.defaultSession}, codec: Bytes}
+	return &Keyspace[[]byte]{requests: requests{keyspace: state, session: state.defaultSession}, codec: Bytes}
 }
 
 // CreateKeyspace creates a keyspace, and returns its handle. The spec can be nil. It fails with [ErrInvalid] if the

@@ -48,10 +48,11 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 	ctx, cancel = context.WithDeadline(lookUpCtx, deadline.Add(-min(time.Until(deadline)/4, lookUpReserve)))
 	defer cancel()
 
-	began := time.Now()
+	h := newHistory()
 	var aborted *Tx
 	for count := 1; ; count++ {
-		tx, err := c.begin(ctx, aborted, count > attemptsWithoutLocks && time.Since(began) >= timeWithoutLocks)
+		h.transactionAttempt = uint32(count)
+		tx, err := c.begin(ctx, h, aborted, count > attemptsWithoutLocks && time.Since(h.begunAt) >= timeWithoutLocks)
 		if err != nil {
 			return err
 		}
@@ -72,12 +73,12 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx
 }
 
 // begin starts an attempt, which follows the aborted one unless that is nil.
-func (c *Client) begin(ctx context.Context, aborted *Tx, takesLocks bool) (*Tx, error) {
+func (c *Client) begin(ctx context.Context, h *history, aborted *Tx, takesLocks bool) (*Tx, error) {
 	id, err := c.newTransactionID(ctx)
 	if err != nil {
 		return nil, err
 	}
-	reads := &reader{client: c, id: id, begunAt: time.Now(), takesLocks: takesLocks}
+	reads := &reader{client: c, id: id, history: h, begunAt: time.Now(), takesLocks: takesLocks}
 
 	if aborted != nil {
 		// Older transactions win conflicts, so every attempt keeps the age of the first one.
@@ -242,7 +243,7 @@ func (tx *Tx) send(ctx context.Context, request *pb.CommitRequest) (*pb.CommitRe
 		r.mayRepeat = always
 	}
 	call := &pb.TransactionCall{Call: &pb.TransactionCall_Commit{Commit: request}}
-	answer, err := tx.client.callTransactions(ctx, r, call)
+	answer, err := tx.client.callTransactions(ctx, tx.reader.history, r, call)
 	return answer.GetCommit(), err
 }
 
@@ -288,7 +289,7 @@ func (tx *Tx) lookUp(ctx context.Context, request *pb.TransactionOutcomeRequest)
 }
 
 func (c *Client) callTransactions(
-	ctx context.Context, r *retries, call *pb.TransactionCall,
+	ctx context.Context, h *history, r *retries, call *pb.TransactionCall,
 ) (*pb.TransactionAnswer, error) {
 	call.Trace = traceOf(c.traceParent(ctx))
 	request, err := encode(call)
@@ -296,9 +297,15 @@ func (c *Client) callTransactions(
 		return nil, err
 	}
 
+	if h != nil && h.keyspace == "" {
+		h.keyspace = firstKeyspace(call)
+	}
+
 	var answer *pb.TransactionAnswer
 	err = c.call(ctx, r, func(current *router) (err error) {
-		answer, err = current.transactions.send(ctx, request)
+		taken, encoded := h.beginRequest()
+		answer, err = current.transactions.send(ctx, withHistory(request, transactionHistoryField, encoded))
+		h.endRequest(taken, stateAfter(err))
 		return err
 	})
 	return answer, err

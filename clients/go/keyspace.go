@@ -59,7 +59,7 @@ func (k *Keyspace[V]) WithSession(token string) (*Keyspace[V], error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Keyspace[V]{requests: requests{k.keyspace, own}, codec: k.codec}, nil
+	return &Keyspace[V]{requests: requests{keyspace: k.keyspace, session: own}, codec: k.codec}, nil
 }
 
 // Get returns the value of a key. It fails with [ErrNotFound] if the key has none, and with [ErrConflict] if it has

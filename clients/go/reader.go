@@ -22,6 +22,7 @@ type rangeName struct {
 type reader struct {
 	client           *Client
 	id, firstAttempt *pb.TransactionId
+	history          *history
 	begunAt          time.Time
 	takesLocks       bool
 	// isSnapshot is set if all results came from one consistent read.
@@ -106,16 +107,18 @@ func (r *reader) send(
 		r.releases = append(r.releases, release)
 	}
 
-	results, err := r.call(ctx, request)
+	results, err := r.call(ctx, r.history, request)
 	if err == nil && (len(results.GetObserved()) != len(keys) || len(results.GetRanges()) != len(ranges)) {
 		return nil, malformedResponse()
 	}
 	return results, err
 }
 
-func (r *reader) call(ctx context.Context, request *pb.TransactionReadRequest) (*pb.TransactionReadResponse, error) {
+func (r *reader) call(
+	ctx context.Context, h *history, request *pb.TransactionReadRequest,
+) (*pb.TransactionReadResponse, error) {
 	call := &pb.TransactionCall{Call: &pb.TransactionCall_Read{Read: request}}
-	answer, err := r.client.callTransactions(ctx, &retries{}, call)
+	answer, err := r.client.callTransactions(ctx, h, &retries{}, call)
 	return answer.GetRead(), err
 }
 
@@ -125,7 +128,7 @@ func (r *reader) releaseLocks() {
 		go func() {
 			ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
 			defer cancel()
-			_, _ = r.call(ctx, request)
+			_, _ = r.call(ctx, nil, request)
 		}()
 	}
 }

@@ -1,18 +1,12 @@
 package fulcrum
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"iter"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
-	"google.golang.org/protobuf/proto"
 )
 
 // keyspace is what all handles of one keyspace share.
@@ -69,6 +63,18 @@ func isWeak(mode pb.Mode) bool {
 type requests struct {
 	*keyspace
 	session *session
+	// batchHistory is set in the copy that makes the requests of one batch.
+	batchHistory *history
+}
+
+// history returns the history of the batch, or begins a new call in spare. The caller provides that to save an
+// allocation.
+func (q requests) history(spare *history) *history {
+	if q.batchHistory != nil {
+		return q.batchHistory
+	}
+	spare.begunAt = time.Now()
+	return spare
 }
 
 // readOptions adds the session token only if the level needs it.
@@ -119,29 +125,36 @@ func (q requests) observeRead(ctx context.Context, options *pb.ReadOptions, rece
 }
 
 // call sends an operation of the pipeline. The response to a batch reports its failures per item.
-func (q requests) call(ctx context.Context, r *retries, operation *pb.PipelineOp) (*pb.PipelineAnswer, error) {
+func (q requests) call(
+	ctx context.Context, h *history, r *retries, operation *pb.PipelineOp,
+) (*pb.PipelineAnswer, error) {
 	request, err := encode(operation)
 	if err != nil {
 		return nil, err
 	}
 	var answer keyAnswer
-	err = q.callEncoded(ctx, r, request, &answer)
+	err = q.callEncoded(ctx, h, r, request, &answer)
 	return answer.PipelineAnswer, err
 }
 
-func (q requests) callEncoded(ctx context.Context, r *retries, request []byte, answer *keyAnswer) error {
+func (q requests) callEncoded(ctx context.Context, h *history, r *retries, request []byte, answer *keyAnswer) error {
 	if trace := traceOf(q.client.traceParent(ctx)); trace != nil {
 		request = appendField(request, traceField, trace)
 	}
 
 	err := q.client.call(ctx, r, func(current *router) (err error) {
-		*answer, err = current.keys.send(ctx, request)
+		taken, encoded := h.beginRequest()
+		*answer, err = current.keys.send(ctx, withHistory(request, keyHistoryField, encoded))
+		state := stateAfter(err)
 		for _, item := range answer.GetBatchGet().GetItems() {
 			q.client.routers.observe(ctx, current, item.GetError().GetCode())
+			state = max(state, stateAfterError(item.GetError()))
 		}
 		for _, item := range answer.GetBatchWrite().GetItems() {
 			q.client.routers.observe(ctx, current, item.GetError().GetCode())
+			state = max(state, stateAfterError(item.GetError()))
 		}
+		h.endRequest(taken, state)
 		return err
 	})
 	q.session.forgetIfLost(err)
@@ -161,7 +174,7 @@ func (q requests) getInto(ctx context.Context, key []byte, options *pb.ReadOptio
 	if err != nil {
 		return err
 	}
-	if err := q.callEncoded(ctx, &retries{}, request, answer); err != nil {
+	if err := q.callEncoded(ctx, q.history(&history{}), &retries{}, request, answer); err != nil {
 		return err
 	}
 	found := answer.GetGet()
@@ -204,68 +217,6 @@ func (q requests) getLatest(ctx context.Context, key string) (*pb.GetResponse, e
 	return found, err
 }
 
-// batches divides items into requests. An oversized item gets a request of its own.
-func batches[T any](items []T, sizeOf func(T) int) iter.Seq[[]T] {
-	return func(yield func([]T) bool) {
-		for rest := items; len(rest) > 0; {
-			count := 1
-			for bytes := sizeOf(rest[0]); count < min(len(rest), batchMaxKeys); count++ {
-				if bytes += sizeOf(rest[count]); bytes > batchMaxBytes {
-					break
-				}
-			}
-			if !yield(rest[:count]) {
-				return
-			}
-			rest = rest[count:]
-		}
-	}
-}
-
-// getMany reads keys in as many requests as they need.
-func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
-	values := make([][]*pb.Value, 0, len(keys))
-	for batch := range batches(keys, func(key string) int { return len(key) }) {
-		found, err := q.getBatch(ctx, batch, options)
-		if err != nil {
-			return nil, err
-		}
-		values = append(values, found...)
-	}
-	return values, nil
-}
-
-// getBatch reads keys in one request. Keys that fail in it, for example because the response is full, are read singly.
-func (q requests) getBatch(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
-	request := &pb.BatchGetRequest{Keyspace: q.name, Options: options}
-	for _, key := range keys {
-		request.Keys = append(request.Keys, []byte(key))
-	}
-	answer, err := q.call(ctx, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_BatchGet{BatchGet: request}})
-	if err != nil {
-		return nil, err
-	}
-	if len(answer.GetBatchGet().GetItems()) != len(keys) {
-		return nil, malformedResponse()
-	}
-	q.observeRead(ctx, options, answer.GetBatchGet().Receipts...)
-
-	values, failures := make([][]*pb.Value, len(keys)), make([]error, len(keys))
-	var singles sync.WaitGroup
-	for index, item := range answer.GetBatchGet().Items {
-		q.contexts.take(request.Keys[index])
-		values[index] = valuesOf(item.GetValue(), item.GetSiblings().GetValues())
-		if item.GetError() != nil {
-			singles.Go(func() {
-				found, err := q.get(ctx, request.Keys[index], options)
-				values[index], failures[index] = valuesOf(found.GetValue(), found.GetSiblings()), err
-			})
-		}
-	}
-	singles.Wait()
-	return values, cmp.Or(failures...)
-}
-
 // write applies one write. A leaderless put or delete without a context gets the last known one, or reads it first.
 func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse, error) {
 	if write.Condition != nil || write.GetIncrement() != nil {
@@ -299,7 +250,8 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	// The read accepts Eventual, because a write may need fewer replicas than a read.
 	options := &pb.ReadOptions{Consistency: Session.wire, Acceptable: []*pb.Consistency{Eventual.wire}}
 	options.Session = q.session.token()
-	found, err := q.get(ctx, write.Key, options)
+	ownCall := requests{keyspace: q.keyspace, session: q.session}
+	found, err := ownCall.get(ctx, write.Key, options)
 	if err != nil {
 		return nil, err
 	}
@@ -349,110 +301,11 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 	return written, nil
 }
 
-// writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
-func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
-	var failures []error
-	for batch := range batches(writes, func(write *pb.Write) int { return proto.Size(write) }) {
-		ofBatch, err := q.writeBatch(ctx, batch)
-		if err != nil {
-			if len(batch) == len(writes) || (len(failures) == 0 && asError(err).NothingApplied()) {
-				return err
-			}
-			ofBatch = slices.Repeat([]error{err}, len(batch))
-		}
-		failures = append(failures, ofBatch...)
-	}
-	return batchError(writes, failures)
-}
-
-// writeBatch applies writes that fit one request. It returns the failure of each write, or that of the request.
-func (q requests) writeBatch(ctx context.Context, writes []*pb.Write) ([]error, error) {
-	mode, err := q.mode(ctx)
-	if err != nil {
-		return nil, err
-	}
-
-	failures := make([]error, len(writes))
-	var singles sync.WaitGroup
-	writeSingly := func(index int) {
-		singles.Go(func() { _, failures[index] = q.write(ctx, writes[index]) })
-	}
-	if mode == pb.Mode_MODE_LEADERLESS {
-		for index := range writes {
-			writeSingly(index)
-		}
-		singles.Wait()
-		return failures, nil
-	}
-
-	items, r, err := q.batch(ctx, writes)
-	if err != nil {
-		return nil, err
-	}
-	for index, item := range items {
-		if item.GetOutcome().GetStored() != nil {
-			failures[index] = recreated()
-		}
-		if item.GetError() == nil {
-			continue
-		}
-
-		// A write is sent again only if no attempt of the batch can have applied it.
-		switch failure := errorOf(item.GetError()); {
-		case r.isInDoubt:
-			failures[index] = r.final(failure)
-		case errors.Is(failure, ErrUnavailable) || failure.Code == "OUTCOME_EXPIRED":
-			writeSingly(index)
-		default:
-			failures[index] = failure
-		}
-	}
-	singles.Wait()
-	return failures, nil
-}
-
-// batchError has the kind of its first failure if nothing was applied.
-func batchError(writes []*pb.Write, failures []error) error {
-	first := cmp.Or(failures...)
-	if first == nil {
-		return nil
-	}
-
-	combined := *asError(first)
-	combined.Failures = map[string]error{}
-	for index, failure := range failures {
-		if failure != nil {
-			combined.Failures[string(writes[index].Key)] = failure
-		}
-		if failure == nil || !asError(failure).NothingApplied() {
-			combined.kind = ErrIncomplete
-		}
-	}
-	const format = "%d of %d writes failed (see Error.Failures); one of them: %s"
-	combined.message = fmt.Sprintf(format, len(combined.Failures), len(writes), combined.message)
-	return &combined
-}
-
-// batch sends writes in one request. Each item of the result has an outcome or an error.
-func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWriteResponse_Item, *retries, error) {
-	answer, r, err := q.send(ctx, func(idempotency *pb.IdempotencyKey, token *pb.SessionToken) *pb.PipelineOp {
-		request := &pb.BatchWriteRequest{Keyspace: q.name, Writes: writes, Idempotency: idempotency, Session: token}
-		return &pb.PipelineOp{Op: &pb.PipelineOp_BatchWrite{BatchWrite: request}}
-	})
-	if err != nil {
-		return nil, nil, err
-	}
-	if len(answer.GetBatchWrite().GetItems()) != len(writes) {
-		return nil, nil, malformedResponse()
-	}
-	q.observe(ctx, answer.GetBatchWrite().Receipts...)
-	return answer.GetBatchWrite().Items, r, nil
-}
-
 // send makes all attempts of a write under one idempotency key.
 func (q requests) send(
 	ctx context.Context, build func(*pb.IdempotencyKey, *pb.SessionToken) *pb.PipelineOp,
 ) (*pb.PipelineAnswer, *retries, error) {
+	h := q.history(&history{})
 	for isNewID := false; ; isNewID = true {
 		id, err := q.client.clientID(ctx)
 		if err != nil {
@@ -472,7 +325,7 @@ func (q requests) send(
 			}
 			return err == nil && found.MayRepeatPuts
 		}}
-		answer, err := q.call(ctx, r, operation)
+		answer, err := q.call(ctx, h, r, operation)
 		id.endWrite(idempotency)
 
 		// After this error, the cluster's time has jumped. No attempt is in doubt, so the write can use a new id.

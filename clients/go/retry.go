@@ -197,6 +197,7 @@ type resumable struct {
 	lifetime context.Context
 	method   string
 	request  proto.Message
+	history  *history
 	stream   *stream
 	// cancel ends the current stream. It is nil before the first attempt.
 	cancel context.CancelFunc
@@ -204,10 +205,19 @@ type resumable struct {
 
 // next receives the next response before ctx ends.
 func (s *resumable) next(ctx context.Context, c *Client, r *retries, response proto.Message) error {
-	return c.call(ctx, r, func(current *router) error { return s.attempt(ctx, current, response) })
+	return c.call(ctx, r, func(current *router) error {
+		taken, encoded := s.history.beginRequest()
+		var headers []string
+		if encoded != nil {
+			headers = []string{historyHeader, string(encoded)}
+		}
+		err := s.attempt(ctx, current, response, headers...)
+		s.history.endRequest(taken, stateAfter(err))
+		return err
+	})
 }
 
-func (s *resumable) attempt(ctx context.Context, current *router, response proto.Message) error {
+func (s *resumable) attempt(ctx context.Context, current *router, response proto.Message, headers ...string) error {
 	var streamCtx context.Context
 	if s.stream == nil {
 		streamCtx, s.cancel = context.WithCancel(s.lifetime)
@@ -216,7 +226,7 @@ func (s *resumable) attempt(ctx context.Context, current *router, response proto
 	defer stop()
 
 	if s.stream == nil {
-		opened, err := current.open(streamCtx, s.method)
+		opened, err := current.open(streamCtx, s.method, headers...)
 		if err != nil {
 			s.close()
 			return err

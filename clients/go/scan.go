@@ -6,6 +6,7 @@ import (
 	"errors"
 	"iter"
 	"strings"
+	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 	"google.golang.org/protobuf/proto"
@@ -91,7 +92,8 @@ func (q requests) scan(
 
 	// Most scans have one page, for which the pipeline is cheaper than a stream.
 	firstCtx, cancel := q.client.limit(ctx)
-	answer, err := q.call(firstCtx, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_Scan{Scan: request}})
+	h := newHistory()
+	answer, err := q.call(firstCtx, h, &retries{}, &pb.PipelineOp{Op: &pb.PipelineOp_Scan{Scan: request}})
 	cancel()
 	if err != nil {
 		return err
@@ -101,7 +103,7 @@ func (q requests) scan(
 		return malformedResponse()
 	}
 
-	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request}
+	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request, history: h}
 	defer pages.close()
 	for {
 		q.observe(ctx, page.Receipts...)
@@ -125,6 +127,7 @@ func (q requests) scan(
 func (q requests) nextPage(ctx context.Context, pages *resumable, r *retries, page proto.Message) error {
 	ctx, cancel := q.client.limit(ctx)
 	defer cancel()
+	pages.history.begunAt = time.Now()
 	err := pages.next(ctx, q.client, r, page)
 	q.session.forgetIfLost(err)
 	return err
@@ -178,6 +181,7 @@ func (k *Keyspace[V]) DeleteAll(ctx context.Context) (Deleted, error) {
 func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeRequest) (total Deleted, _ error) {
 	request.Keyspace, request.Session = q.name, q.session.token()
 	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/DeleteRange", request: request}
+	pages.history = newHistory()
 	defer pages.close()
 
 	for {

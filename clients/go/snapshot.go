@@ -96,7 +96,7 @@ func (k *Keyspace[V]) At(snapshot *Snapshot) SnapshotKeyspace[V] {
 	}
 	own := newSession(nil)
 	own.snapshot = snapshot
-	return SnapshotKeyspace[V]{&Keyspace[V]{requests: requests{k.keyspace, own}, codec: k.codec}}
+	return SnapshotKeyspace[V]{&Keyspace[V]{requests: requests{keyspace: k.keyspace, session: own}, codec: k.codec}}
 }
 
 // Get returns the value of a key. It fails with [ErrNotFound] if the key had none.

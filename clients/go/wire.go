@@ -18,6 +18,8 @@ const (
 	itemsField, idField protowire.Number = 1, 1
 	// PipelineOp and PipelineAnswer.
 	getField, writeField, traceField protowire.Number = 2, 3, 6
+	// PipelineOp and TransactionCall.
+	keyHistoryField, transactionHistoryField protowire.Number = 11, 6
 	// GetRequest.
 	keyspaceField, keyField, optionsField protowire.Number = 1, 2, 3
 	// GetResponse and WriteResponse.

@@ -2039,7 +2039,9 @@ type PipelineOp struct {
 	DeadlineMs uint32 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// The span that sends the operation: trace id (16 bytes), span id (8) and flags (1), big endian. The values are those
 	// of a `traceparent` header. Empty if the trace is not recorded.
-	Trace         []byte `protobuf:"bytes,6,opt,name=trace,proto3" json:"trace,omitempty"`
+	Trace []byte `protobuf:"bytes,6,opt,name=trace,proto3" json:"trace,omitempty"`
+	// Absent in the first attempt of a call.
+	History       *CallHistory `protobuf:"bytes,11,opt,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2161,6 +2163,13 @@ func (x *PipelineOp) GetDeadlineMs() uint32 {
 func (x *PipelineOp) GetTrace() []byte {
 	if x != nil {
 		return x.Trace
+	}
+	return nil
+}
+
+func (x *PipelineOp) GetHistory() *CallHistory {
+	if x != nil {
+		return x.History
 	}
 	return nil
 }
@@ -3057,7 +3066,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	" \x01(\bR\x0fcurrentCompleteB\x0f\n" +
 	"\r_staleness_us\";\n" +
 	"\x0fPipelineRequest\x12(\n" +
-	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\xd1\x03\n" +
+	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\x84\x04\n" +
 	"\n" +
 	"PipelineOp\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
@@ -3072,7 +3081,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	" \x01(\v2\x17.fulcrum.v1.ScanRequestH\x00R\x04scan\x12\x1f\n" +
 	"\vdeadline_ms\x18\x05 \x01(\rR\n" +
 	"deadlineMs\x12\x14\n" +
-	"\x05trace\x18\x06 \x01(\fR\x05traceB\x04\n" +
+	"\x05trace\x18\x06 \x01(\fR\x05trace\x121\n" +
+	"\ahistory\x18\v \x01(\v2\x17.fulcrum.v1.CallHistoryR\ahistoryB\x04\n" +
 	"\x02op\"H\n" +
 	"\x10PipelineResponse\x124\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1a.fulcrum.v1.PipelineAnswerR\aanswers\"\xe1\x02\n" +
@@ -3185,7 +3195,8 @@ var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(*WatchToken)(nil),                // 47: fulcrum.v1.WatchToken
 	(*Change)(nil),                    // 48: fulcrum.v1.Change
 	(*WatchPosition)(nil),             // 49: fulcrum.v1.WatchPosition
-	(*Error)(nil),                     // 50: fulcrum.v1.Error
+	(*CallHistory)(nil),               // 50: fulcrum.v1.CallHistory
+	(*Error)(nil),                     // 51: fulcrum.v1.Error
 }
 var file_fulcrum_v1_kv_proto_depIdxs = []int32{
 	39, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
@@ -3232,63 +3243,64 @@ var file_fulcrum_v1_kv_proto_depIdxs = []int32{
 	16, // 41: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
 	18, // 42: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
 	20, // 43: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
-	31, // 44: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
-	11, // 45: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
-	15, // 46: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
-	50, // 47: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
-	17, // 48: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
-	19, // 49: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
-	21, // 50: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
-	44, // 51: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	0,  // 52: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
-	45, // 53: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
-	42, // 54: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	41, // 55: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
-	35, // 56: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
-	50, // 57: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
-	36, // 58: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
-	41, // 59: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
-	45, // 60: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
-	50, // 61: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
-	41, // 62: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
-	41, // 63: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
-	7,  // 64: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
-	10, // 65: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
-	12, // 66: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
-	13, // 67: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
-	14, // 68: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
-	16, // 69: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
-	18, // 70: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
-	20, // 71: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
-	22, // 72: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
-	24, // 73: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
-	26, // 74: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
-	28, // 75: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
-	32, // 76: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
-	1,  // 77: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
-	3,  // 78: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
-	5,  // 79: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
-	8,  // 80: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
-	11, // 81: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
-	15, // 82: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
-	15, // 83: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
-	15, // 84: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
-	17, // 85: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
-	19, // 86: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
-	21, // 87: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
-	23, // 88: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
-	25, // 89: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
-	27, // 90: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
-	30, // 91: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
-	33, // 92: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
-	2,  // 93: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
-	4,  // 94: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
-	6,  // 95: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
-	80, // [80:96] is the sub-list for method output_type
-	64, // [64:80] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	50, // 44: fulcrum.v1.PipelineOp.history:type_name -> fulcrum.v1.CallHistory
+	31, // 45: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
+	11, // 46: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
+	15, // 47: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
+	51, // 48: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
+	17, // 49: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
+	19, // 50: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
+	21, // 51: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
+	44, // 52: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	0,  // 53: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
+	45, // 54: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
+	42, // 55: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	41, // 56: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
+	35, // 57: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
+	51, // 58: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
+	36, // 59: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
+	41, // 60: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
+	45, // 61: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
+	51, // 62: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
+	41, // 63: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
+	41, // 64: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
+	7,  // 65: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
+	10, // 66: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
+	12, // 67: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
+	13, // 68: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
+	14, // 69: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
+	16, // 70: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
+	18, // 71: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
+	20, // 72: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
+	22, // 73: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
+	24, // 74: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
+	26, // 75: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
+	28, // 76: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
+	32, // 77: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
+	1,  // 78: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
+	3,  // 79: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
+	5,  // 80: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
+	8,  // 81: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
+	11, // 82: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
+	15, // 83: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
+	15, // 84: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
+	15, // 85: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
+	17, // 86: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
+	19, // 87: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
+	21, // 88: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
+	23, // 89: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
+	25, // 90: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
+	27, // 91: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
+	30, // 92: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
+	33, // 93: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
+	2,  // 94: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
+	4,  // 95: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
+	6,  // 96: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
+	81, // [81:97] is the sub-list for method output_type
+	65, // [65:81] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_kv_proto_init() }

@@ -847,7 +847,9 @@ type TransactionCall struct {
 	// Time limit for this call in milliseconds. 0 means the server's default.
 	DeadlineMs uint32 `protobuf:"varint,4,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// See `trace` of PipelineOp.
-	Trace         []byte `protobuf:"bytes,5,opt,name=trace,proto3" json:"trace,omitempty"`
+	Trace []byte `protobuf:"bytes,5,opt,name=trace,proto3" json:"trace,omitempty"`
+	// The history of the whole transaction.
+	History       *CallHistory `protobuf:"bytes,6,opt,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -924,6 +926,13 @@ func (x *TransactionCall) GetDeadlineMs() uint32 {
 func (x *TransactionCall) GetTrace() []byte {
 	if x != nil {
 		return x.Trace
+	}
+	return nil
+}
+
+func (x *TransactionCall) GetHistory() *CallHistory {
+	if x != nil {
+		return x.History
 	}
 	return nil
 }
@@ -2167,14 +2176,15 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\x10_current_versionB\t\n" +
 	"\aoutcome\"O\n" +
 	"\x1aTransactionPipelineRequest\x121\n" +
-	"\x05calls\x18\x01 \x03(\v2\x1b.fulcrum.v1.TransactionCallR\x05calls\"\xcf\x01\n" +
+	"\x05calls\x18\x01 \x03(\v2\x1b.fulcrum.v1.TransactionCallR\x05calls\"\x82\x02\n" +
 	"\x0fTransactionCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
 	"\x04read\x18\x02 \x01(\v2\".fulcrum.v1.TransactionReadRequestH\x00R\x04read\x123\n" +
 	"\x06commit\x18\x03 \x01(\v2\x19.fulcrum.v1.CommitRequestH\x00R\x06commit\x12\x1f\n" +
 	"\vdeadline_ms\x18\x04 \x01(\rR\n" +
 	"deadlineMs\x12\x14\n" +
-	"\x05trace\x18\x05 \x01(\fR\x05traceB\x06\n" +
+	"\x05trace\x18\x05 \x01(\fR\x05trace\x121\n" +
+	"\ahistory\x18\x06 \x01(\v2\x17.fulcrum.v1.CallHistoryR\ahistoryB\x06\n" +
 	"\x04call\"V\n" +
 	"\x1bTransactionPipelineResponse\x127\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1d.fulcrum.v1.TransactionAnswerR\aanswers\"\xc9\x01\n" +
@@ -2301,10 +2311,11 @@ var file_fulcrum_v1_transactions_proto_goTypes = []any{
 	(*SessionToken)(nil),                    // 32: fulcrum.v1.SessionToken
 	(*Receipt)(nil),                         // 33: fulcrum.v1.Receipt
 	(*Value)(nil),                           // 34: fulcrum.v1.Value
-	(*Error)(nil),                           // 35: fulcrum.v1.Error
-	(*AbortCause)(nil),                      // 36: fulcrum.v1.AbortCause
-	(*Condition)(nil),                       // 37: fulcrum.v1.Condition
-	(*Write)(nil),                           // 38: fulcrum.v1.Write
+	(*CallHistory)(nil),                     // 35: fulcrum.v1.CallHistory
+	(*Error)(nil),                           // 36: fulcrum.v1.Error
+	(*AbortCause)(nil),                      // 37: fulcrum.v1.AbortCause
+	(*Condition)(nil),                       // 38: fulcrum.v1.Condition
+	(*Write)(nil),                           // 39: fulcrum.v1.Write
 }
 var file_fulcrum_v1_transactions_proto_depIdxs = []int32{
 	31, // 0: fulcrum.v1.TransactionReadRequest.id:type_name -> fulcrum.v1.TransactionId
@@ -2331,44 +2342,45 @@ var file_fulcrum_v1_transactions_proto_depIdxs = []int32{
 	12, // 21: fulcrum.v1.TransactionPipelineRequest.calls:type_name -> fulcrum.v1.TransactionCall
 	4,  // 22: fulcrum.v1.TransactionCall.read:type_name -> fulcrum.v1.TransactionReadRequest
 	9,  // 23: fulcrum.v1.TransactionCall.commit:type_name -> fulcrum.v1.CommitRequest
-	14, // 24: fulcrum.v1.TransactionPipelineResponse.answers:type_name -> fulcrum.v1.TransactionAnswer
-	7,  // 25: fulcrum.v1.TransactionAnswer.read:type_name -> fulcrum.v1.TransactionReadResponse
-	10, // 26: fulcrum.v1.TransactionAnswer.commit:type_name -> fulcrum.v1.CommitResponse
-	35, // 27: fulcrum.v1.TransactionAnswer.error:type_name -> fulcrum.v1.Error
-	31, // 28: fulcrum.v1.TransactionOutcomeRequest.id:type_name -> fulcrum.v1.TransactionId
-	3,  // 29: fulcrum.v1.TransactionOutcomeRequest.first_written:type_name -> fulcrum.v1.KeyRef
-	1,  // 30: fulcrum.v1.TransactionOutcomeResponse.state:type_name -> fulcrum.v1.TransactionOutcomeResponse.State
-	29, // 31: fulcrum.v1.TransactionOutcomeResponse.parts:type_name -> fulcrum.v1.TransactionOutcomeResponse.Part
-	36, // 32: fulcrum.v1.TransactionOutcomeResponse.cause:type_name -> fulcrum.v1.AbortCause
-	33, // 33: fulcrum.v1.TransactionOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	19, // 34: fulcrum.v1.ListInDoubtResponse.transactions:type_name -> fulcrum.v1.PendingTransaction
-	31, // 35: fulcrum.v1.PendingTransaction.id:type_name -> fulcrum.v1.TransactionId
-	2,  // 36: fulcrum.v1.PendingTransaction.pending:type_name -> fulcrum.v1.PendingTransaction.Pending
-	30, // 37: fulcrum.v1.PendingTransaction.home:type_name -> fulcrum.v1.PendingTransaction.Participant
-	30, // 38: fulcrum.v1.PendingTransaction.participants:type_name -> fulcrum.v1.PendingTransaction.Participant
-	31, // 39: fulcrum.v1.ResolveRequest.id:type_name -> fulcrum.v1.TransactionId
-	16, // 40: fulcrum.v1.ResolveResponse.outcome:type_name -> fulcrum.v1.TransactionOutcomeResponse
-	34, // 41: fulcrum.v1.RangeRows.Row.value:type_name -> fulcrum.v1.Value
-	37, // 42: fulcrum.v1.CommitRequest.KeyCondition.condition:type_name -> fulcrum.v1.Condition
-	38, // 43: fulcrum.v1.CommitRequest.KeyWrite.write:type_name -> fulcrum.v1.Write
-	3,  // 44: fulcrum.v1.CommitResponse.ConditionFailed.key:type_name -> fulcrum.v1.KeyRef
-	4,  // 45: fulcrum.v1.Transactions.Read:input_type -> fulcrum.v1.TransactionReadRequest
-	9,  // 46: fulcrum.v1.Transactions.Commit:input_type -> fulcrum.v1.CommitRequest
-	11, // 47: fulcrum.v1.Transactions.Pipeline:input_type -> fulcrum.v1.TransactionPipelineRequest
-	15, // 48: fulcrum.v1.Transactions.GetOutcome:input_type -> fulcrum.v1.TransactionOutcomeRequest
-	17, // 49: fulcrum.v1.Transactions.ListInDoubt:input_type -> fulcrum.v1.ListInDoubtRequest
-	20, // 50: fulcrum.v1.Transactions.Resolve:input_type -> fulcrum.v1.ResolveRequest
-	7,  // 51: fulcrum.v1.Transactions.Read:output_type -> fulcrum.v1.TransactionReadResponse
-	10, // 52: fulcrum.v1.Transactions.Commit:output_type -> fulcrum.v1.CommitResponse
-	13, // 53: fulcrum.v1.Transactions.Pipeline:output_type -> fulcrum.v1.TransactionPipelineResponse
-	16, // 54: fulcrum.v1.Transactions.GetOutcome:output_type -> fulcrum.v1.TransactionOutcomeResponse
-	18, // 55: fulcrum.v1.Transactions.ListInDoubt:output_type -> fulcrum.v1.ListInDoubtResponse
-	21, // 56: fulcrum.v1.Transactions.Resolve:output_type -> fulcrum.v1.ResolveResponse
-	51, // [51:57] is the sub-list for method output_type
-	45, // [45:51] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	35, // 24: fulcrum.v1.TransactionCall.history:type_name -> fulcrum.v1.CallHistory
+	14, // 25: fulcrum.v1.TransactionPipelineResponse.answers:type_name -> fulcrum.v1.TransactionAnswer
+	7,  // 26: fulcrum.v1.TransactionAnswer.read:type_name -> fulcrum.v1.TransactionReadResponse
+	10, // 27: fulcrum.v1.TransactionAnswer.commit:type_name -> fulcrum.v1.CommitResponse
+	36, // 28: fulcrum.v1.TransactionAnswer.error:type_name -> fulcrum.v1.Error
+	31, // 29: fulcrum.v1.TransactionOutcomeRequest.id:type_name -> fulcrum.v1.TransactionId
+	3,  // 30: fulcrum.v1.TransactionOutcomeRequest.first_written:type_name -> fulcrum.v1.KeyRef
+	1,  // 31: fulcrum.v1.TransactionOutcomeResponse.state:type_name -> fulcrum.v1.TransactionOutcomeResponse.State
+	29, // 32: fulcrum.v1.TransactionOutcomeResponse.parts:type_name -> fulcrum.v1.TransactionOutcomeResponse.Part
+	37, // 33: fulcrum.v1.TransactionOutcomeResponse.cause:type_name -> fulcrum.v1.AbortCause
+	33, // 34: fulcrum.v1.TransactionOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	19, // 35: fulcrum.v1.ListInDoubtResponse.transactions:type_name -> fulcrum.v1.PendingTransaction
+	31, // 36: fulcrum.v1.PendingTransaction.id:type_name -> fulcrum.v1.TransactionId
+	2,  // 37: fulcrum.v1.PendingTransaction.pending:type_name -> fulcrum.v1.PendingTransaction.Pending
+	30, // 38: fulcrum.v1.PendingTransaction.home:type_name -> fulcrum.v1.PendingTransaction.Participant
+	30, // 39: fulcrum.v1.PendingTransaction.participants:type_name -> fulcrum.v1.PendingTransaction.Participant
+	31, // 40: fulcrum.v1.ResolveRequest.id:type_name -> fulcrum.v1.TransactionId
+	16, // 41: fulcrum.v1.ResolveResponse.outcome:type_name -> fulcrum.v1.TransactionOutcomeResponse
+	34, // 42: fulcrum.v1.RangeRows.Row.value:type_name -> fulcrum.v1.Value
+	38, // 43: fulcrum.v1.CommitRequest.KeyCondition.condition:type_name -> fulcrum.v1.Condition
+	39, // 44: fulcrum.v1.CommitRequest.KeyWrite.write:type_name -> fulcrum.v1.Write
+	3,  // 45: fulcrum.v1.CommitResponse.ConditionFailed.key:type_name -> fulcrum.v1.KeyRef
+	4,  // 46: fulcrum.v1.Transactions.Read:input_type -> fulcrum.v1.TransactionReadRequest
+	9,  // 47: fulcrum.v1.Transactions.Commit:input_type -> fulcrum.v1.CommitRequest
+	11, // 48: fulcrum.v1.Transactions.Pipeline:input_type -> fulcrum.v1.TransactionPipelineRequest
+	15, // 49: fulcrum.v1.Transactions.GetOutcome:input_type -> fulcrum.v1.TransactionOutcomeRequest
+	17, // 50: fulcrum.v1.Transactions.ListInDoubt:input_type -> fulcrum.v1.ListInDoubtRequest
+	20, // 51: fulcrum.v1.Transactions.Resolve:input_type -> fulcrum.v1.ResolveRequest
+	7,  // 52: fulcrum.v1.Transactions.Read:output_type -> fulcrum.v1.TransactionReadResponse
+	10, // 53: fulcrum.v1.Transactions.Commit:output_type -> fulcrum.v1.CommitResponse
+	13, // 54: fulcrum.v1.Transactions.Pipeline:output_type -> fulcrum.v1.TransactionPipelineResponse
+	16, // 55: fulcrum.v1.Transactions.GetOutcome:output_type -> fulcrum.v1.TransactionOutcomeResponse
+	18, // 56: fulcrum.v1.Transactions.ListInDoubt:output_type -> fulcrum.v1.ListInDoubtResponse
+	21, // 57: fulcrum.v1.Transactions.Resolve:output_type -> fulcrum.v1.ResolveResponse
+	52, // [52:58] is the sub-list for method output_type
+	46, // [46:52] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_transactions_proto_init() }

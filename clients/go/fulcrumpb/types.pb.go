@@ -541,6 +541,63 @@ func (AbortCause_Kind) EnumDescriptor() ([]byte, []int) {
 	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{17, 0}
 }
 
+// The last response of a router to this call. A lost response, `STOPPED` and `UNAUTHENTICATED` change nothing.
+type CallHistory_State int32
+
+const (
+	// No router has responded.
+	CallHistory_STATE_UNSPECIFIED CallHistory_State = 0
+	// A result, such as an earlier page or read, or an error with the action `FIX_REQUEST`.
+	CallHistory_STATE_ANSWERED CallHistory_State = 1
+	// Any other error, including an abort and the error of an item that the client repeats.
+	CallHistory_STATE_FAILED CallHistory_State = 2
+	// Another request of the call is in flight with its state. The response to this request changes nothing.
+	CallHistory_STATE_CONCURRENT CallHistory_State = 3
+)
+
+// Enum value maps for CallHistory_State.
+var (
+	CallHistory_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_ANSWERED",
+		2: "STATE_FAILED",
+		3: "STATE_CONCURRENT",
+	}
+	CallHistory_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_ANSWERED":    1,
+		"STATE_FAILED":      2,
+		"STATE_CONCURRENT":  3,
+	}
+)
+
+func (x CallHistory_State) Enum() *CallHistory_State {
+	p := new(CallHistory_State)
+	*p = x
+	return p
+}
+
+func (x CallHistory_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CallHistory_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_fulcrum_v1_types_proto_enumTypes[8].Descriptor()
+}
+
+func (CallHistory_State) Type() protoreflect.EnumType {
+	return &file_fulcrum_v1_types_proto_enumTypes[8]
+}
+
+func (x CallHistory_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CallHistory_State.Descriptor instead.
+func (CallHistory_State) EnumDescriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{20, 0}
+}
+
 // Consistency level of a read. Exactly one level must be set.
 type Consistency struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2576,6 +2633,81 @@ func (x *Failover) GetFirstAcknowledgementUs() uint64 {
 	return 0
 }
 
+// What happened to a call of the application before this request. With it, the routers' metrics count a call once,
+// however many requests and routers it needs. It is optional, and never changes a result. A pipeline carries it in a
+// field. Other methods carry it in the header `fulcrum-call-bin`.
+type CallHistory struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Time since the call began, in microseconds. For a later page, time since the application asked for that page.
+	ElapsedUs uint64            `protobuf:"varint,1,opt,name=elapsed_us,json=elapsedUs,proto3" json:"elapsed_us,omitempty"`
+	State     CallHistory_State `protobuf:"varint,2,opt,name=state,proto3,enum=fulcrum.v1.CallHistory_State" json:"state,omitempty"`
+	// Transactions: the number of the attempt that sends this request, from 1. 0 if one consistent read is the whole
+	// transaction.
+	TransactionAttempt uint32 `protobuf:"varint,3,opt,name=transaction_attempt,json=transactionAttempt,proto3" json:"transaction_attempt,omitempty"`
+	// Transactions: the first keyspace of the first request. The transaction counts in this keyspace.
+	Keyspace      string `protobuf:"bytes,4,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CallHistory) Reset() {
+	*x = CallHistory{}
+	mi := &file_fulcrum_v1_types_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CallHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CallHistory) ProtoMessage() {}
+
+func (x *CallHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_types_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CallHistory.ProtoReflect.Descriptor instead.
+func (*CallHistory) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *CallHistory) GetElapsedUs() uint64 {
+	if x != nil {
+		return x.ElapsedUs
+	}
+	return 0
+}
+
+func (x *CallHistory) GetState() CallHistory_State {
+	if x != nil {
+		return x.State
+	}
+	return CallHistory_STATE_UNSPECIFIED
+}
+
+func (x *CallHistory) GetTransactionAttempt() uint32 {
+	if x != nil {
+		return x.TransactionAttempt
+	}
+	return 0
+}
+
+func (x *CallHistory) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
 type Consistency_Linearizable struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2584,7 +2716,7 @@ type Consistency_Linearizable struct {
 
 func (x *Consistency_Linearizable) Reset() {
 	*x = Consistency_Linearizable{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2596,7 +2728,7 @@ func (x *Consistency_Linearizable) String() string {
 func (*Consistency_Linearizable) ProtoMessage() {}
 
 func (x *Consistency_Linearizable) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2752,7 @@ type Consistency_Session struct {
 
 func (x *Consistency_Session) Reset() {
 	*x = Consistency_Session{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2632,7 +2764,7 @@ func (x *Consistency_Session) String() string {
 func (*Consistency_Session) ProtoMessage() {}
 
 func (x *Consistency_Session) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2656,7 +2788,7 @@ type Consistency_Eventual struct {
 
 func (x *Consistency_Eventual) Reset() {
 	*x = Consistency_Eventual{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2668,7 +2800,7 @@ func (x *Consistency_Eventual) String() string {
 func (*Consistency_Eventual) ProtoMessage() {}
 
 func (x *Consistency_Eventual) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2692,7 +2824,7 @@ type Consistency_Snapshot struct {
 
 func (x *Consistency_Snapshot) Reset() {
 	*x = Consistency_Snapshot{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +2836,7 @@ func (x *Consistency_Snapshot) String() string {
 func (*Consistency_Snapshot) ProtoMessage() {}
 
 func (x *Consistency_Snapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2728,7 +2860,7 @@ type Condition_Absent struct {
 
 func (x *Condition_Absent) Reset() {
 	*x = Condition_Absent{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +2872,7 @@ func (x *Condition_Absent) String() string {
 func (*Condition_Absent) ProtoMessage() {}
 
 func (x *Condition_Absent) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2764,7 +2896,7 @@ type Condition_Exists struct {
 
 func (x *Condition_Exists) Reset() {
 	*x = Condition_Exists{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2776,7 +2908,7 @@ func (x *Condition_Exists) String() string {
 func (*Condition_Exists) ProtoMessage() {}
 
 func (x *Condition_Exists) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2806,7 +2938,7 @@ type Write_Put struct {
 
 func (x *Write_Put) Reset() {
 	*x = Write_Put{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2818,7 +2950,7 @@ func (x *Write_Put) String() string {
 func (*Write_Put) ProtoMessage() {}
 
 func (x *Write_Put) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2863,7 +2995,7 @@ type Write_Delete struct {
 
 func (x *Write_Delete) Reset() {
 	*x = Write_Delete{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +3007,7 @@ func (x *Write_Delete) String() string {
 func (*Write_Delete) ProtoMessage() {}
 
 func (x *Write_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2906,7 +3038,7 @@ type Write_Increment struct {
 
 func (x *Write_Increment) Reset() {
 	*x = Write_Increment{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2918,7 +3050,7 @@ func (x *Write_Increment) String() string {
 func (*Write_Increment) ProtoMessage() {}
 
 func (x *Write_Increment) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2967,7 +3099,7 @@ type Write_Renew struct {
 
 func (x *Write_Renew) Reset() {
 	*x = Write_Renew{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3111,7 @@ func (x *Write_Renew) String() string {
 func (*Write_Renew) ProtoMessage() {}
 
 func (x *Write_Renew) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3145,7 @@ type WriteOutcome_Applied struct {
 
 func (x *WriteOutcome_Applied) Reset() {
 	*x = WriteOutcome_Applied{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3025,7 +3157,7 @@ func (x *WriteOutcome_Applied) String() string {
 func (*WriteOutcome_Applied) ProtoMessage() {}
 
 func (x *WriteOutcome_Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3197,7 @@ type WriteOutcome_ConditionFailed struct {
 
 func (x *WriteOutcome_ConditionFailed) Reset() {
 	*x = WriteOutcome_ConditionFailed{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3209,7 @@ func (x *WriteOutcome_ConditionFailed) String() string {
 func (*WriteOutcome_ConditionFailed) ProtoMessage() {}
 
 func (x *WriteOutcome_ConditionFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,7 +3244,7 @@ type WriteOutcome_Stored struct {
 
 func (x *WriteOutcome_Stored) Reset() {
 	*x = WriteOutcome_Stored{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +3256,7 @@ func (x *WriteOutcome_Stored) String() string {
 func (*WriteOutcome_Stored) ProtoMessage() {}
 
 func (x *WriteOutcome_Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3166,7 +3298,7 @@ type WriteOutcome_Incremented struct {
 
 func (x *WriteOutcome_Incremented) Reset() {
 	*x = WriteOutcome_Incremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3310,7 @@ func (x *WriteOutcome_Incremented) String() string {
 func (*WriteOutcome_Incremented) ProtoMessage() {}
 
 func (x *WriteOutcome_Incremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3218,7 +3350,7 @@ type WriteOutcome_NotIncremented struct {
 
 func (x *WriteOutcome_NotIncremented) Reset() {
 	*x = WriteOutcome_NotIncremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3362,7 @@ func (x *WriteOutcome_NotIncremented) String() string {
 func (*WriteOutcome_NotIncremented) ProtoMessage() {}
 
 func (x *WriteOutcome_NotIncremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3261,7 +3393,7 @@ type WriteOutcome_TooManySiblings struct {
 
 func (x *WriteOutcome_TooManySiblings) Reset() {
 	*x = WriteOutcome_TooManySiblings{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3273,7 +3405,7 @@ func (x *WriteOutcome_TooManySiblings) String() string {
 func (*WriteOutcome_TooManySiblings) ProtoMessage() {}
 
 func (x *WriteOutcome_TooManySiblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3301,7 +3433,7 @@ type WatchPosition_LoadingSlots struct {
 
 func (x *WatchPosition_LoadingSlots) Reset() {
 	*x = WatchPosition_LoadingSlots{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3445,7 @@ func (x *WatchPosition_LoadingSlots) String() string {
 func (*WatchPosition_LoadingSlots) ProtoMessage() {}
 
 func (x *WatchPosition_LoadingSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3486,7 @@ type WatchToken_Included struct {
 
 func (x *WatchToken_Included) Reset() {
 	*x = WatchToken_Included{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3366,7 +3498,7 @@ func (x *WatchToken_Included) String() string {
 func (*WatchToken_Included) ProtoMessage() {}
 
 func (x *WatchToken_Included) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3636,7 +3768,18 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\bfence_us\x18\a \x01(\x04R\afenceUs\x12\x1e\n" +
 	"\vcatch_up_us\x18\b \x01(\x04R\tcatchUpUs\x12=\n" +
 	"\x18first_acknowledgement_us\x18\t \x01(\x04H\x00R\x16firstAcknowledgementUs\x88\x01\x01B\x1b\n" +
-	"\x19_first_acknowledgement_us*`\n" +
+	"\x19_first_acknowledgement_us\"\x8a\x02\n" +
+	"\vCallHistory\x12\x1d\n" +
+	"\n" +
+	"elapsed_us\x18\x01 \x01(\x04R\telapsedUs\x123\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1d.fulcrum.v1.CallHistory.StateR\x05state\x12/\n" +
+	"\x13transaction_attempt\x18\x03 \x01(\rR\x12transactionAttempt\x12\x1a\n" +
+	"\bkeyspace\x18\x04 \x01(\tR\bkeyspace\"Z\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eSTATE_ANSWERED\x10\x01\x12\x10\n" +
+	"\fSTATE_FAILED\x10\x02\x12\x14\n" +
+	"\x10STATE_CONCURRENT\x10\x03*`\n" +
 	"\x04Role\x12\x14\n" +
 	"\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fROLE_PRIMARY\x10\x01\x12\x0f\n" +
@@ -3697,8 +3840,8 @@ func file_fulcrum_v1_types_proto_rawDescGZIP() []byte {
 	return file_fulcrum_v1_types_proto_rawDescData
 }
 
-var file_fulcrum_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_fulcrum_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_fulcrum_v1_types_proto_goTypes = []any{
 	(Role)(0),                            // 0: fulcrum.v1.Role
 	(Mode)(0),                            // 1: fulcrum.v1.Mode
@@ -3708,100 +3851,103 @@ var file_fulcrum_v1_types_proto_goTypes = []any{
 	(LoweredBy)(0),                       // 5: fulcrum.v1.LoweredBy
 	(ErrorAction)(0),                     // 6: fulcrum.v1.ErrorAction
 	(AbortCause_Kind)(0),                 // 7: fulcrum.v1.AbortCause.Kind
-	(*Consistency)(nil),                  // 8: fulcrum.v1.Consistency
-	(*LogPosition)(nil),                  // 9: fulcrum.v1.LogPosition
-	(*SessionToken)(nil),                 // 10: fulcrum.v1.SessionToken
-	(*Dot)(nil),                          // 11: fulcrum.v1.Dot
-	(*VersionVector)(nil),                // 12: fulcrum.v1.VersionVector
-	(*Receipt)(nil),                      // 13: fulcrum.v1.Receipt
-	(*QuorumReceipt)(nil),                // 14: fulcrum.v1.QuorumReceipt
-	(*IdempotencyKey)(nil),               // 15: fulcrum.v1.IdempotencyKey
-	(*Condition)(nil),                    // 16: fulcrum.v1.Condition
-	(*Value)(nil),                        // 17: fulcrum.v1.Value
-	(*Write)(nil),                        // 18: fulcrum.v1.Write
-	(*WriteOutcome)(nil),                 // 19: fulcrum.v1.WriteOutcome
-	(*Error)(nil),                        // 20: fulcrum.v1.Error
-	(*WatchPosition)(nil),                // 21: fulcrum.v1.WatchPosition
-	(*WatchToken)(nil),                   // 22: fulcrum.v1.WatchToken
-	(*Change)(nil),                       // 23: fulcrum.v1.Change
-	(*TransactionId)(nil),                // 24: fulcrum.v1.TransactionId
-	(*AbortCause)(nil),                   // 25: fulcrum.v1.AbortCause
-	(*DiskSpace)(nil),                    // 26: fulcrum.v1.DiskSpace
-	(*Failover)(nil),                     // 27: fulcrum.v1.Failover
-	(*Consistency_Linearizable)(nil),     // 28: fulcrum.v1.Consistency.Linearizable
-	(*Consistency_Session)(nil),          // 29: fulcrum.v1.Consistency.Session
-	(*Consistency_Eventual)(nil),         // 30: fulcrum.v1.Consistency.Eventual
-	(*Consistency_Snapshot)(nil),         // 31: fulcrum.v1.Consistency.Snapshot
-	nil,                                  // 32: fulcrum.v1.SessionToken.GroupsEntry
-	nil,                                  // 33: fulcrum.v1.SessionToken.ClocksEntry
-	(*Condition_Absent)(nil),             // 34: fulcrum.v1.Condition.Absent
-	(*Condition_Exists)(nil),             // 35: fulcrum.v1.Condition.Exists
-	(*Write_Put)(nil),                    // 36: fulcrum.v1.Write.Put
-	(*Write_Delete)(nil),                 // 37: fulcrum.v1.Write.Delete
-	(*Write_Increment)(nil),              // 38: fulcrum.v1.Write.Increment
-	(*Write_Renew)(nil),                  // 39: fulcrum.v1.Write.Renew
-	(*WriteOutcome_Applied)(nil),         // 40: fulcrum.v1.WriteOutcome.Applied
-	(*WriteOutcome_ConditionFailed)(nil), // 41: fulcrum.v1.WriteOutcome.ConditionFailed
-	(*WriteOutcome_Stored)(nil),          // 42: fulcrum.v1.WriteOutcome.Stored
-	(*WriteOutcome_Incremented)(nil),     // 43: fulcrum.v1.WriteOutcome.Incremented
-	(*WriteOutcome_NotIncremented)(nil),  // 44: fulcrum.v1.WriteOutcome.NotIncremented
-	(*WriteOutcome_TooManySiblings)(nil), // 45: fulcrum.v1.WriteOutcome.TooManySiblings
-	(*WatchPosition_LoadingSlots)(nil),   // 46: fulcrum.v1.WatchPosition.LoadingSlots
-	nil,                                  // 47: fulcrum.v1.WatchToken.GroupsEntry
-	(*WatchToken_Included)(nil),          // 48: fulcrum.v1.WatchToken.Included
+	(CallHistory_State)(0),               // 8: fulcrum.v1.CallHistory.State
+	(*Consistency)(nil),                  // 9: fulcrum.v1.Consistency
+	(*LogPosition)(nil),                  // 10: fulcrum.v1.LogPosition
+	(*SessionToken)(nil),                 // 11: fulcrum.v1.SessionToken
+	(*Dot)(nil),                          // 12: fulcrum.v1.Dot
+	(*VersionVector)(nil),                // 13: fulcrum.v1.VersionVector
+	(*Receipt)(nil),                      // 14: fulcrum.v1.Receipt
+	(*QuorumReceipt)(nil),                // 15: fulcrum.v1.QuorumReceipt
+	(*IdempotencyKey)(nil),               // 16: fulcrum.v1.IdempotencyKey
+	(*Condition)(nil),                    // 17: fulcrum.v1.Condition
+	(*Value)(nil),                        // 18: fulcrum.v1.Value
+	(*Write)(nil),                        // 19: fulcrum.v1.Write
+	(*WriteOutcome)(nil),                 // 20: fulcrum.v1.WriteOutcome
+	(*Error)(nil),                        // 21: fulcrum.v1.Error
+	(*WatchPosition)(nil),                // 22: fulcrum.v1.WatchPosition
+	(*WatchToken)(nil),                   // 23: fulcrum.v1.WatchToken
+	(*Change)(nil),                       // 24: fulcrum.v1.Change
+	(*TransactionId)(nil),                // 25: fulcrum.v1.TransactionId
+	(*AbortCause)(nil),                   // 26: fulcrum.v1.AbortCause
+	(*DiskSpace)(nil),                    // 27: fulcrum.v1.DiskSpace
+	(*Failover)(nil),                     // 28: fulcrum.v1.Failover
+	(*CallHistory)(nil),                  // 29: fulcrum.v1.CallHistory
+	(*Consistency_Linearizable)(nil),     // 30: fulcrum.v1.Consistency.Linearizable
+	(*Consistency_Session)(nil),          // 31: fulcrum.v1.Consistency.Session
+	(*Consistency_Eventual)(nil),         // 32: fulcrum.v1.Consistency.Eventual
+	(*Consistency_Snapshot)(nil),         // 33: fulcrum.v1.Consistency.Snapshot
+	nil,                                  // 34: fulcrum.v1.SessionToken.GroupsEntry
+	nil,                                  // 35: fulcrum.v1.SessionToken.ClocksEntry
+	(*Condition_Absent)(nil),             // 36: fulcrum.v1.Condition.Absent
+	(*Condition_Exists)(nil),             // 37: fulcrum.v1.Condition.Exists
+	(*Write_Put)(nil),                    // 38: fulcrum.v1.Write.Put
+	(*Write_Delete)(nil),                 // 39: fulcrum.v1.Write.Delete
+	(*Write_Increment)(nil),              // 40: fulcrum.v1.Write.Increment
+	(*Write_Renew)(nil),                  // 41: fulcrum.v1.Write.Renew
+	(*WriteOutcome_Applied)(nil),         // 42: fulcrum.v1.WriteOutcome.Applied
+	(*WriteOutcome_ConditionFailed)(nil), // 43: fulcrum.v1.WriteOutcome.ConditionFailed
+	(*WriteOutcome_Stored)(nil),          // 44: fulcrum.v1.WriteOutcome.Stored
+	(*WriteOutcome_Incremented)(nil),     // 45: fulcrum.v1.WriteOutcome.Incremented
+	(*WriteOutcome_NotIncremented)(nil),  // 46: fulcrum.v1.WriteOutcome.NotIncremented
+	(*WriteOutcome_TooManySiblings)(nil), // 47: fulcrum.v1.WriteOutcome.TooManySiblings
+	(*WatchPosition_LoadingSlots)(nil),   // 48: fulcrum.v1.WatchPosition.LoadingSlots
+	nil,                                  // 49: fulcrum.v1.WatchToken.GroupsEntry
+	(*WatchToken_Included)(nil),          // 50: fulcrum.v1.WatchToken.Included
 }
 var file_fulcrum_v1_types_proto_depIdxs = []int32{
-	28, // 0: fulcrum.v1.Consistency.linearizable:type_name -> fulcrum.v1.Consistency.Linearizable
-	29, // 1: fulcrum.v1.Consistency.session:type_name -> fulcrum.v1.Consistency.Session
-	30, // 2: fulcrum.v1.Consistency.eventual:type_name -> fulcrum.v1.Consistency.Eventual
-	31, // 3: fulcrum.v1.Consistency.snapshot:type_name -> fulcrum.v1.Consistency.Snapshot
-	32, // 4: fulcrum.v1.SessionToken.groups:type_name -> fulcrum.v1.SessionToken.GroupsEntry
-	33, // 5: fulcrum.v1.SessionToken.clocks:type_name -> fulcrum.v1.SessionToken.ClocksEntry
-	11, // 6: fulcrum.v1.VersionVector.dots:type_name -> fulcrum.v1.Dot
+	30, // 0: fulcrum.v1.Consistency.linearizable:type_name -> fulcrum.v1.Consistency.Linearizable
+	31, // 1: fulcrum.v1.Consistency.session:type_name -> fulcrum.v1.Consistency.Session
+	32, // 2: fulcrum.v1.Consistency.eventual:type_name -> fulcrum.v1.Consistency.Eventual
+	33, // 3: fulcrum.v1.Consistency.snapshot:type_name -> fulcrum.v1.Consistency.Snapshot
+	34, // 4: fulcrum.v1.SessionToken.groups:type_name -> fulcrum.v1.SessionToken.GroupsEntry
+	35, // 5: fulcrum.v1.SessionToken.clocks:type_name -> fulcrum.v1.SessionToken.ClocksEntry
+	12, // 6: fulcrum.v1.VersionVector.dots:type_name -> fulcrum.v1.Dot
 	1,  // 7: fulcrum.v1.Receipt.mode:type_name -> fulcrum.v1.Mode
-	8,  // 8: fulcrum.v1.Receipt.asked:type_name -> fulcrum.v1.Consistency
-	8,  // 9: fulcrum.v1.Receipt.achieved:type_name -> fulcrum.v1.Consistency
+	9,  // 8: fulcrum.v1.Receipt.asked:type_name -> fulcrum.v1.Consistency
+	9,  // 9: fulcrum.v1.Receipt.achieved:type_name -> fulcrum.v1.Consistency
 	0,  // 10: fulcrum.v1.Receipt.role:type_name -> fulcrum.v1.Role
 	4,  // 11: fulcrum.v1.Receipt.basis:type_name -> fulcrum.v1.StalenessBasis
-	14, // 12: fulcrum.v1.Receipt.quorum:type_name -> fulcrum.v1.QuorumReceipt
+	15, // 12: fulcrum.v1.Receipt.quorum:type_name -> fulcrum.v1.QuorumReceipt
 	5,  // 13: fulcrum.v1.Receipt.lowered:type_name -> fulcrum.v1.LoweredBy
-	11, // 14: fulcrum.v1.QuorumReceipt.clock:type_name -> fulcrum.v1.Dot
-	34, // 15: fulcrum.v1.Condition.absent:type_name -> fulcrum.v1.Condition.Absent
-	35, // 16: fulcrum.v1.Condition.exists:type_name -> fulcrum.v1.Condition.Exists
-	16, // 17: fulcrum.v1.Write.condition:type_name -> fulcrum.v1.Condition
-	36, // 18: fulcrum.v1.Write.put:type_name -> fulcrum.v1.Write.Put
-	37, // 19: fulcrum.v1.Write.delete:type_name -> fulcrum.v1.Write.Delete
-	38, // 20: fulcrum.v1.Write.increment:type_name -> fulcrum.v1.Write.Increment
-	39, // 21: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
-	40, // 22: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
-	41, // 23: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
-	42, // 24: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
-	43, // 25: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
-	44, // 26: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
-	45, // 27: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
+	12, // 14: fulcrum.v1.QuorumReceipt.clock:type_name -> fulcrum.v1.Dot
+	36, // 15: fulcrum.v1.Condition.absent:type_name -> fulcrum.v1.Condition.Absent
+	37, // 16: fulcrum.v1.Condition.exists:type_name -> fulcrum.v1.Condition.Exists
+	17, // 17: fulcrum.v1.Write.condition:type_name -> fulcrum.v1.Condition
+	38, // 18: fulcrum.v1.Write.put:type_name -> fulcrum.v1.Write.Put
+	39, // 19: fulcrum.v1.Write.delete:type_name -> fulcrum.v1.Write.Delete
+	40, // 20: fulcrum.v1.Write.increment:type_name -> fulcrum.v1.Write.Increment
+	41, // 21: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
+	42, // 22: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
+	43, // 23: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
+	44, // 24: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
+	45, // 25: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
+	46, // 26: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
+	47, // 27: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
 	6,  // 28: fulcrum.v1.Error.action:type_name -> fulcrum.v1.ErrorAction
-	9,  // 29: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
-	8,  // 30: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
+	10, // 29: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
+	9,  // 30: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
 	1,  // 31: fulcrum.v1.Error.mode:type_name -> fulcrum.v1.Mode
-	24, // 32: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
-	25, // 33: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
-	9,  // 34: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
-	46, // 35: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
-	47, // 36: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
-	48, // 37: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
-	9,  // 38: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
-	17, // 39: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
-	24, // 40: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
+	25, // 32: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
+	26, // 33: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
+	10, // 34: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
+	48, // 35: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
+	49, // 36: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
+	50, // 37: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
+	10, // 38: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
+	18, // 39: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
+	25, // 40: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
 	7,  // 41: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
-	24, // 42: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
-	9,  // 43: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
-	12, // 44: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
-	21, // 45: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	25, // 42: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
+	8,  // 43: fulcrum.v1.CallHistory.state:type_name -> fulcrum.v1.CallHistory.State
+	10, // 44: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
+	13, // 45: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
+	22, // 46: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_types_proto_init() }
@@ -3848,15 +3994,15 @@ func file_fulcrum_v1_types_proto_init() {
 	}
 	file_fulcrum_v1_types_proto_msgTypes[17].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[19].OneofWrappers = []any{}
-	file_fulcrum_v1_types_proto_msgTypes[30].OneofWrappers = []any{}
-	file_fulcrum_v1_types_proto_msgTypes[33].OneofWrappers = []any{}
+	file_fulcrum_v1_types_proto_msgTypes[31].OneofWrappers = []any{}
+	file_fulcrum_v1_types_proto_msgTypes[34].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_types_proto_rawDesc), len(file_fulcrum_v1_types_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   41,
+			NumEnums:      9,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,0 +1,193 @@
+package fulcrum_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"fulcrum.example/fulcrum"
+	pb "fulcrum.example/fulcrum/fulcrumpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/prototext"
+	"google.golang.org/protobuf/proto"
+)
+
+// The responses of a script, in the text format of protobuf.
+const (
+	replyBusy      = `error {code: "OVERLOADED" action: ERROR_ACTION_RETRY}`
+	replyStopped   = `error {code: "STOPPED" action: ERROR_ACTION_RETRY}`
+	replyUnknown   = `error {code: "UNKNOWN" action: ERROR_ACTION_CHECK_OUTCOME}`
+	replyExpired   = `error {code: "OUTCOME_EXPIRED" action: ERROR_ACTION_FIX_REQUEST}`
+	replyAborted   = `error {code: "ABORTED" action: ERROR_ACTION_RESTART_TRANSACTION}`
+	replyGot       = `get {value {}}`
+	replyWritten   = `write {outcome {applied {}}}`
+	replyRead      = `read {observed {value {}}}`
+	replyCommitted = `commit {committed {}}`
+	// replyLost ends the stream without a response.
+	replyLost = "lost"
+	// replyLate delays replyGot until the next request.
+	replyLate = "late"
+)
+
+// scriptedRouters gives each request the next response of a script, and records its history.
+type scriptedRouters struct {
+	mu        sync.Mutex
+	script    []string
+	histories []*pb.CallHistory
+}
+
+func scripted(t *testing.T, script ...string) (*fulcrum.Client, *scriptedRouters) {
+	routers := &scriptedRouters{script: script}
+	server := grpc.NewServer(grpc.UnknownServiceHandler(routers.serve))
+	t.Cleanup(server.Stop)
+
+	var addresses []string
+	for range 2 {
+		listener := must(net.Listen("tcp", "127.0.0.1:0"))
+		addresses = append(addresses, listener.Addr().String())
+		go server.Serve(listener)
+	}
+	return connect(t, fulcrum.Config{Routers: addresses}), routers
+}
+
+func (s *scriptedRouters) next(history *pb.CallHistory) string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.histories = append(s.histories, history)
+	return s.script[len(s.histories)-1]
+}
+
+func (s *scriptedRouters) states() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	names := slices.Repeat([]string{"none"}, len(s.histories))
+	for index, history := range s.histories {
+		if history != nil {
+			names[index] = strings.TrimPrefix(history.State.String(), "STATE_")
+		}
+	}
+	return strings.Join(names, " ")
+}
+
+func reply(stream grpc.ServerStream, message proto.Message, text string) {
+	check(prototext.Unmarshal([]byte(text), message))
+	_ = stream.SendMsg(message)
+}
+
+func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
+	switch method, _ := grpc.MethodFromServerStream(stream); strings.TrimPrefix(method, "/fulcrum.v1.") {
+	case "Kv/OpenSession":
+		reply(stream, &pb.OpenSessionResponse{}, "")
+	case "Admin/GetKeyspace":
+		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC}")
+	case "Kv/Scan":
+		var history *pb.CallHistory
+		for _, header := range metadata.ValueFromIncomingContext(stream.Context(), "fulcrum-call-bin") {
+			history = &pb.CallHistory{}
+			check(proto.Unmarshal([]byte(header), history))
+		}
+		if page := s.next(history); page != replyLost {
+			reply(stream, &pb.ScanPage{}, page)
+		}
+	case "Kv/Pipeline":
+		s.serveKeys(stream)
+	case "Transactions/Pipeline":
+		for request := new(pb.TransactionPipelineRequest); stream.RecvMsg(request) == nil; {
+			for _, call := range request.Calls {
+				reply(stream, &pb.TransactionPipelineResponse{}, answerText(call.Id, s.next(call.History)))
+			}
+		}
+	}
+	return nil
+}
+
+func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) {
+	delayed := ""
+	for request := new(pb.PipelineRequest); stream.RecvMsg(request) == nil; {
+		for _, op := range request.Ops {
+			switch answer := s.next(op.History); answer {
+			case replyLost:
+				return
+			case replyLate:
+				delayed = answerText(op.Id, replyGot)
+			default:
+				reply(stream, &pb.PipelineResponse{}, delayed+answerText(op.Id, answer))
+				delayed = ""
+			}
+		}
+	}
+}
+
+func answerText(id uint64, answer string) string {
+	return fmt.Sprintf("answers {id: %d %s}", id, answer)
+}
+
+func TestRetriesCarryTheLastResponseOfAnyRouter(t *testing.T) {
+	client, routers := scripted(t, replyLost, replyStopped, replyUnknown, replyLost, replyGot, replyGot)
+	must(plain(client).Get(ctx, "key"))
+	must(plain(client).Get(ctx, "key"))
+	equal(t, routers.states(), "none UNSPECIFIED UNSPECIFIED FAILED FAILED none")
+	// The four pauses take at least 37 ms.
+	equal(t, routers.histories[4].ElapsedUs > 37_000, true)
+}
+
+func TestWriteStaysOneCallUnderANewID(t *testing.T) {
+	client, routers := scripted(t, replyBusy, replyExpired, replyWritten)
+	must(plain(client).Put(ctx, "key", ""))
+	equal(t, routers.states(), "none FAILED ANSWERED")
+}
+
+func TestLaterPagesOmitTheTimeOfTheApplication(t *testing.T) {
+	client, routers := scripted(t, `scan {rows {key: "key" value {}} resume_token: "1"}`, replyLost, "")
+	var askedAt time.Time
+	for _, err := range plain(client).Scan(ctx, fulcrum.Range{}) {
+		check(err)
+		time.Sleep(100 * time.Millisecond)
+		askedAt = time.Now()
+	}
+	equal(t, routers.states(), "none ANSWERED ANSWERED")
+	equal(t, int64(routers.histories[2].ElapsedUs) <= time.Since(askedAt).Microseconds(), true)
+}
+
+func TestPartsAndRepeatedItemsOfABatchAreOneCall(t *testing.T) {
+	items := strings.Repeat("items {"+replyBusy+"}", 2) + strings.Repeat("items {}", 1022)
+	client, routers := scripted(t, "batch_get {"+items+"}", replyLate, replyGot, "batch_get {items {}}")
+	var keys []string
+	for number := range 1025 {
+		keys = append(keys, fmt.Sprint(number))
+	}
+	must(plain(client).GetMany(ctx, keys))
+
+	// The two repeats arrive in any order.
+	states := strings.Replace(routers.states(), "CONCURRENT FAILED", "FAILED CONCURRENT", 1)
+	equal(t, states, "none FAILED CONCURRENT ANSWERED")
+}
+
+func TestBatchWithAFinalFailureDoesNotRecover(t *testing.T) {
+	client, routers := scripted(t, "batch_write {items {"+replyBusy+"} items {"+replyUnknown+"}}", replyWritten)
+	fails(t, plain(client).PutMany(ctx, map[string]string{"1": "", "2": ""}), fulcrum.ErrIncomplete)
+	equal(t, routers.states(), "none CONCURRENT")
+}
+
+func TestTransactionHasOneHistoryOverAllRuns(t *testing.T) {
+	client, routers := scripted(t, replyRead, replyAborted, replyRead, replyCommitted)
+	name := "first"
+	check(client.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+		must(client.Keyspace(name).In(tx).Get(ctx, "key"))
+		name = "second"
+		plain(client).In(tx).Put("key", "")
+		return nil
+	}))
+
+	equal(t, routers.states(), "UNSPECIFIED ANSWERED FAILED ANSWERED")
+	for index, attempt := range []uint32{1, 1, 2, 2} {
+		equal(t, routers.histories[index].TransactionAttempt, attempt)
+		equal(t, routers.histories[index].Keyspace, "first")
+	}
+}
