@@ -26,7 +26,9 @@ const BATCHES: [&str; 6] = [
 
 /// Rare and large fields of very frequent messages. They are boxed, so that they do not increase the size of every
 /// message.
-const BOXED: [&str; 3] = [
+const BOXED: [&str; 5] = [
+    ".fulcrum.v1.PipelineOp.history",
+    ".fulcrum.v1.TransactionCall.history",
     ".fulcrum.v1.Receipt.quorum",
     ".fulcrum.v1.PipelineAnswer.answer.error",
     ".fulcrum.v1.TransactionAnswer.answer.error",

@@ -104,7 +104,7 @@ mod tests {
     }
 
     fn call(id: u64, call: Option<Call>) -> v1::TransactionCall {
-        v1::TransactionCall { id, call, deadline_ms: 500, trace: Default::default() }
+        v1::TransactionCall { id, call, deadline_ms: 500, ..Default::default() }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

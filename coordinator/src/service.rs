@@ -7,7 +7,7 @@ use crate::coordinator::Coordinator;
 use crate::metrics::Metrics;
 use fulcrum_api::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_api::wire::v1::transactions_server::{Transactions, TransactionsServer};
-use fulcrum_api::wire::{status, timeout, v1};
+use fulcrum_api::wire::{call_history, status, timeout, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_routing::server::ServerContext;
 use fulcrum_routing::{GroupClient, NodeContact};
@@ -17,7 +17,7 @@ use fulcrum_server::auth::{Caller, Verb};
 use fulcrum_server::call::{begin_for, end, respond};
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::listener::StreamMessages;
-use fulcrum_server::metrics::RequestMetrics;
+use fulcrum_server::metrics::{CallMetrics, RequestMetrics};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
     CommitRequest, OutcomeRequest, Receipt, RequestError, ResolveRequest, TraceContext, TransactionRead,
@@ -52,6 +52,7 @@ pub trait TransactionObserver: Send + Sync {
 #[derive(Clone)]
 pub struct TransactionsService {
     coordinator: Coordinator,
+    calls: Arc<CallMetrics>,
     requests: Arc<RequestMetrics>,
     audit: Audit,
     default_deadline: Duration,
@@ -81,6 +82,7 @@ impl TransactionsService {
 
         Self {
             coordinator,
+            calls: context.calls.clone(),
             requests: context.requests.clone(),
             audit: context.audit.clone(),
             default_deadline,
@@ -119,20 +121,21 @@ impl TransactionsService {
         &self,
         caller: &Caller,
         request: v1::TransactionReadRequest,
+        history: Option<&v1::CallHistory>,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
         let read = TransactionRead::try_from(request)?;
 
-        let measurement = Measurement::of_read(&self.coordinator.map(), &read);
+        let measurement = Measurement::of_read(&self.coordinator.map(), &read, caller, history);
         let is_consistent = read.consistent;
         let values = if self.contact.is_cut_off() {
             Err(cut_off_error())
         } else {
             self.coordinator.read(read, caller, until, trace).await
         };
-        let took = measurement.end(&self.requests, values.as_ref().err());
+        let took = measurement.end(&self.calls, &self.requests, values.as_ref().err());
         if let (Some(observer), Ok(values)) = (self.active_observer(), &values) {
             observer.on_read(is_consistent, &values.receipts, took);
         }
@@ -151,20 +154,21 @@ impl TransactionsService {
         &self,
         caller: &Caller,
         request: v1::CommitRequest,
+        history: Option<&v1::CallHistory>,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<v1::CommitResponse, RequestError> {
         request.check(caller)?;
         let commit = CommitRequest::try_from(request)?;
 
-        let measurement = Measurement::of_commit(&self.coordinator.map(), &commit);
+        let measurement = Measurement::of_commit(&self.coordinator.map(), &commit, caller, history);
         let observed = self.active_observer().map(|observer| (observer, Box::new(commit.clone())));
         let committed = if self.contact.is_cut_off() {
             Err(cut_off_error())
         } else {
             self.coordinator.commit(commit, caller, until, trace).await
         };
-        let took = measurement.end(&self.requests, committed.as_ref().err());
+        let took = measurement.end(&self.calls, &self.requests, committed.as_ref().err());
         if let (Some((observer, commit)), Ok(committed)) = (observed, &committed) {
             observer.on_commit(&commit, &committed.receipts, took);
         }
@@ -187,7 +191,8 @@ impl Transactions for TransactionsService {
         let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let span = begin_for("fulcrum.v1.Transactions/Read", &request);
-        let result = self.serve_read(&caller, request.into_inner(), until, span.context()).await;
+        let history = call_history::from_metadata(request.metadata());
+        let result = self.serve_read(&caller, request.into_inner(), history.as_ref(), until, span.context()).await;
         end(span, result)
     }
 
@@ -195,7 +200,8 @@ impl Transactions for TransactionsService {
         let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
         let span = begin_for("fulcrum.v1.Transactions/Commit", &request);
-        let result = self.serve_commit(&caller, request.into_inner(), until, span.context()).await;
+        let history = call_history::from_metadata(request.metadata());
+        let result = self.serve_commit(&caller, request.into_inner(), history.as_ref(), until, span.context()).await;
         end(span, result)
     }
 

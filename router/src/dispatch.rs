@@ -33,7 +33,6 @@ use proof::Violation;
 use requester::Requester;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -114,7 +113,7 @@ impl Dispatch {
             Ok(permit) => permit,
             Err(error) => {
                 let rejection = Err(self.new_attempts(&request).finally(error));
-                self.metrics.request(&CompletedRequest::of(&request, Duration::ZERO, 0), &rejection);
+                self.metrics.request(&CompletedRequest::of(&request, 0), &rejection);
                 return callback(request, rejection);
             }
         };

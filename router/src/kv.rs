@@ -6,12 +6,14 @@
 //! - [`snapshot_gets`] reads keys from a snapshot.
 //! - [`watch`] follows the groups' logs.
 //! - [`locks`] wakes the clients that wait for a lock.
+//! - [`counting`] records each call in the metrics.
 //!
 //! All of them reach the groups through [`Dispatch`]. None of them knows the [`KvService`].
 
 pub(crate) mod scan;
 
 mod batch;
+mod counting;
 mod delete_range;
 mod locks;
 mod methods;

@@ -9,7 +9,7 @@ use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable, local_reads};
-use fulcrum_server::metrics::{Metrics as Registry, RequestMetrics, RequestSample, gauge};
+use fulcrum_server::metrics::{CallMetrics, Metrics as Registry, RequestMetrics, RequestSample, gauge};
 use fulcrum_types::{Answer, GroupId, Level, LoweredBy, RequestError};
 use prometheus::{IntCounterVec, IntGauge};
 use std::sync::Arc;
@@ -49,8 +49,9 @@ fulcrum_server::declare_metrics! {
         unknown_losses: IntGaugeVec[keyspace] =
             "Open loss certificates whose old primary has not reported yet. Their lost writes are unknown.",
     }
-    with(registry, requests: Arc<RequestMetrics>) {
+    with(registry, calls: Arc<CallMetrics>, requests: Arc<RequestMetrics>) {
         receipts_violated_total: IntCounterVec = violation_counters(registry),
+        calls: Arc<CallMetrics> = calls,
         requests: Arc<RequestMetrics> = requests,
         usage: Usage = Usage::default(),
         watch_lags: WatchLags = WatchLags::default(),
@@ -60,7 +61,6 @@ fulcrum_server::declare_metrics! {
 /// A completed request to a group. It contains one client request, or several coalesced ones with the same result.
 pub(crate) struct CompletedRequest<'a> {
     pub(crate) keyspace: &'a Keyspace,
-    pub(crate) group: GroupId,
     /// Whether the last attempt went to a node outside the router's zone.
     pub(crate) left_zone: bool,
     /// Whether a read got a weaker level than it asked for.
@@ -69,22 +69,19 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) operation: &'static str,
     /// Number of client requests.
     pub(crate) requests: usize,
-    pub(crate) took: Duration,
     pub(crate) attempts: u32,
 }
 
 impl<'a> CompletedRequest<'a> {
     /// Describes a request that stayed in the router's zone and was not lowered.
-    pub(crate) fn of(request: &'a RoutedRequest, took: Duration, attempts: u32) -> Self {
+    pub(crate) fn of(request: &'a RoutedRequest, attempts: u32) -> Self {
         Self {
             keyspace: &request.keyspace,
-            group: request.group,
             left_zone: false,
             is_lowered: false,
             kind: request.kind,
             operation: request.name,
             requests: request.operation.requests(),
-            took,
             attempts,
         }
     }
@@ -93,7 +90,11 @@ impl<'a> CompletedRequest<'a> {
 impl Metrics {
     #[cfg(test)]
     pub(crate) fn for_test(registry: &Registry) -> Self {
-        Self::new(registry, Arc::new(RequestMetrics::new(registry)))
+        Self::new(registry, Arc::new(CallMetrics::new(registry)), Arc::new(RequestMetrics::new(registry)))
+    }
+
+    pub(crate) fn calls(&self) -> &Arc<CallMetrics> {
+        &self.calls
     }
 
     /// The recent traffic of each keyspace.
@@ -116,6 +117,8 @@ impl Metrics {
             for (id, keyspace) in view.map.keyspaces() {
                 let seconds = lags.get(id).map_or(0.0, Duration::as_secs_f64);
                 self.watch_lag_seconds.with_label_values(&[keyspace.name.as_str()]).set(seconds);
+                // If this series appeared with its first error, the alert would miss that error.
+                self.watches_ended_total.with_label_values(&[keyspace.name.as_str(), "compacted"]);
             }
         }
     }
@@ -157,11 +160,9 @@ impl Metrics {
         let resent = result.as_ref().map_or(0, |reply| failed_writes(&reply.answer));
         let is_first = self.requests.record(&RequestSample {
             keyspace,
-            groups: &[completed.group],
             level,
             operation,
             requests: requests.saturating_sub(resent),
-            took: completed.took,
             error: result.as_ref().err(),
             left_zone: Some(completed.left_zone),
             staleness,

@@ -85,8 +85,9 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
 fn start_dispatch(config: &RouterConfig, context: &ServerContext) -> Arc<Dispatch> {
     let table = context.table.clone();
     table.set_zone(config.zone.clone());
+    context.calls.set_zone(config.zone.as_deref());
     let key_issuer = KeyIssuer::new(context.cluster_clock.clone());
-    let metrics = Metrics::new(&context.metrics, context.requests.clone());
+    let metrics = Metrics::new(&context.metrics, context.calls.clone(), context.requests.clone());
     let dispatch = Dispatch::new(table, context.backends.clone(), key_issuer, metrics, config.requests_max);
     let dispatch = Arc::new(dispatch.with_local_reads(config.local_reads));
 

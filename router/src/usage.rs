@@ -125,24 +125,29 @@ impl Series<u32> {
     }
 }
 
-impl Series<Arc<Sample>> {
+/// A sample, and the number of coalesced calls that it stands for.
+type WeightedSample = (Arc<Sample>, f64);
+
+impl Series<WeightedSample> {
     /// The measured median and the paths come from the same samples, so that the model can be checked against it.
     fn summary(&self, seconds: f64, builder: &mut PathBuilder) -> (Demand, Vec<(Path, f64)>) {
         let mut paths: BTreeMap<Path, f64> = BTreeMap::new();
-        let mut times = Series::<Duration>::default();
+        let mut times = Vec::new();
         let mut calls = 0;
-        for sample in &self.samples {
-            *paths.entry(builder.path(sample)).or_default() += 1.0;
-            times.add(1, sample.took);
+        for (index, (sample, weight)) in self.samples.iter().enumerate() {
+            *paths.entry(builder.path(sample)).or_default() += weight;
+            times.extend(sample.took.map(|took| (took.as_secs_f64() * 1e3, *weight)));
             calls += sample.rounds.iter().map(Vec::len).sum::<usize>();
-            if paths.len() >= PATHS_MAX || (calls >= CALLS_MAX && times.count() >= SAMPLES_MIN as u64) {
+            if paths.len() >= PATHS_MAX || (calls >= CALLS_MAX && index + 1 >= SAMPLES_MIN) {
                 break;
             }
         }
 
         let per_second = self.count() as f64 / seconds;
-        let rates = paths.into_iter().map(|(path, samples)| (path, per_second * samples / times.count() as f64));
-        (Demand { requests: self.count(), per_second, measured_ms: times.median_ms(SAMPLES_MIN) }, rates.collect())
+        let total_weight: f64 = paths.values().sum();
+        let rates = paths.into_iter().map(|(path, weight)| (path, per_second * weight / total_weight));
+        let measured_ms = if times.len() < SAMPLES_MIN { None } else { median(times.into_iter()) };
+        (Demand { requests: self.count(), per_second, measured_ms }, rates.collect())
     }
 }
 
@@ -161,7 +166,7 @@ struct KeyspaceUsage {
     period_began: Instant,
     /// When the last of the [`EARLY_REQUESTS`] has arrived.
     load_began: Option<Instant>,
-    requests: BTreeMap<Request, Series<Arc<Sample>>>,
+    requests: BTreeMap<Request, Series<WeightedSample>>,
     features: BTreeMap<UsedFeature, Series<()>>,
     visibility: ByZone<Series<Duration>>,
     bounds: Series<Duration>,
@@ -250,7 +255,7 @@ impl KeyspaceUsage {
 
     fn add_requests(&mut self, kind: Request, count: u64, sample: impl FnOnce() -> Sample) {
         let series = self.requests.entry(kind).or_default();
-        series.add(count, series.wants_sample().then(|| Arc::new(sample())));
+        series.add(count, series.wants_sample().then(|| (Arc::new(sample()), count as f64)));
         if self.load_began.is_none() && self.count() >= EARLY_REQUESTS {
             self.load_began = Some(Instant::now());
         }
@@ -412,6 +417,19 @@ mod tests {
         };
         assert_eq!(rates(true), ["0.2", "9.8"], "the first two gets find no read lease");
         assert_eq!(rates(false), ["10.0"]);
+    }
+
+    #[tokio::test]
+    async fn the_measured_median_weighs_a_coalesced_request_by_its_calls() {
+        let (dispatch, keyspace) = crate::dispatch::tests::dispatch(9);
+        let mut usage = KeyspaceUsage::new(&keyspace);
+        for (calls, seconds) in [(1, 1); 100].into_iter().chain([(64, 2); 5]) {
+            let get = Sample { rounds: Vec::new(), keys: 1, took: Some(Duration::from_secs(seconds)) };
+            usage.add_requests(Request::Linearizable, calls, || get);
+        }
+
+        let clients = usage.summary(&mut PathBuilder::new(&dispatch.table.view(), keyspace.id, true));
+        assert_eq!(clients.demand[&Request::Linearizable].measured_ms, Some(2000.0));
     }
 
     #[test]

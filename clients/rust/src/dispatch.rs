@@ -6,6 +6,7 @@
 pub(crate) mod backoff;
 pub(crate) mod client_inner;
 pub(crate) mod contexts;
+pub(crate) mod history;
 pub(crate) mod pages;
 pub(crate) mod repeats;
 pub(crate) mod retry;

@@ -16,11 +16,13 @@
 //! - [`transaction_calls`] - the public transaction API.
 //! - [`backup`] - consistent cuts.
 //! - [`timeout`] - client deadlines.
+//! - [`call_history`] - the earlier attempts of a call, for the metrics.
 //! - [`status`] - conversion of errors to gRPC statuses with typed details, and back.
 
 mod admin;
 pub mod backup;
 pub mod batch;
+pub mod call_history;
 mod codec;
 pub mod decoded_size;
 mod group_state;

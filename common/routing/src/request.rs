@@ -15,7 +15,6 @@ use fulcrum_types::{
     TraceContext, WriteRequest,
 };
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// A request to a group. It keeps this form until an attempt encodes it for a node.
@@ -58,8 +57,6 @@ pub struct RoutedRequest {
 /// An attempt that another request has made on behalf of this one.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedAttempt {
-    /// Its duration, which counts towards the latency of this request.
-    pub took: Duration,
     /// Its node, if that has not responded.
     pub silent_node: Option<NodeId>,
 }

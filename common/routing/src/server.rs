@@ -18,21 +18,27 @@ use fulcrum_server::config::ServerConfig;
 use fulcrum_server::lifecycle::{Lifecycle, ServiceThread};
 use fulcrum_server::listener::{CLIENT_WINDOW_BYTES, ConnectionLimits, GrpcPort};
 use fulcrum_server::memory;
-use fulcrum_server::metrics::{Metrics, RequestMetrics, register_metadata};
+use fulcrum_server::metrics::{CallMetrics, Metrics, RequestMetrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::threads::ServingThreads;
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use prometheus::Registry;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+
+/// Interval between two updates of the distance in the latency goal.
+const DISTANCE_EVERY: Duration = Duration::from_secs(1);
 
 /// What a server provides to its services.
 pub struct ServerContext {
     /// The metrics that the server exports.
     pub metrics: Metrics,
-    /// The metrics of client requests.
+    /// The metrics of the applications' calls.
+    pub calls: Arc<CallMetrics>,
+    /// The metrics of the requests that these calls cause.
     pub requests: Arc<RequestMetrics>,
     /// The metadata store.
     pub store: ClusterStore,
@@ -60,8 +66,10 @@ impl ServerContext {
     /// Starts to apply changes of the metadata to routing table, guard and metrics. Every service calls this once.
     /// `on_map` receives each map before the map is used for routing. An unsupported cluster version stops the server.
     pub fn follow_metadata(&self, on_map: impl Fn(&ClusterMap) + Send + 'static) {
+        let calls = self.calls.clone();
         let requests = self.requests.clone();
         let on_map = move |map: &ClusterMap| {
+            calls.follow(map);
             requests.follow(map);
             on_map(map);
         };
@@ -233,7 +241,8 @@ impl ServerContext {
     /// Starts the tasks that every router and coordinator needs. They end with the runtime.
     fn spawn_background_tasks(&self) {
         tokio::spawn(Prober::run(self.table.clone(), self.backends.clone(), Some(self.cluster_clock.clone())));
-        tokio::spawn(self.requests.clone().expire_pauses());
+        tokio::spawn(self.calls.clone().expire_pauses());
+        tokio::spawn(follow_distance(self.table.clone(), self.calls.clone()));
         tokio::spawn(self.guard.clone().end_expired());
     }
 
@@ -267,12 +276,17 @@ impl ServerContext {
         let dialer = Dialer::of(tls.as_ref()).through(config.detour.clone());
         let backends = Backends::new(dialer, store.credentials(guard.to_show()));
 
+        let calls = Arc::new(CallMetrics::new(&metrics));
+        calls.set_latency_goal(config.latency_goal);
+        calls.set_zone(None);
+
         Ok(Self {
             audit: Audit::open(&config.audit, clock.clone())?,
             cluster_clock: ClusterClock::new(clock.clone()),
             groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),
             lifecycle: Lifecycle::of(name),
-            requests: Arc::new(RequestMetrics::new(&metrics).with_latency_goal(config.latency_goal)),
+            requests: Arc::new(RequestMetrics::new(&metrics)),
+            calls,
             metrics,
             store,
             clock,
@@ -281,6 +295,14 @@ impl ServerContext {
             guard,
             tls,
         })
+    }
+}
+
+/// Keeps the distance in the latency goal current, forever.
+async fn follow_distance(table: Arc<RoutingTable>, calls: Arc<CallMetrics>) {
+    loop {
+        calls.set_distance(table.view().farthest_round_trip());
+        tokio::time::sleep(DISTANCE_EVERY).await;
     }
 }
 

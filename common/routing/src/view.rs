@@ -71,6 +71,13 @@ impl RoutingView {
         self.nodes.round_trip(node)
     }
 
+    /// Returns the round-trip time to the farthest node. It uses the best time that each node has ever had, so that a
+    /// slow node or link does not pass for distance.
+    pub(crate) fn farthest_round_trip(&self) -> Duration {
+        let distance = |node: &NodeId| self.nodes.get(*node)?.best_round_trip().or_else(|| self.round_trip(*node));
+        self.map.nodes().keys().filter_map(distance).max().unwrap_or_default()
+    }
+
     /// Returns the backup for a local read, if a healthy one in the in-sync set is much nearer than the primary.
     #[must_use]
     pub fn near_backup(&self, group: GroupId, rotation: u64) -> Option<NodeId> {

@@ -4,12 +4,23 @@
 //! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
 //! series again. The next scrape then removes the series without reporting it.
 
+mod calls;
 mod outcomes;
 mod pauses;
 mod requests;
+mod weighted;
 
-pub use outcomes::{FAILED_OUTCOMES, action_name, cause};
-pub use requests::{DEFAULT_LATENCY_GOAL, RequestMetrics, RequestSample};
+pub use calls::{CallMetrics, CallOutcome, CallProgress, CallSample, CallState, DEFAULT_LATENCY_GOAL};
+pub use outcomes::{action_name, cause};
+pub use requests::{RequestMetrics, RequestSample};
+
+/// The types that [`declare_metrics!`](crate::declare_metrics) accepts.
+pub mod kinds {
+    pub use super::weighted::{WeightedHistogram, WeightedHistogramVec};
+    pub use prometheus::{
+        Counter, Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    };
+}
 
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::{MapVersion, Release};
@@ -43,7 +54,7 @@ const KEYSPACE: &str = "keyspace";
 /// Value of the label `keyspace` for a keyspace that is not in the cluster map.
 pub const UNKNOWN_KEYSPACE: &str = "unknown";
 /// Allowed name suffixes of histograms: base units, or counts of items.
-const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_operations", "_rounds", "_groups"];
+const UNITS: &[&str] = &["_seconds", "_bytes", "_entries", "_operations", "_rounds", "_groups", "_attempts"];
 
 /// Declares a struct of metrics, with a function `new` that registers them.
 ///
@@ -72,7 +83,7 @@ macro_rules! declare_metrics {
     ) => {
         $(#[$attribute])*
         $visibility struct $name {
-            $($access $metric: ::prometheus::$kind,)*
+            $($access $metric: $crate::metrics::kinds::$kind,)*
             $($($field: $type,)*)?
         }
 

@@ -1,24 +1,57 @@
-//! Records the reads and commits of transactions in the metrics of client requests, once in each of their keyspaces.
+//! Records the reads and commits of transactions. Each is a request in all its keyspaces. Together they are one call,
+//! in the transaction's first keyspace.
 
+use fulcrum_api::wire::v1::CallHistory;
 use fulcrum_cluster::{ClusterMap, Keyspace};
-use fulcrum_server::metrics::{RequestMetrics, RequestSample};
-use fulcrum_types::{CommitRequest, GroupId, Level, Locking, RequestError, TransactionRead};
+use fulcrum_server::auth::Caller;
+use fulcrum_server::metrics::{CallMetrics, CallOutcome, CallProgress, CallSample, RequestMetrics, RequestSample};
+use fulcrum_types::{CommitRequest, ErrorAction, GroupId, Level, Locking, RequestError, TransactionRead};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A read or commit in flight.
-pub(super) struct Measurement {
-    level: &'static str,
-    operation: &'static str,
-    began: Instant,
-    /// The keyspaces of the request that exist, each with the groups of its keys.
-    keyspaces: Vec<(Arc<Keyspace>, Vec<GroupId>)>,
+/// The role of a request in its transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Read,
+    /// A consistent read that is a whole transaction.
+    OnlyRead,
+    Commit,
 }
 
-impl Measurement {
-    pub(super) fn of_read(map: &ClusterMap, read: &TransactionRead) -> Self {
-        let mut measurement = Self::begin(Level::Linearizable.name(), "transaction_read");
+impl Step {
+    /// The labels `level` and `operation` of the request.
+    fn labels(self) -> (&'static str, &'static str) {
+        match self {
+            Step::Read | Step::OnlyRead => (Level::Linearizable.name(), "transaction_read"),
+            Step::Commit => ("transaction", "commit"),
+        }
+    }
+}
+
+/// A read or commit in flight.
+pub(super) struct Measurement<'a> {
+    step: Step,
+    arrived: Instant,
+    history: Option<&'a CallHistory>,
+    /// The keyspace that the history names. A tenant must not change the figures of another one.
+    first_keyspace: Option<Arc<Keyspace>>,
+    /// The keyspaces of the request that exist.
+    keyspaces: Vec<Arc<Keyspace>>,
+    groups: Vec<GroupId>,
+}
+
+impl<'a> Measurement<'a> {
+    pub(super) fn of_read(
+        map: &ClusterMap,
+        read: &TransactionRead,
+        caller: &Caller,
+        history: Option<&'a CallHistory>,
+    ) -> Self {
+        let has_function = history.is_some_and(|history| history.transaction_attempt > 0);
+        let step = if read.consistent && !has_function { Step::OnlyRead } else { Step::Read };
+        let mut measurement = Self::begin(map, step, caller, history);
+
         // A release reads nothing, and succeeds even if its groups are unavailable.
         if read.locking != Locking::Release {
             for key in &read.keys {
@@ -31,8 +64,13 @@ impl Measurement {
         measurement
     }
 
-    pub(super) fn of_commit(map: &ClusterMap, commit: &CommitRequest) -> Self {
-        let mut measurement = Self::begin("transaction", "commit");
+    pub(super) fn of_commit(
+        map: &ClusterMap,
+        commit: &CommitRequest,
+        caller: &Caller,
+        history: Option<&'a CallHistory>,
+    ) -> Self {
+        let mut measurement = Self::begin(map, Step::Commit, caller, history);
         for write in &commit.writes {
             measurement.add(map, &write.keyspace, Some(&write.what.key));
         }
@@ -50,38 +88,71 @@ impl Measurement {
         measurement
     }
 
-    fn begin(level: &'static str, operation: &'static str) -> Self {
-        Self { level, operation, began: Instant::now(), keyspaces: Vec::new() }
+    fn begin(map: &ClusterMap, step: Step, caller: &Caller, history: Option<&'a CallHistory>) -> Self {
+        let named = history.and_then(|history| map.keyspace_by_name(&history.keyspace));
+        let first_keyspace = named.filter(|keyspace| caller.knows(&keyspace.name)).cloned();
+        Self { step, arrived: Instant::now(), history, first_keyspace, keyspaces: Vec::new(), groups: Vec::new() }
     }
 
     /// Notes that the request uses a keyspace, and the group of `key` in it. Skips an unknown keyspace.
     fn add(&mut self, map: &ClusterMap, name: &str, key: Option<&[u8]>) {
         let Some(keyspace) = map.keyspace_by_name(name) else { return };
-        let group = key.map(|key| keyspace.group_of(key));
-        match self.keyspaces.iter_mut().find(|(known, _)| known.id == keyspace.id) {
-            Some((_, groups)) => groups.extend(group),
-            None => self.keyspaces.push((keyspace.clone(), group.into_iter().collect())),
+        self.groups.extend(key.map(|key| keyspace.group_of(key)));
+        if !self.keyspaces.iter().any(|known| known.id == keyspace.id) {
+            self.keyspaces.push(keyspace.clone());
         }
     }
 
-    /// Records one sample in each keyspace of the request. Returns its latency.
-    pub(super) fn end(self, metrics: &RequestMetrics, error: Option<&RequestError>) -> Duration {
-        let took = self.began.elapsed();
-        for (keyspace, mut groups) in self.keyspaces {
-            groups.sort_unstable();
-            groups.dedup();
-            metrics.record(&RequestSample {
-                keyspace: &keyspace,
-                groups: &groups,
-                level: self.level,
-                operation: self.operation,
+    /// Records the response. Returns the latency of this request.
+    pub(super) fn end(
+        mut self,
+        calls: &CallMetrics,
+        requests: &RequestMetrics,
+        error: Option<&RequestError>,
+    ) -> Duration {
+        let took = self.arrived.elapsed();
+        let (level, operation) = self.step.labels();
+        for keyspace in &self.keyspaces {
+            requests.record(&RequestSample {
+                keyspace,
+                level,
+                operation,
                 requests: 1,
-                took,
                 error,
                 left_zone: None,
                 staleness: None,
             });
         }
+
+        self.groups.sort_unstable();
+        self.groups.dedup();
+        self.record_call(calls, took, error);
         took
+    }
+
+    fn record_call(&self, metrics: &CallMetrics, waited: Duration, error: Option<&RequestError>) {
+        let Some(keyspace) = self.first_keyspace.as_ref().or(self.keyspaces.first()) else { return };
+        let Some(outcome) = self.outcome(error) else { return };
+
+        let (level, operation) = Step::Commit.labels();
+        let CallProgress { began, state } = CallProgress::of(self.history, self.arrived);
+        let latency = self.arrived - began + waited;
+        let groups = &self.groups;
+        metrics.record(&CallSample { keyspace, groups, level, operation, calls: 1, state, outcome, latency, waited });
+
+        if let (Step::Commit, None, Some(history)) = (self.step, error, self.history) {
+            metrics.record_commit(keyspace, history.transaction_attempt.max(1));
+        }
+    }
+
+    fn outcome(&self, error: Option<&RequestError>) -> Option<CallOutcome> {
+        let is_conflict = error.is_some_and(|error| error.action() == ErrorAction::RestartTransaction);
+        let outcome = match CallOutcome::of(error)? {
+            CallOutcome::Answered if is_conflict => CallOutcome::Conflict,
+            CallOutcome::Answered if self.step == Step::Read => CallOutcome::PartAnswered,
+            ending => return Some(ending),
+        };
+        // Without a history, each request would look like a new call. Only one that can end the transaction counts.
+        self.history.is_some().then_some(outcome)
     }
 }

@@ -92,20 +92,21 @@ impl TransactionsService {
         let timeout = if call.deadline_ms > 0 { Some(Duration::from_millis(call.deadline_ms.into())) } else { None };
         let until = self.deadline(timeout);
         let parent = wire::trace::from_wire(&call.trace);
+        let history = call.history.as_deref();
 
         // Each call gets the span of the equivalent unary call.
         let answer = match call.call {
             Some(Call::Read(read)) => {
                 let span = begin("fulcrum.v1.Transactions/Read", parent);
                 let trace = span.context();
-                let answer = with_trace(trace, self.serve_read(caller, read, until, trace)).await;
+                let answer = with_trace(trace, self.serve_read(caller, read, history, until, trace)).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Read)
             }
             Some(Call::Commit(commit)) => {
                 let span = begin("fulcrum.v1.Transactions/Commit", parent);
                 let trace = span.context();
-                let answer = with_trace(trace, self.serve_commit(caller, commit, until, trace)).await;
+                let answer = with_trace(trace, self.serve_commit(caller, commit, history, until, trace)).await;
                 span.end(answer.as_ref().err());
                 answer.map(Answer::Commit)
             }

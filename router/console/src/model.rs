@@ -172,7 +172,7 @@ pub(crate) struct Traffic {
     pub(crate) write_latencies: BTreeMap<String, Buckets>,
     /// The node that commits waited for in the last 5 s, if it was nearly always the same one.
     pub(crate) slowest_node: Option<u64>,
-    /// The requests of the last 60 s, by keyspace.
+    /// The calls of the last 60 s, by keyspace.
     pub(crate) outcomes: BTreeMap<String, Outcomes>,
     pub(crate) latency_goal: Duration,
     /// Connections and calls that the router rejected in the last 60 s.
@@ -184,7 +184,7 @@ pub(crate) struct Traffic {
     pub(crate) tls_expires: Option<u64>,
 }
 
-/// Requests per second.
+/// Calls per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Rates {
     pub(crate) ok: f64,
@@ -192,14 +192,17 @@ pub(crate) struct Rates {
     pub(crate) failed: f64,
 }
 
-/// Numbers of requests.
+/// Numbers of calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcomes {
-    pub(crate) requests: u64,
-    /// Errors for which the cluster is responsible, by cause.
+    pub(crate) calls: u64,
+    pub(crate) failed: u64,
+    /// Errors of requests for which the cluster is responsible, by cause.
     pub(crate) errors: BTreeMap<String, u64>,
-    /// Requests that were answered within the latency goal.
-    pub(crate) within_goal: u64,
+    /// The answered calls whose latency is known.
+    pub(crate) timed: u64,
+    /// Those of them that have missed their latency goal.
+    pub(crate) slow: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -220,11 +223,11 @@ pub(crate) struct Cost {
     pub(crate) keyspace: String,
     pub(crate) mode: &'static str,
     pub(crate) level: String,
-    /// Successful requests per second.
+    /// Answered calls per second.
     pub(crate) rate: f64,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
-    /// The share of the requests that did not fail, from 0 to 1.
+    /// The share of the calls that did not fail, from 0 to 1.
     pub(crate) answered: Option<f64>,
     /// -1 if a read proved no bound of 10 s or less.
     pub(crate) stale_ms: Option<f64>,

@@ -71,7 +71,7 @@ impl<D: RequestCallback> Requester<D> {
             span,
             _key_guard: key_guard.map(Box::new),
             arrived,
-            time_spent: request.failed_attempt.as_ref().map_or(Duration::ZERO, |failed| failed.took),
+            time_spent: Duration::ZERO,
             attempts_made: request.failed_attempt.is_some().into(),
             first_node: None,
             is_lowered: false,
@@ -175,7 +175,7 @@ impl<D: RequestCallback> Requester<D> {
         let sample = CompletedRequest {
             left_zone: attempts.last_node().is_some_and(|node| dispatch.table.view().is_outside_zone(node)),
             is_lowered: self.is_lowered,
-            ..CompletedRequest::of(&request, self.time_spent, self.attempts_made)
+            ..CompletedRequest::of(&request, self.attempts_made)
         };
         dispatch.metrics.request(&sample, &result);
         if let Ok(reply) = &result {

@@ -12,6 +12,7 @@
 use crate::calls::session_map_version;
 use crate::dispatch::Dispatch;
 use crate::kv::batch;
+use crate::kv::counting::CallCounter;
 use crate::kv::scan::Scan;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
@@ -79,13 +80,14 @@ impl RangeDelete {
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
-    pub(crate) async fn run(mut self, span: Span, client: ProgressSender) {
+    pub(crate) async fn run(mut self, span: Span, mut counter: CallCounter, client: ProgressSender) {
         let last = tokio::select! {
             biased;
             () = client.closed() => return,
-            last = self.delete_all(span.context(), &client) => last,
+            last = self.delete_all(span.context(), &mut counter, &client) => last,
         };
 
+        counter.record(last.as_ref().err());
         span.set_number("fulcrum.pages", self.pages);
         span.end(last.as_ref().err());
         // The client may have disconnected.
@@ -96,6 +98,7 @@ impl RangeDelete {
     async fn delete_all(
         &mut self,
         trace: Option<TraceContext>,
+        counter: &mut CallCounter,
         client: &ProgressSender,
     ) -> Result<v1::DeleteRangeProgress, RequestError> {
         loop {
@@ -132,7 +135,10 @@ impl RangeDelete {
             if progress.resume_token.is_empty() {
                 return Ok(progress);
             }
+
+            counter.record(None);
             let has_disconnected = client.send(Ok(progress.clone())).await.is_err();
+            counter.begin_page();
             if has_disconnected {
                 return Ok(progress);
             }

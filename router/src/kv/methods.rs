@@ -3,6 +3,7 @@
 use crate::calls::{deadline_of, read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
+use crate::kv::counting::{CallCounter, Counted, ItemErrors, progress_of};
 use crate::kv::delete_range::RangeDelete;
 use crate::kv::{KvService, batch, pipeline, scan, snapshot_gets};
 use fulcrum_api::trace::Span;
@@ -35,8 +36,16 @@ impl KvService {
         Instant::now() + time.min(timeout::LONGEST_DEADLINE)
     }
 
+    /// Checks the caller's rights, and begins to count the call.
+    fn accept<T: Needs + Counted>(&self, request: Request<T>) -> Result<(T, CallCounter), Status> {
+        let progress = progress_of(&request);
+        let request = permitted(request)?;
+        let counter = CallCounter::begin(&self.dispatch, &request, progress);
+        Ok((request, counter))
+    }
+
     /// Runs a put, delete or increment. `name` is its gRPC method.
-    async fn write_one<T: Needs + TryInto<SingleKeyWrite, Error = RequestError>>(
+    async fn write_one<T: Needs + Counted + TryInto<SingleKeyWrite, Error = RequestError>>(
         &self,
         name: &'static str,
         seen: MapVersion,
@@ -44,17 +53,19 @@ impl KvService {
     ) -> Result<Response<v1::WriteResponse>, Status> {
         let span = begin_for(name, &request);
         let until = self.unary_deadline(&request);
-        let request = permitted(request)?;
-        self.call(seen, until, span, |view| RoutedRequest::single_write(view, request, until), write_response).await
+        let (request, counter) = self.accept(request)?;
+        self.call(seen, until, span, counter, |view| RoutedRequest::single_write(view, request, until), write_response)
+            .await
     }
 
     /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response. `seen` is the
     /// newest cluster map that the client knows. The router first catches up with that version.
-    async fn call<T>(
+    async fn call<T: ItemErrors>(
         &self,
         seen: MapVersion,
         until: Instant,
         span: Span,
+        counter: CallCounter,
         route: impl FnOnce(&RoutingView) -> Result<RoutedRequest, RequestError>,
         answer: fn(Answered) -> Result<T, RequestError>,
     ) -> Result<Response<T>, Status> {
@@ -66,6 +77,7 @@ impl KvService {
             answered.map_err(|error| kind.final_error(error))
         };
         let result = answered.await;
+        counter.end(&result);
         end(span, result)
     }
 }
@@ -85,13 +97,14 @@ impl v1::kv_server::Kv for KvService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/Get", &request);
         let until = self.unary_deadline(&request);
-        let request = permitted(request)?;
+        let (request, counter) = self.accept(request)?;
         if names_snapshot(request.options.as_ref()) {
             let result = snapshot_gets::get(&self.dispatch, request, until, span.context()).await;
+            counter.end(&result);
             return end(span, result);
         }
         let seen = read_map_version(request.options.as_ref());
-        self.call(seen, until, span, |view| RoutedRequest::get(view, request, until), get_response).await
+        self.call(seen, until, span, counter, |view| RoutedRequest::get(view, request, until), get_response).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
@@ -112,7 +125,9 @@ impl v1::kv_server::Kv for KvService {
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
         let until = self.unary_deadline(&request);
-        let result = batch::get(&self.dispatch, permitted(request)?, until, span.context()).await;
+        let (request, counter) = self.accept(request)?;
+        let result = batch::get(&self.dispatch, request, until, span.context()).await;
+        counter.end(&result);
         end(span, result)
     }
 
@@ -122,7 +137,9 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BatchWrite", &request);
         let until = self.unary_deadline(&request);
-        let result = batch::write(&self.dispatch, permitted(request)?, until, span.context()).await;
+        let (request, counter) = self.accept(request)?;
+        let result = batch::write(&self.dispatch, request, until, span.context()).await;
+        counter.end(&result);
         end(span, result)
     }
 
@@ -132,14 +149,18 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = deadline_of(&request, self.default_deadline);
         let page_time = timeout::asked(&request).is_none().then_some(self.default_deadline);
-        let scan = match scan::Scan::new(self.dispatch.clone(), permitted(request)?) {
+        let (request, mut counter) = self.accept(request)?;
+        let scan = match scan::Scan::new(self.dispatch.clone(), request) {
             Ok(scan) => scan,
-            Err(error) => return end(span, Err(error)),
+            Err(error) => {
+                counter.record(Some(&error));
+                return end(span, Err(error));
+            }
         };
 
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
         let context = span.context();
-        Account::current().spawn(scan.run(until, page_time, span, pages));
+        Account::current().spawn(scan.run(until, page_time, span, counter, pages));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 
@@ -152,15 +173,18 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/DeleteRange", &request);
         // A range can have any size, so the time limit applies to each page.
         let page_time = self.unary_deadline(&request).saturating_duration_since(Instant::now());
-        let delete =
-            match RangeDelete::new(&self.dispatch, self.lifecycle.clone(), permitted(request)?, page_time).await {
-                Ok(delete) => delete,
-                Err(error) => return end(span, Err(error)),
-            };
+        let (request, mut counter) = self.accept(request)?;
+        let delete = match RangeDelete::new(&self.dispatch, self.lifecycle.clone(), request, page_time).await {
+            Ok(delete) => delete,
+            Err(error) => {
+                counter.record(Some(&error));
+                return end(span, Err(error));
+            }
+        };
 
         let (progress, stream) = mpsc::channel(PAGES_AHEAD);
         let context = span.context();
-        Account::current().spawn(delete.run(span, progress));
+        Account::current().spawn(delete.run(span, counter, progress));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 
@@ -235,8 +259,8 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/GetOutcome", &request);
         let until = self.unary_deadline(&request);
-        let request = permitted(request)?;
+        let (request, counter) = self.accept(request)?;
         let route = |view: &RoutingView| RoutedRequest::outcome(view, request, until);
-        self.call(MapVersion::ZERO, until, span, route, outcome_response).await
+        self.call(MapVersion::ZERO, until, span, counter, route, outcome_response).await
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod resume_token;
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::cuts::{owner_at, owners_at, snapshot_of};
 use crate::dispatch::{Dispatch, validate_bound};
+use crate::kv::counting::CallCounter;
 use crate::replies::unexpected_answer;
 use crate::usage::{Round, Sample, access_of};
 use bytes::Bytes;
@@ -150,9 +151,17 @@ impl Scan {
     }
 
     /// Sends all pages. The span ends with the scan. With a `page_time`, each further page gets a new deadline.
-    pub(crate) async fn run(mut self, mut until: Instant, page_time: Option<Duration>, span: Span, pages: PageSender) {
+    pub(crate) async fn run(
+        mut self,
+        mut until: Instant,
+        page_time: Option<Duration>,
+        span: Span,
+        mut counter: CallCounter,
+        pages: PageSender,
+    ) {
         let seen = self.consistency.session.as_ref().map_or(MapVersion::ZERO, |token| token.map_version);
         if let Err(error) = self.dispatch.catch_up(seen, until).await {
+            counter.record(Some(&error));
             return send_last_page(span, 0, Err(error), &pages).await;
         }
 
@@ -162,7 +171,15 @@ impl Scan {
             {
                 until = Instant::now() + page_time;
             }
-            match self.next_page(until, span.context()).await {
+
+            counter.begin_page();
+            let page = self.next_page(until, span.context()).await;
+            if pages.is_closed() {
+                return;
+            }
+
+            counter.record(page.as_ref().err());
+            match page {
                 Ok(page) if !self.merge.is_finished() => {
                     // A failed send means that the client cancelled the scan. The span records the cancellation when it
                     // is dropped.
@@ -274,7 +291,6 @@ impl Scan {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<(), RequestError> {
-        let began = Instant::now();
         let dispatch = self.dispatch.clone();
         let mut responses = FuturesUnordered::new();
         for request in self.requests(view, keyspace, reads, until) {
@@ -286,7 +302,7 @@ impl Scan {
                 let silent_node = if matches!(response, Err(RequestError::Unreachable { .. })) { node } else { None };
                 for failed in self.add_pages(reads, response)? {
                     let (mut request, reads) = self.group_request(keyspace, failed, until);
-                    request.failed_attempt = Some(Box::new(FailedAttempt { took: began.elapsed(), silent_node }));
+                    request.failed_attempt = Some(Box::new(FailedAttempt { silent_node }));
                     responses.push(send(&dispatch, (request, reads), trace));
                 }
                 continue;

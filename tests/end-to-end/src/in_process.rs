@@ -2,6 +2,7 @@
 
 mod alter;
 mod backup;
+mod call_metrics;
 mod change_history;
 mod client_calls;
 mod client_scenarios;

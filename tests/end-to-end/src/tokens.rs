@@ -42,7 +42,7 @@ fn message(op: Op) -> PipelineRequest {
         id: 1,
         op: Some(op),
         deadline_ms: u32::try_from(TIMEOUT.as_millis()).unwrap(),
-        trace: Default::default(),
+        ..Default::default()
     };
     [op].into_iter().collect()
 }
@@ -67,7 +67,7 @@ async fn streamed(calls: &TokenClients, commit: v1::CommitRequest) -> Option<Str
         id: 1,
         call: Some(v1::transaction_call::Call::Commit(commit)),
         deadline_ms: 0,
-        trace: Default::default(),
+        ..Default::default()
     };
     let asked = tokio_stream::iter([[call].into_iter().collect::<TransactionPipelineRequest>()]);
     let answers = calls.transactions.clone().pipeline(asked).await;

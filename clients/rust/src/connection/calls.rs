@@ -17,12 +17,14 @@ mod responses;
 pub(crate) use kinds::{KeyCalls, StreamKind, TransactionCalls};
 pub(crate) use responses::EncodedResponse;
 
+use crate::connection::rpc::Telemetry;
 use crate::connection::transport::Transport;
 use driver::Driver;
 use fulcrum_api::wire::batch::BatchBuilder;
-use fulcrum_types::{AttemptError, RequestError, TraceContext};
+use fulcrum_types::{AttemptError, RequestError};
 use http::HeaderValue;
 use parking_lot::Mutex;
+use prost::Message;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -151,11 +153,11 @@ impl<K: StreamKind> CallStream<K> {
         self.capacity.0.available_permits() > 0
     }
 
-    /// Sends a call once and waits for the response. `trace` is the caller's span, if its trace is recorded.
-    pub(crate) async fn attempt(&self, call: K::Call, until: Instant, trace: Option<TraceContext>) -> CallResult<K> {
+    /// Sends a call once and waits for the response.
+    pub(crate) async fn attempt(&self, call: K::Call, until: Instant, telemetry: Telemetry) -> CallResult<K> {
         let permit = self.capacity.reserve(1, until).await.map_err(AttemptError::Rejected)?;
         let (caller, response) = oneshot::channel();
-        self.enqueue(Box::new(AwaitedCall::<K> { call: Some(call), until, trace, caller, _permit: permit }));
+        self.enqueue(Box::new(AwaitedCall::<K> { call: Some((call, telemetry)), until, caller, _permit: permit }));
 
         // The caller has its own timer, because the driver may belong to a runtime that is not running.
         match timeout_at(until, response).await {
@@ -169,9 +171,8 @@ impl<K: StreamKind> CallStream<K> {
 /// A call whose caller waits in [`CallStream::attempt`].
 pub(crate) struct AwaitedCall<K: StreamKind> {
     /// `None` once it is encoded.
-    call: Option<K::Call>,
+    call: Option<(K::Call, Telemetry)>,
     until: Instant,
-    trace: Option<TraceContext>,
     caller: oneshot::Sender<CallResult<K>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -186,12 +187,14 @@ impl<K: StreamKind> QueuedCall<K> for Box<AwaitedCall<K>> {
     }
 
     fn bytes(&self) -> usize {
-        self.call.as_ref().map_or(0, K::bytes)
+        self.call
+            .as_ref()
+            .map_or(0, |(call, telemetry)| K::bytes(call) + telemetry.history.as_ref().map_or(0, Message::encoded_len))
     }
 
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<K::Request>) {
-        if let Some(call) = self.call.take() {
-            message.push(&K::request(id, call, deadline_ms, self.trace));
+        if let Some((call, telemetry)) = self.call.take() {
+            message.push(&K::request(id, call, deadline_ms, telemetry));
         }
     }
 

@@ -1,17 +1,36 @@
 //! The gRPC calls of the client, and the meaning of their failures.
 
 use crate::connection::transport::Transport;
-use fulcrum_api::wire::status;
 use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::backup_client::BackupClient;
 use fulcrum_api::wire::v1::kv_client::KvClient;
 use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
+use fulcrum_api::wire::{call_history, status, trace, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
-use fulcrum_types::{AttemptError, RequestError};
+use fulcrum_types::{AttemptError, RequestError, TraceContext};
 use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
+
+/// What a request carries for the traces and metrics of the servers.
+pub(crate) struct Telemetry {
+    /// The caller's span, if its trace is recorded.
+    pub(crate) trace: Option<TraceContext>,
+    pub(crate) history: Option<Box<v1::CallHistory>>,
+}
+
+impl Telemetry {
+    /// Wraps the message of a gRPC call of its own.
+    pub(crate) fn request<T>(self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        trace::into_metadata(self.trace, request.metadata_mut());
+        if let Some(history) = &self.history {
+            call_history::into_metadata(history, request.metadata_mut());
+        }
+        request
+    }
+}
 
 pub(crate) fn kv(transport: Transport) -> KvClient<Transport> {
     KvClient::new(transport).max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -37,6 +56,17 @@ pub(crate) fn call_failure(status: &Status) -> AttemptError {
     match status::error_from_status(status) {
         RequestError::Unknown { reason } => AttemptError::Lost(reason),
         error => AttemptError::Rejected(error),
+    }
+}
+
+/// Like [`call_failure`], but a router's own `Unknown` is a rejection, as on a shared stream. The history of a call must
+/// tell it from a lost response.
+pub(crate) fn request_failure(status: &Status) -> AttemptError {
+    match call_failure(status) {
+        AttemptError::Lost(reason) if !status.details().is_empty() => {
+            AttemptError::Rejected(RequestError::Unknown { reason })
+        }
+        other => other,
     }
 }
 

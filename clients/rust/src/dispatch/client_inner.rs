@@ -5,8 +5,10 @@
 
 use crate::connection::config::Config;
 use crate::connection::routers::{ChosenRouter, Routers, may_be_router_fault};
+use crate::connection::rpc::Telemetry;
 use crate::dispatch::backoff;
 use crate::dispatch::contexts::KnownKeyspaces;
+use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::{RepeatRules, WriteKinds};
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
 use crate::dispatch::unary::{ItemErrors, Unary};
@@ -37,15 +39,16 @@ impl ClientInner {
 
     /// Sends a request. Retries until it succeeds, fails permanently or runs out of time.
     pub(crate) async fn call<Q: Unary>(&self, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
-        self.call_with(request, until, request.retries()).await
+        self.call_with(request, until, request.retries(), &CallHistory::new()).await
     }
 
-    /// Like [`Self::call`], with other retry rules than those of the request's method.
+    /// Like [`Self::call`], with its own retry rules, or as a part of a longer call.
     pub(crate) async fn call_with<Q: Unary>(
         &self,
         request: &Q,
         until: Instant,
         retries: Retries,
+        history: &CallHistory,
     ) -> Result<Q::Answer, FinalError> {
         let span = match Q::SPAN {
             Some(name) => self.start_span(name),
@@ -53,7 +56,7 @@ impl ClientInner {
         };
 
         let mut call = ActiveCall::new(until, retries, span);
-        let result = call.run(self, request).await;
+        let result = call.run(self, request, history).await;
         call.end_span(&result);
         result
     }
@@ -165,7 +168,12 @@ impl ActiveCall {
     }
 
     /// Sends attempts until one is answered, an error is final, or the time is up.
-    async fn run<Q: Unary>(&mut self, client: &ClientInner, request: &Q) -> Result<Q::Answer, FinalError> {
+    async fn run<Q: Unary>(
+        &mut self,
+        client: &ClientInner,
+        request: &Q,
+        history: &CallHistory,
+    ) -> Result<Q::Answer, FinalError> {
         // A call without a span of its own, such as an operator's, still belongs to the caller's trace.
         let trace = match Q::SPAN {
             Some(_) => self.span.context(),
@@ -175,13 +183,17 @@ impl ActiveCall {
         while Instant::now() < self.until {
             let router = client.routers.choose();
             let link = client.routers.link(router);
-            let mut answer = match request.clone().attempt(link, self.until, trace).await {
+            let (message, in_flight) = history.begin_request();
+            let telemetry = Telemetry { trace, history: message };
+            let mut answer = match request.clone().attempt(link, self.until, telemetry).await {
                 Ok(answer) => answer,
                 Err(failure) => {
+                    in_flight.end(Some(&failure));
                     self.prepare_retry(client, router, failure, request.writes()).await?;
                     continue;
                 }
             };
+            in_flight.end(None);
 
             // The response to a batch reports its failures per item.
             let ItemErrors { errors, items } = Q::item_errors(&answer);
@@ -199,6 +211,7 @@ impl ActiveCall {
                 return Ok(answer);
             }
             other_routers -= 1;
+            history.observe(Some(&failure));
             self.prepare_retry(client, router, failure, request.writes()).await?;
         }
 

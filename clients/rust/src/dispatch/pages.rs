@@ -6,16 +6,17 @@
 
 use crate::connection::calls::unexpected_response;
 use crate::connection::routers::ChosenRouter;
-use crate::connection::rpc;
+use crate::connection::rpc::{self, Telemetry};
 use crate::connection::transport::Transport;
 use crate::dispatch::backoff;
 use crate::dispatch::client_inner::ClientInner;
+use crate::dispatch::history::CallHistory;
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision};
 use crate::dispatch::unary::needs_own_call;
 use crate::values::error::Error;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
-use fulcrum_types::{AttemptError, TraceContext};
+use fulcrum_types::AttemptError;
 use std::future::Future;
 use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
@@ -25,6 +26,7 @@ pub(crate) struct Pages<T> {
     /// Deadline for the next page.
     until: Instant,
     retries: Retries,
+    history: CallHistory,
     /// `None` before the first page and after a failure.
     stream: Option<Streaming<T>>,
     /// The router of the last attempt.
@@ -35,7 +37,14 @@ pub(crate) struct Pages<T> {
 impl<T> Pages<T> {
     /// Creates a reader that has no stream yet. `until` is the deadline for the first page.
     pub(crate) fn new(until: Instant) -> Self {
-        Self { until, retries: Retries::for_read(), stream: None, router: None, span: Span::none() }
+        Self {
+            until,
+            retries: Retries::for_read(),
+            history: CallHistory::new(),
+            stream: None,
+            router: None,
+            span: Span::none(),
+        }
     }
 
     /// Like [`Self::new`], for pages that report writes.
@@ -48,9 +57,8 @@ impl<T> Pages<T> {
         Self { span, ..self }
     }
 
-    /// Context of the attached span, if its trace is recorded.
-    pub(crate) fn trace_context(&self) -> Option<TraceContext> {
-        self.span.context()
+    fn telemetry(&self) -> Telemetry {
+        Telemetry { trace: self.span.context(), history: self.history.to_wire() }
     }
 
     /// Ends the span after the last page.
@@ -62,6 +70,7 @@ impl<T> Pages<T> {
     pub(crate) fn begin_page(&mut self, until: Instant) {
         self.until = until;
         self.retries.reset();
+        self.history.begin_page();
     }
 
     /// Whether a page may have been applied and lost since the last [`Self::begin_page`].
@@ -70,25 +79,32 @@ impl<T> Pages<T> {
     }
 
     /// Returns the next page. If no stream is open, the closure `open` opens one at the current position. It receives
-    /// the router's transport and the deadline.
+    /// the router's transport, the deadline and the headers.
     pub(crate) async fn next<F>(
         &mut self,
         inner: &ClientInner,
-        open: impl Fn(Transport, Instant) -> F,
+        open: impl Fn(Transport, Instant, Telemetry) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
         loop {
             match self.read(inner, &open).await {
-                Ok(page) => return Ok(page),
+                Ok(page) => {
+                    self.history.observe(None);
+                    return Ok(page);
+                }
                 Err(failure) => self.recover(inner, failure).await?,
             }
         }
     }
 
     /// Makes one attempt to read the next page.
-    async fn read<F>(&mut self, inner: &ClientInner, open: impl Fn(Transport, Instant) -> F) -> Result<T, AttemptError>
+    async fn read<F>(
+        &mut self,
+        inner: &ClientInner,
+        open: impl Fn(Transport, Instant, Telemetry) -> F,
+    ) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
@@ -99,14 +115,14 @@ impl<T> Pages<T> {
             None => {
                 let router = inner.routers.choose();
                 self.router = Some(router);
-                let opening = open(inner.routers.transport(router), self.until);
+                let opening = open(inner.routers.transport(router), self.until, self.telemetry());
                 let opened = tokio::time::timeout_at(self.until, opening).await.map_err(out_of_time)?;
-                opened.map_err(|status| rpc::call_failure(&status))?.into_inner()
+                opened.map_err(|status| rpc::request_failure(&status))?.into_inner()
             }
         };
 
         let message = tokio::time::timeout_at(self.until, stream.message()).await.map_err(out_of_time)?;
-        let page = message.map_err(|status| rpc::call_failure(&status))?;
+        let page = message.map_err(|status| rpc::request_failure(&status))?;
         self.stream = Some(stream);
         page.ok_or_else(|| AttemptError::Lost("the stream ended before its last page".into()))
     }
@@ -114,6 +130,7 @@ impl<T> Pages<T> {
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
+        self.history.observe(Some(&failure));
         if let Some(router) = self.router {
             inner.routers.observe_failure(router, &failure, self.until);
         }
@@ -149,13 +166,16 @@ impl Pages<v1::ScanPage> {
     ) -> Result<Option<v1::ScanPage>, Error> {
         let router = inner.routers.choose();
         let link = inner.routers.link(router);
-        if needs_own_call(request, link, self.trace_context()) {
+        if needs_own_call(request, link, self.span.context()) {
             return Ok(None);
         }
 
-        let failure = match link.key_stream().attempt(Op::Scan(request.clone()), self.until, None).await {
+        let failure = match link.key_stream().attempt(Op::Scan(request.clone()), self.until, self.telemetry()).await {
             Ok(response) => match response.answer {
-                Some(Answer::Scan(page)) => return Ok(Some(page)),
+                Some(Answer::Scan(page)) => {
+                    self.history.observe(None);
+                    return Ok(Some(page));
+                }
                 _ => unexpected_response(),
             },
             Err(failure) => failure,

@@ -5,11 +5,10 @@
 mod methods;
 
 use crate::connection::link::Link;
-use crate::connection::rpc::call_failure;
+use crate::connection::rpc::{Telemetry, request_failure};
 use crate::connection::transport::Transport;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::Retries;
-use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_types::{AttemptError, RequestError, TraceContext};
 use prost::Message;
 use std::time::Duration;
@@ -53,15 +52,14 @@ pub(crate) trait Unary: Message + Clone {
         request: Request<Self>,
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 
-    /// Sends the request to a router once and waits for the response. `trace` is the caller's span, if its trace is
-    /// recorded.
+    /// Sends the request to a router once and waits for the response.
     fn attempt(
         self,
         link: &Link,
         until: Instant,
-        trace: Option<TraceContext>,
+        telemetry: Telemetry,
     ) -> impl Future<Output = Result<Self::Answer, AttemptError>> + Send {
-        attempt_own_call(self, link, until, trace)
+        attempt_own_call(self, link, until, telemetry)
     }
 
     /// The errors of single items. Only batches have them.
@@ -93,20 +91,19 @@ async fn attempt_own_call<Q: Unary>(
     message: Q,
     link: &Link,
     until: Instant,
-    trace: Option<TraceContext>,
+    telemetry: Telemetry,
 ) -> Result<Q::Answer, AttemptError> {
-    let mut request = Request::new(message);
+    let mut request = telemetry.request(message);
     if link.transport.is_proxied() {
         // With the length, a proxy rejects an oversized request before the router has received any of it.
         let body_bytes = GRPC_PREFIX_BYTES + request.get_ref().encoded_len();
         request.metadata_mut().insert("content-length", body_bytes.into());
     }
-    into_metadata(trace, request.metadata_mut());
     request.set_timeout(in_whole_ms(until.saturating_duration_since(Instant::now())));
 
     match tokio::time::timeout_at(until, Q::call(link.transport.clone(), request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(call_failure(&status)),
+        Ok(Err(status)) => Err(request_failure(&status)),
         Err(_) => Err(AttemptError::Lost("no response before the timeout".into())),
     }
 }

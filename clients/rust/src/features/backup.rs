@@ -4,6 +4,7 @@
 //! can read the cut's pages, starting at any key. If a stream breaks, the client opens a new one and continues.
 
 use crate::connection::rpc;
+use crate::dispatch::history::CallHistory;
 use crate::dispatch::pages::Pages;
 use crate::dispatch::retry::Retries;
 use crate::features::admin::{Admin, KeyspaceInfo};
@@ -96,7 +97,7 @@ impl Client {
         // Do not retry here: each attempt pauses all groups. The caller that makes the backup limits the number of
         // attempts.
         let inner = &self.inner;
-        let wire = inner.call_with(&request, inner.until(None), Retries::once()).await?;
+        let wire = inner.call_with(&request, inner.until(None), Retries::once(), &CallHistory::new()).await?;
         Cut::new(self.clone(), wire)
     }
 
@@ -219,7 +220,7 @@ impl CutPages {
 
         let inner = &self.cut.client.inner;
         self.pages.begin_page(inner.until(self.deadline));
-        let open = |router, _| {
+        let open = |router, _, _| {
             let request =
                 v1::ReadCutRequest { cut: Some(self.cut.wire.clone()), group: self.group.0, start: start.clone() };
             async move { rpc::backup(router).read(request).await }

@@ -289,7 +289,11 @@ impl Transactions {
         }
 
         let started_at = Instant::now();
-        let answer = self.client.inner.commit(request, controller.until(), self.options.session.as_ref()).await;
+        let answer = self
+            .client
+            .inner
+            .commit(request, controller.until(), controller.history(), self.options.session.as_ref())
+            .await;
         controller.add_commit_time(started_at.elapsed());
 
         let committed = answer?;

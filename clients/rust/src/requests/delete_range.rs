@@ -2,7 +2,7 @@
 //!
 //! If the stream breaks, the client continues after the last reported page, at any router.
 
-use crate::connection::rpc;
+use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::RequestOptions;
@@ -11,7 +11,6 @@ use crate::timers::TIME_LIMIT_MAX;
 use crate::values::answer::receipts;
 use crate::values::error::Error;
 use bytes::Bytes;
-use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::IntoBytes;
 use fulcrum_types::{GroupId, Receipt, RequestError};
@@ -20,7 +19,6 @@ use futures::stream::{self, Stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Request;
 
 impl Keyspace {
     /// Deletes the keys of a range. See [`DeleteRange`].
@@ -187,13 +185,12 @@ impl ActiveDelete {
         }
 
         let inner = &keyspace.client.inner;
-        let trace = self.pages.trace_context();
         let resume_token = self.total.resume.clone().unwrap_or_default();
         let page_time = options.deadline.unwrap_or(inner.config.default_deadline()).min(TIME_LIMIT_MAX);
 
         // A new stream continues from the last reported page.
-        let open = |router, _: Instant| {
-            let mut request = Request::new(v1::DeleteRangeRequest {
+        let open = |router, _: Instant, telemetry: Telemetry| {
+            let mut request = telemetry.request(v1::DeleteRangeRequest {
                 keyspace: keyspace.name.clone(),
                 start: range.start.clone(),
                 end: range.end.clone(),
@@ -202,7 +199,6 @@ impl ActiveDelete {
                 resume_token: resume_token.clone(),
                 session: options.session_token(),
             });
-            into_metadata(trace, request.metadata_mut());
             // The router applies this limit to each page.
             request.set_timeout(page_time);
             async move { rpc::kv(router).delete_range(request).await }

@@ -1,5 +1,7 @@
 //! Requests that read keys by name: gets and batches of gets. Each has a variant that returns all siblings.
 
+use crate::dispatch::history::CallHistory;
+use crate::dispatch::retry::Retries;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{Observers, RequestOptions, deadline_method, into_future, level_methods};
 use crate::requests::pipeline::{BuildResult, KeyResult, PendingResponse, Pipeline, Reservation, SentRequest};
@@ -180,7 +182,8 @@ impl<'a> BatchGet<'a> {
     /// Asks again for the values that did not fit into a response, as long as that makes progress.
     async fn fetch_all(&self) -> Result<v1::BatchGetResponse, Error> {
         let until = self.until();
-        let mut answer = self.fetch(&self.keys, until).await?;
+        let history = CallHistory::new();
+        let mut answer = self.fetch(&self.keys, until, &history).await?;
         let mut asked = self.keys.len();
         loop {
             let omitted: Vec<_> =
@@ -191,7 +194,7 @@ impl<'a> BatchGet<'a> {
 
             asked = omitted.len();
             let keys: Vec<Bytes> = omitted.iter().map(|(key, _)| Bytes::clone(key)).collect();
-            let rest = self.fetch(&keys, until).await?;
+            let rest = self.fetch(&keys, until, &history).await?;
             for ((_, item), found) in omitted.into_iter().zip(rest.items) {
                 *item = found;
             }
@@ -199,7 +202,12 @@ impl<'a> BatchGet<'a> {
         }
     }
 
-    async fn fetch(&self, keys: &[Bytes], until: Instant) -> Result<v1::BatchGetResponse, Error> {
+    async fn fetch(
+        &self,
+        keys: &[Bytes],
+        until: Instant,
+        history: &CallHistory,
+    ) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
         let mut answer = v1::BatchGetResponse::default();
         for keys in keys.chunks(MAX_BATCH_OPS) {
@@ -208,7 +216,7 @@ impl<'a> BatchGet<'a> {
                 keys: keys.to_vec(),
                 options: self.options.read_options(),
             };
-            let part = inner.call(&request, until).await?;
+            let part = inner.call_with(&request, until, Retries::for_read(), history).await?;
             answer.items.extend(part.items);
             answer.receipts.extend(part.receipts);
         }
@@ -236,7 +244,7 @@ pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
 impl BatchGetSiblings<'_> {
     async fn send(self) -> Result<BatchSiblingsResult, Error> {
-        let answer = self.0.fetch(&self.0.keys, self.0.until()).await?;
+        let answer = self.0.fetch(&self.0.keys, self.0.until(), &CallHistory::new()).await?;
         let result = BatchSiblingsResult::from_wire(answer, self.0.keys.len())?;
         self.0.options.observe_all(&result.receipts);
         Ok(result)

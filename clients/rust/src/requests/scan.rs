@@ -5,7 +5,7 @@
 //!
 //! Each group is read at the requested consistency level. A scan is not a snapshot.
 
-use crate::connection::rpc;
+use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, deadline_method, level_methods};
@@ -13,14 +13,12 @@ use crate::values::answer::receipts;
 use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::trace::Span;
-use fulcrum_api::wire::trace::into_metadata;
 use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_keys::{IntoBytes, TupleKey};
 use fulcrum_types::{Level, Receipt, VersionedValue};
 use futures::stream::{self, Stream, TryStreamExt};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Request;
 
 /// A scan of at most this many rows asks for its first page on the shared stream. That page is usually the only one.
 const SHORT_ROWS: u64 = 256;
@@ -298,10 +296,8 @@ impl ScanCursor {
         }
 
         // Other pages arrive on a stream of their own. `Pages` calls `open` whenever it needs a new one.
-        let trace = self.pages.trace_context();
-        let open = |router, until: Instant| {
-            let mut request = Request::new(request.clone());
-            into_metadata(trace, request.metadata_mut());
+        let open = |router, until: Instant, telemetry: Telemetry| {
+            let mut request = telemetry.request(request.clone());
             request.set_timeout(until.saturating_duration_since(Instant::now()));
             async move { rpc::kv(router).scan(request).await }
         };

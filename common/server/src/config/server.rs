@@ -31,8 +31,8 @@ macro_rules! declare_server_config {
             /// Deadline of requests that specify none, for example `5s`.
             #[serde(with = "fulcrum_api::config::duration")]
             pub default_deadline: std::time::Duration,
-            /// Time within which a request should be answered. The latency alert, the dashboards and the console use
-            /// it.
+            /// Time within which a call should be answered, beyond the round trips between zones that it needs. The
+            /// latency alert, the dashboards and the console use it.
             #[serde(with = "fulcrum_api::config::duration")]
             pub latency_goal: std::time::Duration,
             /// Maximum number of transactions in flight. Further transactions are rejected as overload.

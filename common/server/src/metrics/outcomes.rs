@@ -4,7 +4,7 @@ use fulcrum_types::{AbortCause, ErrorAction, RequestError};
 
 /// The outcomes of requests that the cluster failed to answer. Invalid requests and conflicts between transactions are
 /// answers.
-pub const FAILED_OUTCOMES: [&str; 4] = ["redirect", "retry", "check_outcome", "operator"];
+pub(super) const FAILED_OUTCOMES: [&str; 4] = ["redirect", "retry", "check_outcome", "operator"];
 
 /// Returns the name of the action that an error requires of the caller.
 #[must_use]
@@ -26,6 +26,11 @@ pub(super) fn outcome(error: &RequestError) -> &'static str {
         RequestError::Aborted { .. } if Cause::of(error) != Cause::Aborted => "retry",
         _ => action_name(error),
     }
+}
+
+/// Whether the cluster has failed to answer.
+pub(super) fn is_failure(error: &RequestError) -> bool {
+    FAILED_OUTCOMES.contains(&outcome(error))
 }
 
 /// Returns the `cause` label of an error. Errors that the caller must fix have the cause `request`.

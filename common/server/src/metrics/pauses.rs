@@ -1,7 +1,7 @@
-//! The longest pause: the longest time for which clients waited for an answer of a group.
+//! The longest pause: the longest time for which calls of one kind got no answer, from one group or from any.
 //!
-//! A pause is the duration of one request, or of a series of failed requests and the one that ends it. Short deadlines
-//! therefore do not hide an outage.
+//! A pause is the wait of one call, or a series of failed calls without an answer between them. Neither short deadlines
+//! nor light traffic hide an outage.
 
 use fulcrum_types::GroupId;
 use prometheus::Gauge;
@@ -9,19 +9,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A request continues a pause if it starts within this time after the last failure. A longer gap shows nothing about
-/// the group.
-const GAP_MAX: Duration = Duration::from_secs(1);
+/// A failed call continues a pause if it began within this time after the last failure.
+const FAILURE_GAP_MAX: Duration = Duration::from_secs(30);
+/// The same limit for an answered call. It is short, because the group may have recovered at any time in the gap.
+const ANSWER_GAP_MAX: Duration = Duration::from_secs(1);
+/// No call that ends later continues a pause.
+const FORGET_AFTER: Duration = FAILURE_GAP_MAX.saturating_add(fulcrum_api::wire::timeout::LONGEST_DEADLINE);
 
-/// The longest pause of one kind of request, in the current period and the one before it.
+/// The longest pause of one kind of call, in the current period and the one before it.
 pub(super) struct LongestPause {
     gauge: Gauge,
     longest_in_period: Duration,
-    /// The groups whose last request has failed.
-    failing: BTreeMap<GroupId, Failures>,
+    /// The groups whose last call has failed. `None` stands for all groups together, because light traffic rarely
+    /// asks one of many groups twice.
+    failing: BTreeMap<Option<GroupId>, Failures>,
 }
 
-/// A series of failed requests to one group.
+/// A series of failed calls.
 struct Failures {
     pause: Duration,
     last: Instant,
@@ -32,19 +36,26 @@ impl LongestPause {
         Self { gauge, longest_in_period: Duration::ZERO, failing: BTreeMap::new() }
     }
 
-    /// Records a request to these groups that has just ended.
+    /// Records a wait for these groups that has just ended.
     pub(super) fn observe(&mut self, groups: &[GroupId], took: Duration, has_failed: bool) {
-        let pause = groups.iter().map(|group| self.update_group(*group, took, has_failed)).max().unwrap_or(took);
+        let mut pause = took;
+        if has_failed || !self.failing.is_empty() {
+            for group in groups.iter().copied().map(Some).chain([None]) {
+                pause = pause.max(self.update_group(group, took, has_failed));
+            }
+        }
+
         if pause > self.longest_in_period {
             self.longest_in_period = pause;
             self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
         }
     }
 
-    /// Returns the pause that this request ends or extends. After a failure, remembers it for the group's next request.
-    fn update_group(&mut self, group: GroupId, took: Duration, has_failed: bool) -> Duration {
+    /// Returns the pause that this call ends or extends. After a failure, remembers it for the group's next call.
+    fn update_group(&mut self, group: Option<GroupId>, took: Duration, has_failed: bool) -> Duration {
+        let gap_max = if has_failed { FAILURE_GAP_MAX } else { ANSWER_GAP_MAX };
         let pause = match self.failing.remove(&group) {
-            Some(earlier) if earlier.last.elapsed() <= took + GAP_MAX => {
+            Some(earlier) if earlier.last.elapsed() <= took + gap_max => {
                 took.max(earlier.pause + earlier.last.elapsed())
             }
             _ => took,
@@ -56,9 +67,9 @@ impl LongestPause {
     }
 
     /// Begins a new period, and forgets all periods but the one that ends.
-    pub(super) fn next_period(&mut self, period: Duration) {
+    pub(super) fn next_period(&mut self) {
         self.gauge.set(std::mem::take(&mut self.longest_in_period).as_secs_f64());
-        self.failing.retain(|_, failures| failures.last.elapsed() < period);
+        self.failing.retain(|_, failures| failures.last.elapsed() < FORGET_AFTER);
     }
 }
 
@@ -70,7 +81,7 @@ mod tests {
     async fn failed_requests_add_up_to_one_pause_that_is_shown_for_two_periods() {
         let gauge = Gauge::new("pause", "The pause.").unwrap();
         let mut longest = LongestPause::new(gauge.clone());
-        let (took, period) = (Duration::from_millis(250), Duration::from_secs(30));
+        let took = Duration::from_millis(250);
         let shown_ms = || Duration::from_secs_f64(gauge.get()).as_millis();
         for has_failed in [true, true, true, false, false] {
             tokio::time::advance(took).await;
@@ -78,12 +89,27 @@ mod tests {
             longest.observe(&[GroupId(2)], Duration::ZERO, false);
         }
         assert_eq!(shown_ms(), 1000, "the answers of another group must not end the pause");
-        longest.next_period(period);
+        longest.next_period();
         longest.observe(&[GroupId(1)], took, true);
-        tokio::time::advance(10 * GAP_MAX).await;
+        tokio::time::advance(10 * ANSWER_GAP_MAX).await;
         longest.observe(&[GroupId(1)], took, false);
         assert_eq!(shown_ms(), 1000);
-        longest.next_period(period);
+        longest.next_period();
         assert_eq!(shown_ms(), 250, "a time without requests is no pause");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rare_calls_to_many_groups_show_a_whole_outage() {
+        let gauge = Gauge::new("pause", "The pause.").unwrap();
+        let mut longest = LongestPause::new(gauge.clone());
+        for group in 0..=16 {
+            longest.observe(&[GroupId(group)], Duration::ZERO, true);
+            tokio::time::advance(Duration::from_secs(4)).await;
+        }
+        assert_eq!(gauge.get(), 64.0);
+
+        tokio::time::advance(FAILURE_GAP_MAX).await;
+        longest.observe(&[GroupId(16)], Duration::ZERO, true);
+        assert_eq!(gauge.get(), 64.0, "a much later failure begins a new pause");
     }
 }

@@ -2,19 +2,18 @@
 
 use crate::model::{Buckets, ReadCounts, Rejections};
 use fulcrum_api::wire::v1::status_response::Node;
-use fulcrum_server::metrics::FAILED_OUTCOMES;
 use prometheus::proto::{Metric, MetricFamily};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Causes of errors for which the client is responsible. `deploy/prometheus/rules/recording.yml` excludes the same.
+/// Causes of errors for which the client is responsible.
 const CLIENT_CAUSES: [&str; 4] = ["request", "aborted", "locked", "compacted"];
 
 /// The totals at one moment.
 #[derive(Default)]
 pub(super) struct Counters {
-    /// By keyspace and level. The level of writes is `write`, and that of commits is `transaction`.
-    pub(super) requests: BTreeMap<(String, String), RequestCounters>,
+    /// By keyspace and level. The level of writes is `write`, and that of transactions is `transaction`.
+    pub(super) calls: BTreeMap<(String, String), CallCounters>,
     /// By keyspace and cause.
     pub(super) errors: BTreeMap<(String, String), u64>,
     /// By keyspace and zone.
@@ -31,12 +30,12 @@ pub(super) struct Counters {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct RequestCounters {
-    pub(super) ok: u64,
-    pub(super) failed: u64,
-    /// Invalid requests, and conflicts between transactions.
-    pub(super) caller_errors: u64,
-    pub(super) within_goal: u64,
+pub(super) struct CallCounters {
+    pub(super) all: u64,
+    /// The times that a call began to fail, including the calls that have recovered.
+    pub(super) failures: u64,
+    pub(super) recovered: u64,
+    pub(super) slow: u64,
     pub(super) latencies: Buckets,
     pub(super) staleness: Buckets,
 }
@@ -47,9 +46,7 @@ impl Counters {
             Self { commit_waits: nodes.iter().map(|node| (node.id, node.commit_waits)).collect(), ..Self::default() };
 
         for family in families {
-            // The polls of watches wait for changes, so their duration is not a latency.
-            let series = family.get_metric().iter();
-            for metric in series.filter(|metric| label(metric, "operation") != "changes") {
+            for metric in family.get_metric() {
                 counters.add(family.name(), metric);
             }
         }
@@ -63,18 +60,16 @@ impl Counters {
         let buckets = || Buckets::of(metric.get_histogram());
 
         match name {
-            "fulcrum_router_requests_total" => match label(metric, "outcome") {
-                "ok" => self.requests_of(metric).ok += count,
-                outcome if FAILED_OUTCOMES.contains(&outcome) => self.requests_of(metric).failed += count,
-                _ => self.requests_of(metric).caller_errors += count,
-            },
-            "fulcrum_router_requests_within_goal_total" => self.requests_of(metric).within_goal += count,
+            "fulcrum_router_calls_total" => self.calls_of(metric).all += count,
+            "fulcrum_router_calls_failed_total" => self.calls_of(metric).failures += count,
+            "fulcrum_router_calls_recovered_total" => self.calls_of(metric).recovered += count,
+            "fulcrum_router_calls_slow_total" => self.calls_of(metric).slow += count,
             "fulcrum_router_latency_goal_seconds" => {
                 self.latency_goal =
                     Duration::try_from_secs_f64(metric.get_gauge().get_value()).unwrap_or(Duration::MAX);
             }
-            "fulcrum_router_request_duration_seconds" => self.requests_of(metric).latencies.add(&buckets()),
-            "fulcrum_router_served_staleness_seconds" => self.requests_of(metric).staleness.add(&buckets()),
+            "fulcrum_router_request_duration_seconds" => self.calls_of(metric).latencies.add(&buckets()),
+            "fulcrum_router_served_staleness_seconds" => self.calls_of(metric).staleness.add(&buckets()),
             "fulcrum_router_visibility_delay_seconds" => {
                 self.visibility.entry(keyspace_and(metric, "zone")).or_default().add(&buckets());
             }
@@ -99,8 +94,14 @@ impl Counters {
         }
     }
 
-    fn requests_of(&mut self, metric: &Metric) -> &mut RequestCounters {
-        self.requests.entry(keyspace_and(metric, "level")).or_default()
+    /// The failed requests to a keyspace for which the cluster is responsible.
+    pub(super) fn errors_in(&self, keyspace: &str) -> u64 {
+        let from_keyspace = self.errors.range((keyspace.to_owned(), String::new())..);
+        from_keyspace.take_while(|((name, _), _)| name == keyspace).map(|(_, count)| count).sum()
+    }
+
+    fn calls_of(&mut self, metric: &Metric) -> &mut CallCounters {
+        self.calls.entry(keyspace_and(metric, "level")).or_default()
     }
 
     fn weak_reads_of(&mut self, metric: &Metric) -> &mut ReadCounts {
@@ -120,15 +121,25 @@ impl ReadCounts {
     }
 }
 
-impl RequestCounters {
-    /// The requests since an earlier reading. `None` means that there had been none.
+impl CallCounters {
+    /// The calls that have failed and not recovered. A failure and its recovery can lie in different windows.
+    pub(super) fn failed(&self) -> u64 {
+        self.failures.saturating_sub(self.recovered).min(self.all)
+    }
+
+    /// The calls that have got an answer, including those that had failed before the window.
+    pub(super) fn answered(&self) -> u64 {
+        (self.all + self.recovered).saturating_sub(self.failures)
+    }
+
+    /// The calls since an earlier reading. `None` means that there had been none.
     pub(super) fn since(&self, earlier: Option<&Self>) -> Self {
         let Some(earlier) = earlier else { return self.clone() };
         Self {
-            ok: self.ok.saturating_sub(earlier.ok),
-            failed: self.failed.saturating_sub(earlier.failed),
-            caller_errors: self.caller_errors.saturating_sub(earlier.caller_errors),
-            within_goal: self.within_goal.saturating_sub(earlier.within_goal),
+            all: self.all.saturating_sub(earlier.all),
+            failures: self.failures.saturating_sub(earlier.failures),
+            recovered: self.recovered.saturating_sub(earlier.recovered),
+            slow: self.slow.saturating_sub(earlier.slow),
             latencies: self.latencies.since(&earlier.latencies),
             staleness: self.staleness.since(&earlier.staleness),
         }

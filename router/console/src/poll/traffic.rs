@@ -4,7 +4,7 @@
 //! earlier reading from the current one: that of the last poll, of 5 s ago, or of 60 s ago. A [`Cost`] has the results
 //! for one keyspace and consistency level.
 
-use super::counters::{Counters, RequestCounters};
+use super::counters::{CallCounters, Counters};
 use crate::model::{Buckets, Cost, Rejections, Traffic, Visibility, WeakReads};
 use fulcrum_cluster::ClusterMap;
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Window of the rates and latencies in the costs. It is short, so that a slow replica shows quickly.
 const SHORT_WINDOW: Duration = Duration::from_secs(5);
-/// Window of the share of answered requests, the staleness and the errors. A failover stays visible for this long.
+/// Window of the share of answered calls, the staleness and the errors. A failover stays visible for this long.
 const LONG_WINDOW: Duration = Duration::from_secs(60);
 /// Order of the levels in the costs.
 const LEVELS: [&str; 7] = ["write", "transaction", "linearizable", "snapshot", "bounded", "session", "eventual"];
@@ -83,31 +83,36 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         ..Traffic::default()
     };
 
-    for (key @ (name, level), total) in &now.requests {
+    for (key @ (name, level), total) in &now.calls {
         let Some(keyspace) = map.keyspace_by_name(name) else {
             continue;
         };
-        let last = total.since(windows.last_poll.start.requests.get(key));
-        let short = total.since(windows.short.start.requests.get(key));
-        let long = total.since(windows.long.start.requests.get(key));
+        let last = total.since(windows.last_poll.start.calls.get(key));
+        let short = total.since(windows.short.start.calls.get(key));
+        let long = total.since(windows.long.start.calls.get(key));
 
         // Rates and outcomes are sums over the levels of a keyspace.
         let rates = traffic.rates.entry(name.clone()).or_default();
-        rates.ok += per_second(last.ok, seconds);
-        rates.failed += per_second(last.failed, seconds);
+        rates.ok += per_second(last.answered(), seconds);
+        // A transaction between two attempts counts as failed. In a window this short, each conflict would show.
+        if level != "transaction" || now.errors_in(name) > windows.last_poll.start.errors_in(name) {
+            rates.failed += per_second(last.failed(), seconds);
+        }
         if level == "write" || level == "transaction" {
-            rates.writes += per_second(last.ok, seconds);
+            rates.writes += per_second(last.answered(), seconds);
             traffic.write_latencies.entry(name.clone()).or_default().add(&short.latencies);
         }
         let outcomes = traffic.outcomes.entry(name.clone()).or_default();
-        outcomes.requests += long.ok + long.failed + long.caller_errors;
-        outcomes.within_goal += long.within_goal;
+        outcomes.calls += long.all;
+        outcomes.failed += long.failed();
+        outcomes.timed += long.latencies.count();
+        outcomes.slow += long.slow;
 
         traffic.costs.push(Cost {
             keyspace: name.clone(),
             mode: keyspace.options.mode.name(),
             level: level.clone(),
-            rate: per_second(short.ok, windows.short.seconds),
+            rate: per_second(short.answered(), windows.short.seconds),
             p50_ms: short.latencies.quantile_ms(0.5),
             p99_ms: short.latencies.quantile_ms(0.99),
             answered: answered_share(&long),
@@ -158,15 +163,14 @@ fn per_second(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
 
-/// The share of the requests that succeeded. `None` without requests.
-fn answered_share(requests: &RequestCounters) -> Option<f64> {
-    let all = requests.ok + requests.failed;
-    (all > 0).then(|| requests.ok as f64 / all as f64)
+/// The share of the calls that got an answer. `None` without calls.
+fn answered_share(calls: &CallCounters) -> Option<f64> {
+    (calls.all > 0).then(|| (calls.all - calls.failed()) as f64 / calls.all as f64)
 }
 
 /// The highest staleness bound of the reads, in milliseconds. `None` if no read has reported its staleness.
-fn stale_ms(requests: &RequestCounters) -> Option<f64> {
-    let bound = requests.staleness.highest()?;
+fn stale_ms(calls: &CallCounters) -> Option<f64> {
+    let bound = calls.staleness.highest()?;
     Some(if bound.is_finite() { (bound * 1e3).round() } else { UNBOUNDED_MS })
 }
 
@@ -198,14 +202,16 @@ mod tests {
     use super::*;
     use crate::model::{Rates, ReadCounts};
     use crate::testing::Recording;
-    use fulcrum_server::metrics::{Metrics, RequestMetrics, RequestSample};
+    use fulcrum_server::metrics::{
+        CallMetrics, CallOutcome, CallSample, CallState, Metrics, RequestMetrics, RequestSample,
+    };
     use fulcrum_types::{AbortCause, GroupId, RequestError, TransactionId};
 
     /// A reading with these totals for the writes of `orders`, and for the commit waits of the nodes 2 and 3.
     fn reading(ok: u64, failed: u64, waits: [u64; 2]) -> Counters {
-        let writes = RequestCounters { ok, failed, ..RequestCounters::default() };
+        let writes = CallCounters { all: ok + failed, failures: failed, ..CallCounters::default() };
         Counters {
-            requests: [(("orders".to_owned(), "write".to_owned()), writes)].into(),
+            calls: [(("orders".to_owned(), "write".to_owned()), writes)].into(),
             commit_waits: [(2, waits[0]), (3, waits[1])].into(),
             ..Counters::default()
         }
@@ -232,22 +238,44 @@ mod tests {
     }
 
     #[test]
-    fn commits_count_against_the_configured_goal_and_a_conflict_is_no_failure() {
+    fn commits_count_against_the_configured_goal_and_a_retried_conflict_is_no_failure() {
         let map = Recording::healthy().map;
         let registry = Metrics::new();
         let goal = Duration::from_millis(300);
-        let metrics = RequestMetrics::new(&registry).with_latency_goal(goal);
+        let requests = RequestMetrics::new(&registry);
+        let calls = CallMetrics::new(&registry);
+        calls.set_latency_goal(goal);
+
         let id = TransactionId::default();
         let conflict = RequestError::Aborted { id, cause: AbortCause::Conflict { with: id } };
         let unavailable = RequestError::Aborted { id, cause: AbortCause::NotPrepared { group: GroupId(1) } };
-        for (ms, error) in [(1, None), (280, None), (320, None), (1, Some(&conflict)), (1, Some(&unavailable))] {
-            metrics.record(&RequestSample {
-                keyspace: map.keyspace_by_name("orders").unwrap(),
+        let keyspace = map.keyspace_by_name("orders").unwrap();
+        let level = "transaction";
+        let operation = "commit";
+        for (ms, state, outcome, error) in [
+            (1, CallState::Unspecified, CallOutcome::Answered, None),
+            (320, CallState::Unspecified, CallOutcome::Answered, None),
+            (1, CallState::Unspecified, CallOutcome::Conflict, Some(&conflict)),
+            (280, CallState::Failed, CallOutcome::Answered, None),
+            (1, CallState::Unspecified, CallOutcome::Failed, Some(&unavailable)),
+        ] {
+            let waited = Duration::from_millis(ms);
+            calls.record(&CallSample {
+                keyspace,
                 groups: &[],
-                level: "transaction",
-                operation: "commit",
+                level,
+                operation,
+                calls: 1,
+                state,
+                outcome,
+                latency: waited,
+                waited,
+            });
+            requests.record(&RequestSample {
+                keyspace,
+                level,
+                operation,
                 requests: 1,
-                took: Duration::from_millis(ms),
                 error,
                 left_zone: None,
                 staleness: None,
@@ -260,7 +288,8 @@ mod tests {
         assert_eq!(traffic.rates["orders"], Rates { ok: 3.0, writes: 3.0, failed: 1.0 });
         assert_eq!(traffic.costs[0].answered, Some(0.75));
         let outcomes = &traffic.outcomes["orders"];
-        assert_eq!((outcomes.requests, outcomes.within_goal, traffic.latency_goal), (5, 3, goal));
+        assert_eq!([outcomes.calls, outcomes.failed, outcomes.timed, outcomes.slow], [4, 1, 3, 1]);
+        assert_eq!(traffic.latency_goal, goal);
         assert_eq!((outcomes.errors["not_prepared"], outcomes.errors.values().sum::<u64>()), (1, 1));
     }
 

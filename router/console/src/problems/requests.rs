@@ -1,4 +1,4 @@
-//! Problems of the requests through this router in the last 60 s: errors and latency.
+//! Problems of the calls through this router in the last 60 s: errors and latency.
 
 use super::Problem;
 use super::Severity::Warning;
@@ -6,17 +6,17 @@ use crate::model::Outcomes;
 use crate::view::View;
 use std::time::Duration;
 
-/// Number of requests that a share needs to be meaningful: 1 per second.
-const REQUESTS_MIN: u64 = 60;
-/// Share of failed requests above which they are a problem.
+/// Number of calls that a share needs to be meaningful: 1 per second.
+const CALLS_MIN: u64 = 60;
+/// Share of failed calls above which they are a problem.
 const ERRORS_MAX: f64 = 0.01;
-/// Share of slow requests that uses up the budget of 30 days within 50 hours.
+/// Share of slow calls that uses up the budget of 30 days within 50 hours.
 const SLOW_MAX: f64 = 0.144;
 
 pub(super) fn by_keyspace(view: &View<'_>) -> Vec<Problem> {
     let goal = view.snapshot.traffic.latency_goal;
     let mut problems = Vec::new();
-    for (keyspace, outcomes) in view.outcomes.iter().filter(|(_, outcomes)| outcomes.requests > REQUESTS_MIN) {
+    for (keyspace, outcomes) in view.outcomes.iter().filter(|(_, outcomes)| outcomes.calls > CALLS_MIN) {
         let found = errors(keyspace, outcomes).into_iter().chain(slow(keyspace, outcomes, goal));
         problems.extend(found.map(|problem| problem.about_keyspace(keyspace)));
     }
@@ -24,27 +24,27 @@ pub(super) fn by_keyspace(view: &View<'_>) -> Vec<Problem> {
 }
 
 fn errors(keyspace: &str, outcomes: &Outcomes) -> Option<Problem> {
-    let (cause, _) = outcomes.errors.iter().max_by_key(|(_, count)| **count)?;
-    let share = outcomes.errors.values().sum::<u64>() as f64 / outcomes.requests as f64;
+    let (cause, _) = outcomes.errors.iter().filter(|(_, count)| **count > 0).max_by_key(|(_, count)| **count)?;
+    let share = outcomes.failed as f64 / outcomes.calls as f64;
     if share <= ERRORS_MAX {
         return None;
     }
 
-    let percent = share.min(1.0) * 100.0;
-    let what = format!("{percent:.0} % of the requests to {keyspace} failed in the last minute.");
+    let percent = share * 100.0;
+    let what = format!("{percent:.0} % of the calls to {keyspace} failed in the last minute.");
     let effect = format!("The clients received errors. The most frequent cause is {cause}.");
     Some(Problem::new("request-errors", Warning, what, effect))
 }
 
 fn slow(keyspace: &str, outcomes: &Outcomes, goal: Duration) -> Option<Problem> {
-    let share = 1.0 - outcomes.within_goal as f64 / outcomes.requests as f64;
+    let share = outcomes.slow as f64 / outcomes.timed.max(1) as f64;
     if share <= SLOW_MAX {
         return None;
     }
 
     let percent = share * 100.0;
     let goal_ms = goal.as_micros() as f64 / 1e3;
-    let what =
-        format!("{percent:.0} % of the requests to {keyspace} missed the goal of {goal_ms} ms in the last minute.");
-    Some(Problem::new("latency-budget-burns", Warning, what, "The latency objective allows at most 1 %."))
+    let what = format!("{percent:.0} % of the calls to {keyspace} missed the goal of {goal_ms} ms in the last minute.");
+    let effect = "The latency objective allows at most 1 %. Round trips between zones do not count against the goal.";
+    Some(Problem::new("latency-budget-burns", Warning, what, effect))
 }

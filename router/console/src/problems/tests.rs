@@ -168,7 +168,7 @@ fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
     (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
     traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
     traffic.rejections = Rejections { handshakes: 7, calls: 61, connections: 1 };
-    let outcomes = Outcomes { requests: 100, errors: [("deadline".to_owned(), 2)].into(), within_goal: 85 };
+    let outcomes = Outcomes { calls: 100, failed: 2, errors: [("deadline".to_owned(), 2)].into(), timed: 98, slow: 15 };
     traffic.outcomes.insert("orders".to_owned(), outcomes);
     let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
     let warnings = "needs-disks disk-almost-full request-errors latency-budget-burns certificate-expires \

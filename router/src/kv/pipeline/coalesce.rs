@@ -28,6 +28,7 @@ use foldhash::fast::RandomState;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::ReadConsistency;
+use fulcrum_server::metrics::CallProgress;
 use fulcrum_types::{GroupId, KeyspaceId, Operation, SessionToken, SlotSet};
 use gets::GetCoalescer;
 use std::collections::{BTreeMap, HashMap};
@@ -62,17 +63,24 @@ impl CoalescedRequest {
     }
 }
 
-/// The caller of one coalesced operation.
-pub(super) struct Recipient {
+/// The call that an operation of a pipeline belongs to.
+#[derive(Clone, Copy)]
+pub(super) struct PipelinedCall {
     /// The id of the operation in the pipeline.
     pub(super) id: u64,
+    pub(super) progress: CallProgress,
+}
+
+/// The caller of one coalesced operation.
+pub(super) struct Recipient {
+    pub(super) call: PipelinedCall,
     /// The operation needs its session again if it continues alone at another group.
     pub(super) session: Option<SessionToken>,
 }
 
 /// A write during a split. Only the end of its message shows whether its key is written again.
 struct DeferredWrite<'a> {
-    id: u64,
+    call: PipelinedCall,
     keyspace: &'a Arc<Keyspace>,
     write: SingleKeyWrite,
     until: Instant,
@@ -106,20 +114,26 @@ impl<'a> Coalescer<'a> {
     /// Buffers a get. Returns a coalesced request once the buffer for this get is full.
     pub(super) fn add_get(
         &mut self,
-        id: u64,
+        call: PipelinedCall,
         keyspace: &Arc<Keyspace>,
         key: Bytes,
         consistency: ReadConsistency,
         until: Instant,
     ) -> Option<CoalescedRequest> {
-        self.gets.add(id, keyspace, key, consistency, until)
+        self.gets.add(call, keyspace, key, consistency, until)
     }
 
     /// Keeps a write until the end of its message. Use it during a split, when any group may reject a write for a
     /// moment: the router can have the new cluster map before the node.
-    pub(super) fn defer_write(&mut self, id: u64, keyspace: &'a Arc<Keyspace>, write: SingleKeyWrite, until: Instant) {
+    pub(super) fn defer_write(
+        &mut self,
+        call: PipelinedCall,
+        keyspace: &'a Arc<Keyspace>,
+        write: SingleKeyWrite,
+        until: Instant,
+    ) {
         let key = (keyspace.id, write.op.key.clone());
-        self.deferred.entry(key).or_default().push(DeferredWrite { id, keyspace, write, until });
+        self.deferred.entry(key).or_default().push(DeferredWrite { call, keyspace, write, until });
     }
 
     /// Buffers a write for its group. If the write cannot join the group's earlier buffered writes, returns those
@@ -127,7 +141,7 @@ impl<'a> Coalescer<'a> {
     /// request to that group.
     pub(super) fn add_write(
         &mut self,
-        id: u64,
+        call: PipelinedCall,
         keyspace: &Arc<Keyspace>,
         write: SingleKeyWrite,
         until: Instant,
@@ -141,7 +155,7 @@ impl<'a> Coalescer<'a> {
         if !buffer.accepts_write(slot, &write, until) {
             earlier = Some(std::mem::replace(buffer, new_buffer()));
         }
-        buffer.push_write(id, slot, write, self.key_issuer);
+        buffer.push_write(call, slot, write, self.key_issuer);
         earlier
     }
 
@@ -153,8 +167,8 @@ impl<'a> Coalescer<'a> {
                 remainder.sequences.push(writes.into_iter().map(|write| self.request_for(write)).collect());
                 continue;
             }
-            for DeferredWrite { id, keyspace, write, until } in writes {
-                remainder.concurrent.extend(self.add_write(id, keyspace, write, until));
+            for DeferredWrite { call, keyspace, write, until } in writes {
+                remainder.concurrent.extend(self.add_write(call, keyspace, write, until));
             }
         }
 
@@ -163,16 +177,16 @@ impl<'a> Coalescer<'a> {
     }
 
     /// Returns a request with only this write.
-    fn request_for(&self, DeferredWrite { id, keyspace, write, until }: DeferredWrite<'_>) -> CoalescedRequest {
+    fn request_for(&self, DeferredWrite { call, keyspace, write, until }: DeferredWrite<'_>) -> CoalescedRequest {
         let slot = keyspace.slot_of(&write.op.key);
         let mut request = CoalescedRequest::for_writes(keyspace, keyspace.slots.group_of(slot), until);
-        request.push_write(id, slot, write, self.key_issuer);
+        request.push_write(call, slot, write, self.key_issuer);
         request
     }
 }
 
-/// Splits a coalesced request. Returns the id and the request of each operation.
-pub(super) fn split(request: RoutedRequest, recipients: Vec<Recipient>) -> Vec<(u64, RoutedRequest)> {
+/// Splits a coalesced request. Returns the call and the request of each operation.
+pub(super) fn split(request: RoutedRequest, recipients: Vec<Recipient>) -> Vec<(PipelinedCall, RoutedRequest)> {
     let operations = match request.operation {
         Operation::Read(read) => gets::split(read),
         Operation::Write(writes) => writes.into_iter().map(|write| Operation::Write(vec![write])).collect(),
@@ -189,7 +203,7 @@ pub(super) fn split(request: RoutedRequest, recipients: Vec<Recipient>) -> Vec<(
             fallback: request.fallback.clone(),
             ..request
         };
-        parts.push((recipient.id, part));
+        parts.push((recipient.call, part));
     }
     parts
 }
@@ -203,8 +217,12 @@ mod testing {
 
     impl super::CoalescedRequest {
         pub(super) fn ids(&self) -> Vec<u64> {
-            self.recipients.iter().map(|recipient| recipient.id).collect()
+            self.recipients.iter().map(|recipient| recipient.call.id).collect()
         }
+    }
+
+    pub(super) fn call(id: u64) -> super::PipelinedCall {
+        super::PipelinedCall { id, progress: super::CallProgress::of(None, super::Instant::now()) }
     }
 
     /// A keyspace with two groups.

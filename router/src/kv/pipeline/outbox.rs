@@ -1,6 +1,6 @@
 //! Collects the responses of a pipeline until its task sends them.
 
-use super::coalesce::Recipient;
+use super::coalesce::{PipelinedCall, Recipient};
 use fulcrum_api::wire::batch::{BatchBuilder, PipelineResponse, SharedReceipt};
 use fulcrum_api::wire::kv::{KeyValues, mismatch};
 use fulcrum_api::wire::shard::Reply;
@@ -53,8 +53,8 @@ impl Outbox {
     }
 
     /// Adds the result of one get or write.
-    pub(super) fn deliver(&self, id: u64, result: Result<Reply, RequestError>) {
-        let to_resend = self.deliver_coalesced(&[Recipient { id, session: None }], result);
+    pub(super) fn deliver(&self, call: PipelinedCall, result: Result<Reply, RequestError>) {
+        let to_resend = self.deliver_coalesced(&[Recipient { call, session: None }], result);
         debug_assert!(to_resend.is_empty(), "the error of a single write fails its request");
     }
 
@@ -66,7 +66,7 @@ impl Outbox {
         result: Result<Reply, RequestError>,
     ) -> Vec<usize> {
         result.and_then(|reply| self.deliver_each(recipients, *reply)).unwrap_or_else(|error| {
-            recipients.iter().for_each(|recipient| self.reject(recipient.id, &error));
+            recipients.iter().for_each(|recipient| self.reject(recipient.call.id, &error));
             Vec::new()
         })
     }
@@ -89,7 +89,7 @@ impl Outbox {
     fn deliver_gets(&self, recipients: &[Recipient], found: Vec<impl Into<KeyValues>>, receipt: &SharedReceipt) {
         self.fill(recipients.len(), |batch| {
             for (recipient, values) in recipients.iter().zip(found) {
-                batch.push_get(recipient.id, values.into(), receipt);
+                batch.push_get(recipient.call.id, values.into(), receipt);
             }
         });
     }
@@ -107,10 +107,10 @@ impl Outbox {
         self.fill(recipients.len() - to_resend.len(), |batch| {
             for (recipient, result) in recipients.iter().zip(results) {
                 match result.map(|mut outcomes| outcomes.pop()) {
-                    Ok(Some(outcome)) => batch.push_write(recipient.id, outcome.into(), receipt),
-                    Ok(None) => batch.push(&error_answer(recipient.id, &mismatch())),
+                    Ok(Some(outcome)) => batch.push_write(recipient.call.id, outcome.into(), receipt),
+                    Ok(None) => batch.push(&error_answer(recipient.call.id, &mismatch())),
                     Err(error) if may_resend(&error) => {}
-                    Err(error) => batch.push(&error_answer(recipient.id, &error)),
+                    Err(error) => batch.push(&error_answer(recipient.call.id, &error)),
                 }
             }
         });
@@ -131,7 +131,7 @@ impl Outbox {
 }
 
 /// An operation that may have been applied is not resent, because it could be a leaderless increment.
-fn may_resend(error: &RequestError) -> bool {
+pub(super) fn may_resend(error: &RequestError) -> bool {
     error.action() != ErrorAction::CheckOutcome
 }
 

@@ -8,26 +8,31 @@
 //! its operations, these are resent alone.
 
 use super::Pipeline;
-use super::coalesce::{CoalescedRequest, Coalescer, split};
+use super::coalesce::{CoalescedRequest, Coalescer, PipelinedCall, Recipient, split};
+use super::outbox::may_resend;
 use crate::calls::{read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
+use crate::kv::counting::{CallCounter, CallKind, Counted};
 use crate::kv::scan::Scan;
 use crate::kv::{batch, snapshot_gets};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::kv::SingleKeyWrite;
+use fulcrum_api::wire::shard::Reply;
 use fulcrum_api::wire::v1::pipeline_answer::Answer;
 use fulcrum_api::wire::v1::pipeline_op::Op;
 use fulcrum_api::wire::{self, timeout, v1};
 use fulcrum_cluster::key::validate_key;
 use fulcrum_routing::{ReadConsistency, RoutingView};
 use fulcrum_server::call;
+use fulcrum_server::metrics::CallProgress;
 use fulcrum_server::pools::Account;
 use fulcrum_server::telemetry::SpanAttributes;
-use fulcrum_types::{MapVersion, RequestError, TraceContext};
+use fulcrum_types::{Answer as GroupAnswer, MapVersion, RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// The operations of one message. They share one view of the cluster and one reading of the clock.
@@ -51,26 +56,27 @@ impl<'a> Submission<'a> {
                 "an operation in the pipeline lacks its op field, or its lists are too long; it was not applied";
             return Err(RequestError::Invalid { reason: reason.into() });
         };
-        let id = operation.id;
+        let call =
+            PipelinedCall { id: operation.id, progress: CallProgress::of(operation.history.as_deref(), self.now) };
         let until = self.deadline(operation.deadline_ms);
         let span = begin_span(&op, wire::trace::from_wire(&operation.trace));
 
         if self.view.map.version() < required_map_version(&op) {
-            self.send_with_newer_map(id, op, until, span);
+            self.send_with_newer_map(call, op, until, span);
             return Ok(());
         }
 
         match op {
             // A coalesced request would have a single span for all its operations.
-            _ if span.context().is_some() => self.send_alone(id, op, until, span),
+            _ if span.context().is_some() => self.send_alone(call, op, until, span),
             // An invalid key would fail the whole coalesced request.
             Op::Get(get) if validate_key(&get.key).is_ok() && !names_snapshot(get.options.as_ref()) => {
-                self.add_get(id, get, until)?
+                self.add_get(call, get, until)?
             }
-            Op::Put(put) => self.add_write(id, put.try_into()?, until)?,
-            Op::Delete(delete) => self.add_write(id, delete.try_into()?, until)?,
-            Op::Increment(increment) => self.add_write(id, increment.try_into()?, until)?,
-            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => self.send_alone(id, op, until, span),
+            Op::Put(put) => self.add_write(call, put.try_into()?, until)?,
+            Op::Delete(delete) => self.add_write(call, delete.try_into()?, until)?,
+            Op::Increment(increment) => self.add_write(call, increment.try_into()?, until)?,
+            Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) => self.send_alone(call, op, until, span),
         }
         Ok(())
     }
@@ -95,23 +101,23 @@ impl<'a> Submission<'a> {
         self.now + timeout::in_time(asked).min(timeout::LONGEST_DEADLINE)
     }
 
-    fn add_get(&mut self, id: u64, get: v1::GetRequest, until: Instant) -> Result<(), RequestError> {
+    fn add_get(&mut self, call: PipelinedCall, get: v1::GetRequest, until: Instant) -> Result<(), RequestError> {
         let keyspace = find_keyspace(self.view, &get.keyspace)?;
         let consistency = ReadConsistency::decode(keyspace, get.options)?;
-        if let Some(full) = self.coalescer.add_get(id, keyspace, get.key, consistency, until) {
+        if let Some(full) = self.coalescer.add_get(call, keyspace, get.key, consistency, until) {
             self.send_coalesced(full);
         }
         Ok(())
     }
 
-    fn add_write(&mut self, id: u64, write: SingleKeyWrite, until: Instant) -> Result<(), RequestError> {
+    fn add_write(&mut self, call: PipelinedCall, write: SingleKeyWrite, until: Instant) -> Result<(), RequestError> {
         let keyspace = find_keyspace(self.view, &write.keyspace)?;
         if write.check(keyspace).is_err() {
             // `Dispatch` rejects and counts the write, without an effect on other operations.
-            self.send_request(id, RoutedRequest::decoded_write(keyspace, write, until), Span::none(), ());
+            self.send_request(call, RoutedRequest::decoded_write(keyspace, write, until), Span::none(), ());
         } else if self.view.is_splitting(keyspace, self.now) {
-            self.coalescer.defer_write(id, keyspace, write, until);
-        } else if let Some(earlier) = self.coalescer.add_write(id, keyspace, write, until) {
+            self.coalescer.defer_write(call, keyspace, write, until);
+        } else if let Some(earlier) = self.coalescer.add_write(call, keyspace, write, until) {
             self.send_coalesced(earlier);
         }
         Ok(())
@@ -122,7 +128,7 @@ impl<'a> Submission<'a> {
         let CoalescedRequest { mut request, mut recipients, key_guards, .. } = coalesced;
         if let [only] = &mut recipients[..] {
             request.session = only.session.take().map(Arc::new);
-            return self.send_request(only.id, request, Span::none(), key_guards);
+            return self.send_request(only.call, request, Span::none(), key_guards);
         }
 
         let pipeline = self.pipeline.clone();
@@ -130,6 +136,7 @@ impl<'a> Submission<'a> {
             let to_resend = if request.must_split(&result) {
                 (0..recipients.len()).collect()
             } else {
+                count_coalesced(&pipeline, &request, &recipients, &result);
                 pipeline.outbox.deliver_coalesced(&recipients, result)
             };
 
@@ -141,14 +148,19 @@ impl<'a> Submission<'a> {
     }
 
     /// Resends the `parts` of a coalesced request at `positions`, each to the current owner of its slot.
-    fn resend(&self, parts: Vec<(u64, RoutedRequest)>, positions: &[usize], key_guards: Vec<IdempotencyKeyGuard>) {
+    fn resend(
+        &self,
+        parts: Vec<(PipelinedCall, RoutedRequest)>,
+        positions: &[usize],
+        key_guards: Vec<IdempotencyKeyGuard>,
+    ) {
         // Keep all router-issued idempotency keys in flight until the last operation completes. Otherwise the low-water
         // mark could advance, and a group could drop an outcome that a retry needs.
         let key_guards = Arc::new(key_guards);
-        for (position, (id, mut request)) in parts.into_iter().enumerate() {
+        for (position, (call, mut request)) in parts.into_iter().enumerate() {
             if positions.contains(&position) {
                 request.follow_slot(self.view);
-                self.send_request(id, request, Span::none(), key_guards.clone());
+                self.send_request(call, request, Span::none(), key_guards.clone());
             }
         }
     }
@@ -158,20 +170,23 @@ impl<'a> Submission<'a> {
     fn send_sequentially(&self, writes: Vec<CoalescedRequest>) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {
-            let dispatch = &pipeline.dispatch;
             for mut write in writes {
                 let recipient = write.recipients.remove(0);
                 write.request.session = recipient.session.map(Arc::new);
-                write.request.follow_slot(&dispatch.table.view());
-                let result = dispatch.run(write.request, None).await;
-                pipeline.outbox.deliver(recipient.id, result);
+                let view = pipeline.dispatch.table.view();
+                write.request.follow_slot(&view);
+
+                let (in_flight, completed) = oneshot::channel::<()>();
+                Submission::new(&pipeline, &view).send_request(recipient.call, write.request, Span::none(), in_flight);
+                // The request drops the sender when it completes.
+                let _ = completed.await;
             }
         });
     }
 
     /// Waits for the cluster map version that the operation's session has seen, then submits the operation. Drops the
     /// operation if the stream ends first.
-    fn send_with_newer_map(&self, id: u64, op: Op, until: Instant, span: Span) {
+    fn send_with_newer_map(&self, call: PipelinedCall, op: Op, until: Instant, span: Span) {
         let pipeline = self.pipeline.clone();
         Account::current().spawn(async move {
             let catch_up = pipeline.dispatch.catch_up(required_map_version(&op), until);
@@ -179,94 +194,143 @@ impl<'a> Submission<'a> {
                 None => {}
                 Some(Ok(())) => {
                     let view = pipeline.dispatch.table.view();
-                    Submission::new(&pipeline, &view).send_alone(id, op, until, span);
+                    Submission::new(&pipeline, &view).send_alone(call, op, until, span);
                 }
-                Some(Err(error)) => respond(&pipeline, id, span, Err(error)),
+                Some(Err(error)) => Responder::new(&pipeline, call, &op, span).respond(Err(error)),
             }
         });
     }
 
     /// Starts an operation without coalescing it.
-    fn send_alone(&self, id: u64, op: Op, until: Instant, span: Span) {
+    fn send_alone(&self, call: PipelinedCall, op: Op, until: Instant, span: Span) {
         let request = match op {
             Op::Get(get) if names_snapshot(get.options.as_ref()) => {
-                return self.spawn_snapshot_get(id, get, until, span);
+                return self.spawn_snapshot_get(call, get, until, span);
             }
             Op::Get(get) => RoutedRequest::get(self.view, get, until),
             Op::Put(put) => RoutedRequest::single_write(self.view, put, until),
             Op::Delete(delete) => RoutedRequest::single_write(self.view, delete, until),
             Op::Increment(increment) => RoutedRequest::single_write(self.view, increment, until),
-            Op::BatchGet(request) => return self.spawn_batch_get(id, request, until, span),
-            Op::BatchWrite(request) => return self.spawn_batch_write(id, request, until, span),
-            Op::Scan(request) => return self.spawn_first_page(id, request, until, span),
+            Op::BatchGet(request) => return self.spawn_batch_get(call, request, until, span),
+            Op::BatchWrite(request) => return self.spawn_batch_write(call, request, until, span),
+            Op::Scan(request) => return self.spawn_first_page(call, request, until, span),
         };
 
         match request {
-            Ok(request) => self.send_request(id, request, span, ()),
-            Err(error) => respond(self.pipeline, id, span, Err(error)),
+            Ok(request) => self.send_request(call, request, span, ()),
+            Err(error) => {
+                span.end(Some(&error));
+                self.pipeline.outbox.reject(call.id, &error);
+            }
         }
     }
 
-    /// Sends the request of one get or write. `key_guards` keeps the idempotency keys that the router has issued in
-    /// flight until the request has completed. It is `()` if there are none yet.
-    fn send_request(&self, id: u64, request: RoutedRequest, span: Span, key_guards: impl Send + 'static) {
+    /// Sends the request of one get or write. It drops `guards` when it has completed, such as those of the
+    /// idempotency keys that the router has issued.
+    fn send_request(&self, call: PipelinedCall, request: RoutedRequest, span: Span, guards: impl Send + 'static) {
         let pipeline = self.pipeline.clone();
-        self.pipeline.dispatch.submit(self.view, self.now, request, span.context(), move |_, result| {
-            drop(key_guards);
+        self.pipeline.dispatch.submit(self.view, self.now, request, span.context(), move |request, result| {
+            drop(guards);
+            let metrics = pipeline.dispatch.metrics.calls();
+            CallKind::of(&request).record(metrics, call.progress, 1, result.as_ref().err());
             span.end(result.as_ref().err());
-            pipeline.outbox.deliver(id, result);
+            pipeline.outbox.deliver(call, result);
         });
     }
 
-    fn spawn_snapshot_get(&self, id: u64, request: v1::GetRequest, until: Instant, span: Span) {
-        let pipeline = self.pipeline.clone();
+    fn spawn_snapshot_get(&self, call: PipelinedCall, request: v1::GetRequest, until: Instant, span: Span) {
+        let dispatch = self.pipeline.dispatch.clone();
         let trace = span.context();
-        let work = async move { snapshot_gets::get(&pipeline.dispatch, request, until, trace).await.map(Answer::Get) };
-        self.spawn(id, span, work);
+        let responder = Responder::new(self.pipeline, call, &request, span);
+        responder.spawn(async move { snapshot_gets::get(&dispatch, request, until, trace).await.map(Answer::Get) });
     }
 
     /// The batch has its own account, because it keeps the values of some groups while it waits for others.
-    fn spawn_batch_get(&self, id: u64, request: v1::BatchGetRequest, until: Instant, span: Span) {
-        let pipeline = self.pipeline.clone();
+    fn spawn_batch_get(&self, call: PipelinedCall, request: v1::BatchGetRequest, until: Instant, span: Span) {
+        let dispatch = self.pipeline.dispatch.clone();
         let trace = span.context();
-        let work = async move { batch::get(&pipeline.dispatch, request, until, trace).await.map(Answer::BatchGet) };
-        Account::current().for_nested_call().enter(|| self.spawn(id, span, work));
+        let responder = Responder::new(self.pipeline, call, &request, span);
+        let work = async move { batch::get(&dispatch, request, until, trace).await.map(Answer::BatchGet) };
+        Account::current().for_nested_call().enter(|| responder.spawn(work));
     }
 
-    fn spawn_batch_write(&self, id: u64, request: v1::BatchWriteRequest, until: Instant, span: Span) {
-        let pipeline = self.pipeline.clone();
+    fn spawn_batch_write(&self, call: PipelinedCall, request: v1::BatchWriteRequest, until: Instant, span: Span) {
+        let dispatch = self.pipeline.dispatch.clone();
         let trace = span.context();
-        let work = async move { batch::write(&pipeline.dispatch, request, until, trace).await.map(Answer::BatchWrite) };
-        self.spawn(id, span, work);
+        let responder = Responder::new(self.pipeline, call, &request, span);
+        responder.spawn(async move { batch::write(&dispatch, request, until, trace).await.map(Answer::BatchWrite) });
     }
 
     /// Responds with the first page of a scan. The scan has its own account, because it keeps the rows of some groups
     /// while it waits for others.
-    fn spawn_first_page(&self, id: u64, request: v1::ScanRequest, until: Instant, span: Span) {
+    fn spawn_first_page(&self, call: PipelinedCall, request: v1::ScanRequest, until: Instant, span: Span) {
         let trace = span.context();
+        let responder = Responder::new(self.pipeline, call, &request, span);
         Account::current().for_nested_call().enter(|| match Scan::new(self.pipeline.dispatch.clone(), request) {
-            Ok(mut scan) => self.spawn(id, span, async move { scan.next_page(until, trace).await.map(Answer::Scan) }),
-            Err(error) => respond(self.pipeline, id, span, Err(error)),
-        });
-    }
-
-    /// Runs `work` in a new task, and responds with its result. Drops the work if the stream ends first.
-    fn spawn(&self, id: u64, span: Span, work: impl Future<Output = Result<Answer, RequestError>> + Send + 'static) {
-        let pipeline = self.pipeline.clone();
-        Account::current().spawn(async move {
-            if let Some(result) = pipeline.ended.run_until_cancelled(work).await {
-                respond(&pipeline, id, span, result);
-            }
+            Ok(mut scan) => responder.spawn(async move { scan.next_page(until, trace).await.map(Answer::Scan) }),
+            Err(error) => responder.respond(Err(error)),
         });
     }
 }
 
-/// Ends the span of an operation, and responds with its result.
-fn respond(pipeline: &Pipeline, id: u64, span: Span, result: Result<Answer, RequestError>) {
-    span.end(result.as_ref().err());
-    match result {
-        Ok(answer) => pipeline.outbox.answer(id, answer),
-        Err(error) => pipeline.outbox.reject(id, &error),
+/// Completes an operation whose response the router assembles itself.
+struct Responder {
+    pipeline: Arc<Pipeline>,
+    id: u64,
+    span: Span,
+    counter: CallCounter,
+}
+
+impl Responder {
+    fn new(pipeline: &Arc<Pipeline>, call: PipelinedCall, request: &impl Counted, span: Span) -> Self {
+        let counter = CallCounter::begin(&pipeline.dispatch, request, call.progress);
+        Self { pipeline: pipeline.clone(), id: call.id, span, counter }
+    }
+
+    /// Runs `work` in a new task, and responds with its result. Drops the work if the stream ends first.
+    fn spawn(self, work: impl Future<Output = Result<Answer, RequestError>> + Send + 'static) {
+        Account::current().spawn(async move {
+            if let Some(result) = self.pipeline.ended.run_until_cancelled(work).await {
+                self.respond(result);
+            }
+        });
+    }
+
+    fn respond(self, result: Result<Answer, RequestError>) {
+        self.counter.end(&result);
+        self.span.end(result.as_ref().err());
+        match result {
+            Ok(answer) => self.pipeline.outbox.answer(self.id, answer),
+            Err(error) => self.pipeline.outbox.reject(self.id, &error),
+        }
+    }
+}
+
+/// Counts the calls that the result of a coalesced request completes.
+fn count_coalesced(
+    pipeline: &Pipeline,
+    request: &RoutedRequest,
+    recipients: &[Recipient],
+    result: &Result<Reply, RequestError>,
+) {
+    let metrics = pipeline.dispatch.metrics.calls();
+    let kind = CallKind::of(request);
+
+    // Writes can fail one by one. Those that the router resends count later.
+    if let Ok(GroupAnswer::Written(results)) = result.as_ref().map(|reply| &reply.answer)
+        && results.iter().any(Result::is_err)
+    {
+        for (recipient, result) in recipients.iter().zip(results) {
+            if !result.as_ref().is_err_and(may_resend) {
+                kind.record(metrics, recipient.call.progress, 1, result.as_ref().err());
+            }
+        }
+        return;
+    }
+
+    // All first attempts of a message have the same progress.
+    for equal in recipients.chunk_by(|left, right| left.call.progress == right.call.progress) {
+        kind.record(metrics, equal[0].call.progress, equal.len() as u64, result.as_ref().err());
     }
 }
 

@@ -1,6 +1,7 @@
 //! Operations in one pipeline message are coalesced. Each must be answered as if it had been sent alone.
 
 use crate::in_process::support::{TIMEOUT, World, scrape};
+use crate::in_process::zones::sum;
 use bytes::Bytes;
 use fulcrum_api::wire::status::error_from_wire;
 use fulcrum_api::wire::v1;
@@ -45,7 +46,7 @@ pub async fn pipelined(kv: &mut Kv, ops: &[Option<Op>]) -> BTreeMap<u64, Answer>
         id,
         op: op.clone(),
         deadline_ms: u32::try_from(TIMEOUT.as_millis()).unwrap(),
-        trace: Default::default(),
+        ..Default::default()
     });
     let message = futures::stream::iter([ops.collect()]);
     let mut answers = kv.pipeline(message).await.unwrap().into_inner();
@@ -82,6 +83,17 @@ fn count(metrics: &str, name: &str) -> u64 {
     let of_gets = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"get\"");
     let lines = metrics.lines().filter(of_gets);
     lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
+}
+
+/// Returns the number of requests that the nodes have served. A coalesced request counts once there.
+async fn requests_at_nodes(world: &World, operation: &str) -> u64 {
+    let label = format!("operation=\"{operation}\"");
+    let mut requests = 0.0;
+    for node in world.cluster.nodes() {
+        let address = world.cluster.node_metrics_address(node).unwrap();
+        requests += sum(address, "fulcrum_shard_node_request_seconds_count", &[&label]).await;
+    }
+    requests as u64
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,8 +159,9 @@ async fn coalesced_gets_keep_their_own_levels_and_sessions() {
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
     let counted = count(&metrics, "fulcrum_router_requests_total");
     assert_eq!(counted, good + 2, "every get is counted, including the two with invalid keys");
-    let group_requests = count(&metrics, "fulcrum_router_request_duration_seconds_count");
-    assert!(group_requests < good / 2, "most were coalesced: {group_requests}");
+    assert_eq!(count(&metrics, "fulcrum_router_request_duration_seconds_count"), counted, "each get has a latency");
+    let group_requests = requests_at_nodes(&world, "get").await;
+    assert!((1..good / 2).contains(&group_requests), "most were coalesced: {group_requests}");
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
@@ -185,6 +198,7 @@ async fn gets_with_large_values_are_sent_separately() {
     }
     let metrics = scrape(world.cluster.router_metrics_address().unwrap()).await;
     assert_eq!(count(&metrics, "fulcrum_router_requests_total"), seen.len() as u64);
+    assert_eq!(count(&metrics, "fulcrum_router_calls_total"), seen.len() as u64);
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 
@@ -218,6 +232,7 @@ async fn coalesced_writes_have_separate_outcomes() {
     const KEYS: u64 = 150;
     let world = World::new().await;
     let mut kv = kv(world.cluster.router_address());
+    let requests_before = requests_at_nodes(&world, "write").await;
     let before = scrape(world.cluster.router_metrics_address().unwrap()).await;
     let only_new = |key: String| {
         Op::Put(v1::PutRequest {
@@ -261,8 +276,9 @@ async fn coalesced_writes_have_separate_outcomes() {
     let since = |name| count_writes(&metrics, name) - count_writes(&before, name);
     let counted = since("fulcrum_router_requests_total");
     assert_eq!(counted, good + 2, "every write is counted, including the two invalid ones");
-    let group_requests = since("fulcrum_router_request_duration_seconds_count");
-    assert!(group_requests < good / 2, "most were coalesced: {group_requests}");
+    assert_eq!(since("fulcrum_router_request_duration_seconds_count"), counted, "each write has a latency");
+    let group_requests = requests_at_nodes(&world, "write").await - requests_before;
+    assert!((1..good / 2).contains(&group_requests), "most were coalesced: {group_requests}");
     assert!(metrics.contains("fulcrum_router_requests_in_flight 0"));
 }
 

@@ -18,12 +18,12 @@ use tokio::sync::watch;
 
 /// Resets and refuses the connections to some addresses.
 #[derive(Debug, Default)]
-struct Firewall {
+pub(super) struct Firewall {
     blocked: watch::Sender<Vec<String>>,
 }
 
 impl Firewall {
-    fn block_only(&self, cluster: &LocalCluster, nodes: &[u64]) {
+    pub(super) fn block_only(&self, cluster: &LocalCluster, nodes: &[u64]) {
         let addresses = nodes.iter().map(|node| cluster.node_address(NodeId(*node)).unwrap().to_string());
         self.blocked.send_replace(addresses.collect());
     }
@@ -53,7 +53,7 @@ impl Detour for Firewall {
     }
 }
 
-async fn router_behind_firewall(cluster: &LocalCluster) -> (RunningRouter, Arc<Firewall>) {
+pub(super) async fn router_behind_firewall(cluster: &LocalCluster) -> (RunningRouter, Arc<Firewall>) {
     let firewall = Arc::new(Firewall::default());
     let listen = "127.0.0.1:0".parse().unwrap();
     let config = RouterConfig {
@@ -66,7 +66,7 @@ async fn router_behind_firewall(cluster: &LocalCluster) -> (RunningRouter, Arc<F
     (router, firewall)
 }
 
-fn is_ready(router: &RunningRouter) -> bool {
+pub(super) fn is_ready(router: &RunningRouter) -> bool {
     http::get(router.metrics_address().unwrap(), "/readyz", TIMEOUT).unwrap().status == 200
 }
 

@@ -156,10 +156,11 @@ async fn the_metrics_show_that_a_frozen_node_pauses_sync_longer_than_leaderless(
     };
     tokio::join!(writes(&sync), writes(&leaderless));
 
-    let (pause, within_goal) = ("fulcrum_router_longest_pause_seconds", "fulcrum_router_requests_within_goal_total");
+    let pause = "fulcrum_router_longest_pause_seconds";
     let pauses = (of(pause, "sync").await, of(pause, "leaderless").await);
     assert!(pauses.0 > 0.9 && pauses.1 < pauses.0, "{pauses:?}");
-    assert!(of("fulcrum_router_requests_total", "sync").await >= 5.0 && of(within_goal, "sync").await < 5.0);
+    assert_eq!(of("fulcrum_router_calls_total", "sync").await, 5.0);
+    assert!(of("fulcrum_router_calls_slow_total", "sync").await >= 1.0);
     cluster.network().set_paused(frozen, false);
     cluster.stop().await;
 }

@@ -111,7 +111,7 @@ impl Streams {
             value: Bytes::from_static(b"1"),
             ..v1::PutRequest::default()
         };
-        let op = v1::PipelineOp { id: 7, op: Some(Op::Put(put)), deadline_ms: 20_000, trace: Default::default() };
+        let op = v1::PipelineOp { id: 7, op: Some(Op::Put(put)), deadline_ms: 20_000, ..Default::default() };
         let mut message = BatchBuilder::default();
         message.push(&op);
         self.ops.send(message.take()).await.unwrap();

@@ -2,12 +2,12 @@
 //! shape but share no trait, so [`StreamKind`] describes them to the driver.
 
 use super::CallResult;
-use crate::connection::rpc;
+use crate::connection::rpc::{self, Telemetry};
 use crate::connection::transport::Transport;
 use fulcrum_api::wire::batch::Batch;
 use fulcrum_api::wire::v1::{self, pipeline_answer, pipeline_op, transaction_answer, transaction_call};
 use fulcrum_api::wire::{status, trace};
-use fulcrum_types::{AttemptError, TraceContext};
+use fulcrum_types::AttemptError;
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
@@ -34,7 +34,7 @@ pub(crate) trait StreamKind: Sized + 'static {
     fn bytes(call: &Self::Call) -> usize;
 
     /// Wraps a call for the stream.
-    fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request;
+    fn request(id: u64, call: Self::Call, deadline_ms: u32, telemetry: Telemetry) -> Self::Request;
 
     /// Returns the error in a response, or else the response.
     fn result(response: Box<Self::Response>) -> CallResult<Self>;
@@ -57,8 +57,8 @@ impl StreamKind for KeyCalls {
         call.encoded_len()
     }
 
-    fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request {
-        v1::PipelineOp { id, op: Some(call), deadline_ms, trace: trace::to_wire(trace) }
+    fn request(id: u64, call: Self::Call, deadline_ms: u32, Telemetry { trace, history }: Telemetry) -> Self::Request {
+        v1::PipelineOp { id, op: Some(call), deadline_ms, trace: trace::to_wire(trace), history }
     }
 
     fn result(response: Box<Self::Response>) -> CallResult<Self> {
@@ -87,8 +87,8 @@ impl StreamKind for TransactionCalls {
         call.encoded_len()
     }
 
-    fn request(id: u64, call: Self::Call, deadline_ms: u32, trace: Option<TraceContext>) -> Self::Request {
-        v1::TransactionCall { id, call: Some(call), deadline_ms, trace: trace::to_wire(trace) }
+    fn request(id: u64, call: Self::Call, deadline_ms: u32, Telemetry { trace, history }: Telemetry) -> Self::Request {
+        v1::TransactionCall { id, call: Some(call), deadline_ms, trace: trace::to_wire(trace), history }
     }
 
     fn result(response: Box<Self::Response>) -> CallResult<Self> {

@@ -3,12 +3,12 @@
 use super::{Effect, ItemErrors, Unary, attempt_own_call, needs_own_call};
 use crate::connection::calls::unexpected_response;
 use crate::connection::link::Link;
-use crate::connection::rpc::{admin, backup, kv, transactions};
+use crate::connection::rpc::{Telemetry, admin, backup, kv, transactions};
 use crate::connection::transport::Transport;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::{FinalError, Retries};
 use fulcrum_api::wire::{status, v1};
-use fulcrum_types::{AttemptError, RequestError, TraceContext};
+use fulcrum_types::{AttemptError, RequestError};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -31,12 +31,12 @@ macro_rules! unary {
 /// Sends a method on the shared `Kv.Pipeline` if possible. The arguments are the variants of its call and its answer.
 macro_rules! on_key_stream {
     ($op:ident -> $answer:ident) => {
-        async fn attempt(self, link: &Link, until: Instant, trace: Option<TraceContext>) -> AttemptResult<Self> {
-            if needs_own_call(&self, link, trace) {
+        async fn attempt(self, link: &Link, until: Instant, telemetry: Telemetry) -> AttemptResult<Self> {
+            if needs_own_call(&self, link, telemetry.trace) {
                 // The box keeps the future of all other calls small.
-                return Box::pin(attempt_own_call(self, link, until, trace)).await;
+                return Box::pin(attempt_own_call(self, link, until, telemetry)).await;
             }
-            match link.key_stream().attempt(v1::pipeline_op::Op::$op(self), until, trace).await?.answer {
+            match link.key_stream().attempt(v1::pipeline_op::Op::$op(self), until, telemetry).await?.answer {
                 Some(v1::pipeline_answer::Answer::$answer(answer)) => Ok(answer),
                 _ => Err(unexpected_response()),
             }
@@ -47,8 +47,9 @@ macro_rules! on_key_stream {
 /// Sends a method on the shared `Transactions.Pipeline`. The argument is the variant of its call and its answer.
 macro_rules! on_transaction_stream {
     ($variant:ident) => {
-        async fn attempt(self, link: &Link, until: Instant, trace: Option<TraceContext>) -> AttemptResult<Self> {
-            match link.transactions.attempt(v1::transaction_call::Call::$variant(self), until, trace).await?.answer {
+        async fn attempt(self, link: &Link, until: Instant, telemetry: Telemetry) -> AttemptResult<Self> {
+            match link.transactions.attempt(v1::transaction_call::Call::$variant(self), until, telemetry).await?.answer
+            {
                 Some(v1::transaction_answer::Answer::$variant(answer)) => Ok(answer),
                 _ => Err(unexpected_response()),
             }

@@ -5,6 +5,7 @@
 //! transaction: if it is still undecided, it is aborted.
 
 use crate::dispatch::client_inner::ClientInner;
+use crate::dispatch::history::CallHistory;
 use crate::dispatch::retry::{FinalError, Retries};
 use crate::timers::{LONGEST_PAUSE, SETTLE_RESERVE};
 use crate::values::answer::check_count;
@@ -63,12 +64,16 @@ impl ClientInner {
         &self,
         request: CommitRequest,
         until: Instant,
+        history: &CallHistory,
         session: Option<&Session>,
     ) -> Result<Committed, CommitError> {
+        history.use_keyspaces(request.writes.iter().map(|write| &write.keyspace));
+        history.use_keyspaces(request.conditions.iter().map(|condition| &condition.keyspace));
+
         let unfinished = UnfinishedTransaction::of(&request);
         let request = v1::CommitRequest::from(request);
         let send_until = if request.writes.is_empty() { until } else { before_settle_reserve(until) };
-        let reason = match self.send_commit(&request, send_until).await {
+        let reason = match self.send_commit(&request, send_until, history).await {
             Ok(committed) => return Ok(committed),
             Err(CommitSendError::Rejected(error)) => return Err(error.into()),
             Err(CommitSendError::Unknown(reason)) => reason,
@@ -86,7 +91,7 @@ impl ClientInner {
             outcome,
             TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(AbortCause::ConditionFailed { .. })
         );
-        if lacks_details && let Ok(committed) = self.send_commit(&request, until).await {
+        if lacks_details && let Ok(committed) = self.send_commit(&request, until, history).await {
             return Ok(committed);
         }
 
@@ -106,12 +111,17 @@ impl ClientInner {
     }
 
     /// Sends a commit, with retries under the same id.
-    async fn send_commit(&self, request: &v1::CommitRequest, until: Instant) -> Result<Committed, CommitSendError> {
+    async fn send_commit(
+        &self,
+        request: &v1::CommitRequest,
+        until: Instant,
+        history: &CallHistory,
+    ) -> Result<Committed, CommitSendError> {
         let writes = request.writes.len();
         let client = ClientId(request.id.unwrap_or_default().client);
         let retries = if writes > 0 { Retries::for_write() } else { Retries::for_read() };
 
-        let answer = match self.call_with(request, until, retries).await {
+        let answer = match self.call_with(request, until, retries, history).await {
             Ok(answer) => answer,
             Err(FinalError::Unknown(reason)) => return Err(CommitSendError::Unknown(reason)),
             // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
@@ -133,7 +143,7 @@ impl ClientInner {
         until: Instant,
     ) -> Result<OutcomeResponse, Error> {
         let retries = if request.settle { Retries::for_write() } else { Retries::for_read() };
-        let answer = self.call_with(&request, until, retries).await?;
+        let answer = self.call_with(&request, until, retries, &CallHistory::new()).await?;
         Ok(answer.try_into()?)
     }
 }

@@ -9,6 +9,7 @@ use super::answer::{ConditionFailed, PhaseTimes, TransactionResult};
 use super::attempt::{Attempt, FinishedAttempt};
 use super::reader::{ReadMode, Reader};
 use crate::dispatch::backoff;
+use crate::dispatch::history::CallHistory;
 use crate::handles::client::Client;
 use crate::values::error::Error;
 use fulcrum_types::{CommitOutcome, Committed, Priority, RequestError, TransactionId};
@@ -28,6 +29,7 @@ pub(super) struct AttemptController {
     /// How the time so far was spent.
     took: PhaseTimes,
     started_at: Instant,
+    history: Arc<CallHistory>,
     attempts_max: u32,
     /// Number of attempts that have begun.
     attempts: u32,
@@ -46,6 +48,7 @@ impl AttemptController {
             until,
             took: PhaseTimes::default(),
             started_at: Instant::now(),
+            history: Arc::new(CallHistory::new()),
             attempts_max,
             attempts: 0,
             first_id: None,
@@ -58,6 +61,10 @@ impl AttemptController {
     /// The deadline of all attempts together.
     pub(super) fn until(&self) -> Instant {
         self.until
+    }
+
+    pub(super) fn history(&self) -> &CallHistory {
+        &self.history
     }
 
     pub(super) fn add_running_time(&mut self, time: Duration) {
@@ -76,6 +83,7 @@ impl AttemptController {
         aborted: Option<FinishedAttempt>,
     ) -> Result<Arc<Attempt>, Error> {
         let mut reader = self.begin_reads(client, options).await?;
+        self.history.begin_transaction_attempt();
 
         // A starving transaction locks the keys that it reads, so that other transactions cannot invalidate them.
         let now = Instant::now();
@@ -97,7 +105,8 @@ impl AttemptController {
     /// Begins an attempt that only reads, without locks.
     pub(super) async fn begin_reads(&mut self, client: &Client, options: &TransactionOptions) -> Result<Reader, Error> {
         let id = client.inner.transaction_id(self.until).await.map_err(|error| self.explain_timeout(error))?;
-        let reader = Reader::new(client.clone(), id, self.first_id, self.until, options.session.clone());
+        let reader =
+            Reader::new(client.clone(), id, self.first_id, self.until, self.history.clone(), options.session.clone());
 
         self.attempts += 1;
         self.first_id.get_or_insert(id);

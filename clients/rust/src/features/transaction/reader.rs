@@ -6,6 +6,8 @@
 //! - A read-only transaction prefetches a snapshot. If the closure reads nothing else, it needs no validation.
 //! - A transaction that was aborted repeatedly takes read locks, with the prefetch and with all further reads.
 
+use crate::dispatch::history::CallHistory;
+use crate::dispatch::retry::Retries;
 use crate::handles::client::Client;
 use crate::values::answer::check_count;
 use crate::values::error::Error;
@@ -39,6 +41,7 @@ pub(super) struct Reader {
     /// Gives the reads the age of the transaction. `None` in the first attempt.
     first_attempt: Option<TransactionId>,
     until: Instant,
+    history: Arc<CallHistory>,
     session: Option<Session>,
     takes_locks: bool,
     state: Mutex<ReaderState>,
@@ -70,9 +73,10 @@ impl Reader {
         id: TransactionId,
         first_attempt: Option<TransactionId>,
         until: Instant,
+        history: Arc<CallHistory>,
         session: Option<Session>,
     ) -> Self {
-        Self { client, id, first_attempt, until, session, takes_locks: false, state: Mutex::default() }
+        Self { client, id, first_attempt, until, history, session, takes_locks: false, state: Mutex::default() }
     }
 
     /// Makes all further reads take read locks.
@@ -119,6 +123,9 @@ impl Reader {
     /// Reads the current values from the servers.
     pub(super) async fn fetch(&self, wanted: ReadSet, mode: ReadMode) -> Result<TransactionValues, Error> {
         let ReadSet { keys, ranges } = wanted;
+        self.history.use_keyspaces(keys.iter().map(|key| &key.keyspace));
+        self.history.use_keyspaces(ranges.iter().map(|range| &range.keyspace));
+
         let key_count = keys.len();
         let range_count = ranges.len();
         let mut read = TransactionRead {
@@ -140,7 +147,7 @@ impl Reader {
         }
 
         let request = v1::TransactionReadRequest::from(read);
-        let answer = self.client.inner.call(&request, self.until).await?;
+        let answer = self.client.inner.call_with(&request, self.until, Retries::for_read(), &self.history).await?;
         let values = TransactionValues::try_from(answer)?;
         check_count("values", values.observed.len(), key_count)?;
         check_count("ranges", values.ranges.len(), range_count)?;

@@ -7,12 +7,14 @@ use super::order::Turn;
 use crate::connection::calls::{EncodedResponse, KeyCalls, QueuedCall};
 use crate::connection::routers::may_be_router_fault;
 use crate::dispatch::client_inner::ActiveCall;
+use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::FinalError;
 use crate::values::error::Error;
 use fulcrum_api::wire::batch::BatchBuilder;
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_types::AttemptError;
+use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -21,12 +23,13 @@ pub(super) struct Attempt {
     pipeline: Arc<PipelineInner>,
     slot: RequestSlot,
     until: Instant,
+    history: CallHistory,
     call: Option<Box<ActiveCall>>,
 }
 
 impl Attempt {
     pub(super) fn first(pipeline: Arc<PipelineInner>, slot: RequestSlot, until: Instant) -> Self {
-        Self { pipeline, slot, until, call: None }
+        Self { pipeline, slot, until, history: CallHistory::new(), call: None }
     }
 
     fn call(&mut self) -> &mut ActiveCall {
@@ -40,6 +43,8 @@ impl Attempt {
     /// It is not inlined, because the future would add kilobytes to the stack frame of each response.
     #[inline(never)]
     fn spawn_retry(self, failure: AttemptError) {
+        self.history.observe(Some(&failure));
+
         // A rejection may concern only one group, so it must not hold back other requests.
         let turn = if matches!(failure, AttemptError::Rejected(_)) {
             self.slot.with(|request, _| request.order_token = None);
@@ -130,7 +135,13 @@ impl QueuedCall<KeyCalls> for Attempt {
     }
 
     fn encode(&mut self, id: u64, deadline_ms: u32, message: &mut BatchBuilder<v1::PipelineOp>) {
-        self.slot.with(|_, op| message.push_attempt(id, op, deadline_ms));
+        if self.call.is_none() {
+            return self.slot.with(|_, op| message.push_attempt(id, op, deadline_ms));
+        }
+
+        // Two encoded messages in a row are one message with the fields of both.
+        let history = v1::PipelineOp { history: self.history.to_wire(), ..Default::default() }.encode_to_vec();
+        self.slot.with(|_, op| message.push_attempt(id, &[op, &history].concat(), deadline_ms));
     }
 
     fn complete(self, mut result: Result<EncodedResponse<'_>, AttemptError>) {

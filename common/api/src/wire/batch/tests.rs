@@ -6,7 +6,7 @@ use fulcrum_types::{Level, Receipt, WriteOutcome};
 
 fn op(id: u64, key: &'static str) -> v1::PipelineOp {
     let get = v1::GetRequest { keyspace: "orders".into(), key: key.into(), options: None };
-    v1::PipelineOp { id, op: Some(v1::pipeline_op::Op::Get(get)), deadline_ms: 5, trace: Bytes::new() }
+    v1::PipelineOp { id, op: Some(v1::pipeline_op::Op::Get(get)), deadline_ms: 5, ..Default::default() }
 }
 
 /// An ordinary prost message with the same encoding as a batch, for comparison.

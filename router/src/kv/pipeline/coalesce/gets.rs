@@ -1,6 +1,6 @@
 //! Coalesces gets that differ only in their keys.
 
-use super::{CoalescedRequest, OPERATIONS_MAX, Recipient};
+use super::{CoalescedRequest, OPERATIONS_MAX, PipelinedCall, Recipient};
 use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -60,7 +60,7 @@ impl GetCoalescer {
     /// Buffers a get. Returns a request if the get has filled its buffer.
     pub(super) fn add(
         &mut self,
-        id: u64,
+        call: PipelinedCall,
         keyspace: &Arc<Keyspace>,
         key: Bytes,
         consistency: ReadConsistency,
@@ -77,7 +77,7 @@ impl GetCoalescer {
             fallback: consistency.fallback,
             until,
         };
-        let recipient = Recipient { id, session: consistency.session };
+        let recipient = Recipient { call, session: consistency.session };
 
         let mut entry = match self.buffers.entry(options) {
             Entry::Occupied(entry) => entry,
@@ -114,7 +114,7 @@ pub(super) fn split(mut read: ReadRequest) -> Vec<Operation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::pipeline::coalesce::testing::keyspace;
+    use crate::kv::pipeline::coalesce::testing::{call, keyspace};
     use std::time::Duration;
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
             let level = [Level::Linearizable, Level::Eventual][usize::from(id % 3 == 0)];
             let until = now + Duration::from_secs(id / 300);
             let consistency = ReadConsistency { level, fallback: None, session: None, quorum: 0 };
-            requests.extend(coalescer.add(id, &keyspace, format!("key {id}").into(), consistency, until));
+            requests.extend(coalescer.add(call(id), &keyspace, format!("key {id}").into(), consistency, until));
         }
         assert!(!requests.is_empty(), "some requests must be full");
         assert!(requests.iter().all(|coalesced| coalesced.ids().len() == OPERATIONS_MAX));
@@ -137,7 +137,7 @@ mod tests {
         for coalesced in requests {
             let CoalescedRequest { request, recipients, .. } = coalesced;
             let (group, until, kind) = (request.group, request.until, request.kind);
-            for (id, part) in super::super::split(request, recipients) {
+            for (PipelinedCall { id, .. }, part) in super::super::split(request, recipients) {
                 let level = [Level::Linearizable, Level::Eventual][usize::from(id % 3 == 0)];
                 let key = Bytes::from(format!("key {id}"));
                 assert_eq!((part.group, part.until, part.kind), (group, until, kind));

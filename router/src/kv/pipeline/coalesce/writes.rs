@@ -1,6 +1,6 @@
 //! Coalesces writes to one group that have the same deadline and options, and different keys.
 
-use super::{CoalescedRequest, OPERATIONS_MAX, Recipient};
+use super::{CoalescedRequest, OPERATIONS_MAX, PipelinedCall, Recipient};
 use crate::dispatch::RoutedRequest;
 use crate::dispatch::key_issuer::KeyIssuer;
 use fulcrum_api::wire::kv::SingleKeyWrite;
@@ -35,7 +35,13 @@ impl CoalescedRequest {
     }
 
     /// Adds a write that the request [accepts](Self::accepts_write).
-    pub(super) fn push_write(&mut self, id: u64, slot: Slot, write: SingleKeyWrite, key_issuer: &Arc<KeyIssuer>) {
+    pub(super) fn push_write(
+        &mut self,
+        call: PipelinedCall,
+        slot: Slot,
+        write: SingleKeyWrite,
+        key_issuer: &Arc<KeyIssuer>,
+    ) {
         let Operation::Write(writes) = &mut self.request.operation else {
             unreachable!("only a write request accepts writes");
         };
@@ -52,14 +58,14 @@ impl CoalescedRequest {
         self.written_slots.insert(slot);
         let seen = self.request.keyspace.session_position(self.request.group, session.as_ref());
         writes.push(WriteRequest { idempotency, seen, ops: vec![op], quorum });
-        self.recipients.push(Recipient { id, session });
+        self.recipients.push(Recipient { call, session });
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::pipeline::coalesce::testing::keyspace;
+    use crate::kv::pipeline::coalesce::testing::{call, keyspace};
     use crate::kv::pipeline::coalesce::{Coalescer, Remainder, split};
     use bytes::Bytes;
     use fulcrum_os::SystemClock;
@@ -89,7 +95,7 @@ mod tests {
         let mut coalescer = Coalescer::new(&key_issuer);
         let mut requests = Vec::new();
         for (id, op, until) in writes {
-            requests.extend(coalescer.add_write(id, keyspace, single(id, op), until));
+            requests.extend(coalescer.add_write(call(id), keyspace, single(id, op), until));
         }
         requests.extend(coalescer.flush().concurrent);
         requests
@@ -114,7 +120,7 @@ mod tests {
             let CoalescedRequest { request, recipients, .. } = coalesced;
             assert!(ids.len() <= OPERATIONS_MAX);
             assert!(keys(&request).iter().all(|key| keyspace.group_of(key) == request.group));
-            for (id, part) in &split(request, recipients) {
+            for (PipelinedCall { id, .. }, part) in &split(request, recipients) {
                 let Operation::Write(alone) = &part.operation else { panic!("{:?}", part.operation) };
                 let [WriteRequest { idempotency: key, ops, .. }] = &alone[..] else { panic!("{alone:?}") };
                 assert_eq!(ops[0].key, format!("key {id}"));
@@ -150,7 +156,7 @@ mod tests {
         let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
         let mut coalescer = Coalescer::new(&key_issuer);
         for (id, key) in (0..).zip(["{m}1", "stays", "{m}2", "{m}1", "stays", "{m}1"]) {
-            coalescer.defer_write(id, &keyspace, single(id, put(key.into(), 1)), now);
+            coalescer.defer_write(call(id), &keyspace, single(id, put(key.into(), 1)), now);
         }
         let Remainder { concurrent: rest, sequences } = coalescer.flush();
         let mut at_once: Vec<u64> = rest.into_iter().flat_map(|one| one.ids()).collect();
@@ -186,7 +192,7 @@ mod tests {
         session.groups.insert(group, position);
         let mut coalescer = Coalescer::new(&key_issuer);
         let one = SingleKeyWrite { session: Some(session), ..single(1, op) };
-        assert!(coalescer.add_write(1, &keyspace, one, now).is_none());
+        assert!(coalescer.add_write(call(1), &keyspace, one, now).is_none());
         let coalesced = coalescer.flush().concurrent.remove(0);
         assert!(matches!(coalesced.request.operation, Operation::Write(alone) if alone[0].seen == Some(position)));
         assert_eq!(coalesced.key_guards.len(), 1);
