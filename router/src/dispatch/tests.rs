@@ -11,6 +11,7 @@ use fulcrum_types::{
     Condition, GroupId, KeyRange, KeyspaceId, Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query,
     ReadRequest, ScanQuery, SessionToken, WriteOp, WriteRequest,
 };
+use std::time::Duration;
 
 pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());

@@ -167,16 +167,12 @@ impl CallCounter {
         }
     }
 
-    /// Begins a page. The time in which the client has consumed the earlier ones is no pause.
-    pub(super) fn begin_page(&mut self) {
-        if self.has_responded {
-            self.progress = CallProgress { began: Instant::now(), state: CallState::Answered };
-        }
-    }
-
-    /// Records a response or a page.
+    /// Records the first response of a stream, and ignores later ones. The router reads ahead, so its client may never
+    /// see a later error. If the client resumes after one, that request counts.
     pub(super) fn record(&mut self, error: Option<&RequestError>) {
-        self.has_responded = true;
+        if std::mem::replace(&mut self.has_responded, true) {
+            return;
+        }
         let Some(keyspace) = &self.keyspace else { return };
         let kind = CallKind { keyspace, groups: self.group.as_slice(), level: self.level, operation: self.operation };
         kind.record(&self.metrics, self.progress, 1, error);

@@ -125,6 +125,7 @@ impl RangeDelete {
             if let Some(error) = error {
                 if progress.deleted > 0 {
                     let partial = v1::DeleteRangeProgress { skipped: 0, resume_token: previous_token, ..progress };
+                    counter.record(None);
                     let _ = client.send(Ok(partial)).await;
                 }
                 return Err(error);
@@ -138,7 +139,6 @@ impl RangeDelete {
 
             counter.record(None);
             let has_disconnected = client.send(Ok(progress.clone())).await.is_err();
-            counter.begin_page();
             if has_disconnected {
                 return Ok(progress);
             }

@@ -172,12 +172,7 @@ impl Scan {
                 until = Instant::now() + page_time;
             }
 
-            counter.begin_page();
             let page = self.next_page(until, span.context()).await;
-            if pages.is_closed() {
-                return;
-            }
-
             counter.record(page.as_ref().err());
             match page {
                 Ok(page) if !self.merge.is_finished() => {

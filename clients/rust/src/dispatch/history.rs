@@ -17,8 +17,8 @@ pub(crate) struct CallHistory {
 struct Progress {
     /// `None` before the end of the first request, unless the call is a transaction.
     state: Option<State>,
-    /// Whether a [`HistoryGuard`] owns the state.
-    is_in_flight: bool,
+    /// Whether a [`HistoryGuard`] owns the state, or the call has failed for good.
+    is_state_held: bool,
     transaction_attempt: u32,
     keyspace: Option<Box<str>>,
 }
@@ -57,7 +57,7 @@ impl CallHistory {
     pub(crate) fn begin_request(&self) -> (Option<Box<v1::CallHistory>>, HistoryGuard<'_>) {
         let mut progress = self.progress.lock();
         let message = self.message(&progress);
-        let is_concurrent = std::mem::replace(&mut progress.is_in_flight, true);
+        let is_concurrent = std::mem::replace(&mut progress.is_state_held, true);
         (message, HistoryGuard((!is_concurrent).then_some(self)))
     }
 
@@ -76,8 +76,13 @@ impl CallHistory {
         }
     }
 
+    /// Notes that a part of a batch has failed for good. Its other parts can neither fail nor recover the call again.
+    pub(crate) fn fail_for_good(&self) {
+        self.progress.lock().is_state_held = true;
+    }
+
     fn message(&self, progress: &Progress) -> Option<Box<v1::CallHistory>> {
-        let state = if progress.is_in_flight { State::Concurrent } else { progress.state? };
+        let state = if progress.is_state_held { State::Concurrent } else { progress.state? };
         Some(Box::new(v1::CallHistory {
             elapsed_us: self.began.elapsed().as_micros().try_into().unwrap_or(u64::MAX),
             state: state.into(),
@@ -101,7 +106,7 @@ impl HistoryGuard<'_> {
 impl Drop for HistoryGuard<'_> {
     fn drop(&mut self) {
         if let Some(history) = self.0 {
-            history.progress.lock().is_in_flight = false;
+            history.progress.lock().is_state_held = false;
         }
     }
 }

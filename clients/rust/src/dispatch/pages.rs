@@ -89,11 +89,15 @@ impl<T> Pages<T> {
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
         loop {
-            match self.read(inner, &open).await {
-                Ok(page) => {
-                    self.history.observe(None);
-                    return Ok(page);
-                }
+            // Routers count only the first response of a stream.
+            let is_first = self.stream.is_none();
+            let result = self.read(inner, &open).await;
+            if is_first {
+                self.history.observe(result.as_ref().err());
+            }
+
+            match result {
+                Ok(page) => return Ok(page),
                 Err(failure) => self.recover(inner, failure).await?,
             }
         }
@@ -130,7 +134,6 @@ impl<T> Pages<T> {
     /// Drops the broken stream, and pauses before the next attempt. Fails if there must be none.
     async fn recover(&mut self, inner: &ClientInner, failure: AttemptError) -> Result<(), Error> {
         self.stream = None;
-        self.history.observe(Some(&failure));
         if let Some(router) = self.router {
             inner.routers.observe_failure(router, &failure, self.until);
         }
@@ -182,6 +185,7 @@ impl Pages<v1::ScanPage> {
         };
 
         self.router = Some(router);
+        self.history.observe(Some(&failure));
         self.recover(inner, failure).await?;
         Ok(None)
     }

@@ -217,6 +217,9 @@ impl<'a> BatchGet<'a> {
                 options: self.options.read_options(),
             };
             let part = inner.call_with(&request, until, Retries::for_read(), history).await?;
+            if part.items.iter().any(has_failed) {
+                history.fail_for_good();
+            }
             answer.items.extend(part.items);
             answer.receipts.extend(part.receipts);
         }
@@ -229,6 +232,10 @@ impl<'a> BatchGet<'a> {
     }
 }
 into_future!(BatchGet -> BatchGetResult);
+
+fn has_failed(item: &Item) -> bool {
+    matches!(item.result, Some(ItemResult::Error(_))) && !is_omitted(item)
+}
 
 /// Whether the item has the error of a value that did not fit into the response.
 fn is_omitted(item: &Item) -> bool {

@@ -96,7 +96,7 @@ pub enum CallOutcome {
     PartAnswered,
     /// The cluster has not served the request.
     Failed,
-    /// The transaction must run again. It fails unless it does, but its groups have not paused.
+    /// The transaction must run again. It fails unless it does.
     Conflict,
 }
 
@@ -204,7 +204,7 @@ impl CallMetrics {
                 }
             }
             CallOutcome::Failed => series.longest_pause.observe(groups, waited, true),
-            CallOutcome::PartAnswered | CallOutcome::Conflict => {}
+            CallOutcome::PartAnswered | CallOutcome::Conflict => series.longest_pause.observe_wait(waited),
         }
     }
 

@@ -44,7 +44,11 @@ impl LongestPause {
                 pause = pause.max(self.update_group(group, took, has_failed));
             }
         }
+        self.observe_wait(pause);
+    }
 
+    /// Records a wait that does not end a series of failures. A read can succeed while all commits fail.
+    pub(super) fn observe_wait(&mut self, pause: Duration) {
         if pause > self.longest_in_period {
             self.longest_in_period = pause;
             self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
