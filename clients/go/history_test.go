@@ -13,7 +13,9 @@ import (
 	"fulcrum.example/fulcrum"
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 )
@@ -92,9 +94,11 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 			history = &pb.CallHistory{}
 			check(proto.Unmarshal([]byte(header), history))
 		}
-		if page := s.next(history); page != replyLost {
+		if page := s.next(history); page != replyBusy {
 			reply(stream, &pb.ScanPage{}, page)
 		}
+		busy := &pb.Error{Code: "OVERLOADED", Action: pb.ErrorAction_ERROR_ACTION_RETRY}
+		return must(status.New(codes.Unavailable, "scripted").WithDetails(busy)).Err()
 	case "Kv/Pipeline":
 		s.serveKeys(stream)
 	case "Transactions/Pipeline":
@@ -144,14 +148,15 @@ func TestWriteStaysOneCallUnderANewID(t *testing.T) {
 }
 
 func TestLaterPagesOmitTheTimeOfTheApplication(t *testing.T) {
-	client, routers := scripted(t, `scan {rows {key: "key" value {}} resume_token: "1"}`, replyLost, "")
+	const page = `rows {key: "key" value {}} resume_token: "1"`
+	client, routers := scripted(t, "scan {"+page+"}", page, replyBusy, "")
 	var askedAt time.Time
 	for _, err := range plain(client).Scan(ctx, fulcrum.Range{}) {
 		check(err)
 		time.Sleep(100 * time.Millisecond)
 		askedAt = time.Now()
 	}
-	equal(t, routers.states(), "none ANSWERED ANSWERED")
+	equal(t, routers.states(), "none ANSWERED ANSWERED FAILED")
 	equal(t, int64(routers.histories[2].ElapsedUs) <= time.Since(askedAt).Microseconds(), true)
 }
 

@@ -206,6 +206,11 @@ type resumable struct {
 // next receives the next response before ctx ends.
 func (s *resumable) next(ctx context.Context, c *Client, r *retries, response proto.Message) error {
 	return c.call(ctx, r, func(current *router) error {
+		// Routers count only the first response of a stream.
+		if s.stream != nil {
+			return s.attempt(ctx, current, response)
+		}
+
 		taken, encoded := s.history.beginRequest()
 		var headers []string
 		if encoded != nil {

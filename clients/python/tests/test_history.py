@@ -9,9 +9,11 @@ from typing import Any
 
 import grpclib.server
 import pytest
+from google.protobuf import any_pb2
 from grpclib.const import Cardinality, Handler
 
 import fulcrum
+from fulcrum._connection import STATUS_DETAILS_FIELD, _ErrorDetails
 from fulcrum._history import ANSWERED, CONCURRENT, FAILED, NO_RESPONSE
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, transactions_pb2 as txn, types_pb2 as pb
 
@@ -29,6 +31,13 @@ READ = {"read": {"observed": [txn.Observed()]}}
 COMMITTED = {"commit": txn.CommitResponse(committed={})}
 LOST = "ends the stream"
 SILENT = "sends nothing"
+
+
+class ErrorEncoder(_ErrorDetails):
+    def encode(self, status: Any, message: str | None, details: Any) -> bytes:
+        packed = any_pb2.Any()
+        packed.Pack(details)
+        return bytes([STATUS_DETAILS_FIELD << 3 | 2, packed.ByteSize()]) + packed.SerializeToString()
 
 
 class Routers:
@@ -70,7 +79,9 @@ class Routers:
         await stream.recv_message()
         header = stream.metadata.get("fulcrum-call-bin")
         self.histories.append(header and pb.CallHistory.FromString(header))
-        if (response := next(self._script)) != LOST:
+        for response in next(self._script):
+            if "error" in response:
+                raise grpclib.GRPCError(grpclib.Status.UNAVAILABLE, "scripted", pb.Error(**response["error"]))
             await stream.send_message(stream._send_type(**response))
 
     async def _unscripted(self, stream: Any) -> None:
@@ -88,7 +99,7 @@ async def scripted(*script: Any) -> AsyncIterator[tuple[Any, Routers]]:
         for _ in range(2):
             listener = socket.create_server(("127.0.0.1", 0))
             addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
-            server = grpclib.server.Server([routers])
+            server = grpclib.server.Server([routers], status_details_codec=ErrorEncoder())
             await server.start(sock=listener)
             stack.callback(server.close)
         yield await stack.enter_async_context(fulcrum.aio.connect(",".join(addresses), timeout=30)), routers
@@ -105,19 +116,20 @@ async def test_retries_carry_the_last_response_of_any_router() -> None:
 
 
 async def test_a_write_stays_one_call_under_a_new_id_and_outside_the_pipeline() -> None:
-    async with scripted(BUSY, EXPIRED, WRITTEN, LOST, APPLIED) as (db, routers):
+    async with scripted(BUSY, EXPIRED, WRITTEN, [BUSY], [APPLIED]) as (db, routers):
         await db.keyspace("a").put("key", "")
         await db.keyspace("a").put("key", bytes(100_000))
-    assert routers.states() == [None, FAILED, ANSWERED, None, NO_RESPONSE]
+    assert routers.states() == [None, FAILED, ANSWERED, None, FAILED]
 
 
 async def test_a_resumed_scan_omits_the_time_of_the_application() -> None:
-    async with scripted({"rows": [{"key": b"key", "value": {}}], "resume_token": b"1"}, LOST, {}) as (db, routers):
+    page = {"rows": [{"key": b"key", "value": {}}], "resume_token": b"1"}
+    async with scripted([page, BUSY], [BUSY], [{}]) as (db, routers):
         async for _ in db.keyspace("a").scan():
             await asyncio.sleep(0.1)
             asked_at = time.monotonic()
         assert routers.histories[2].elapsed_us <= (time.monotonic() - asked_at) * 1e6
-    assert routers.states() == [None, ANSWERED, ANSWERED]
+    assert routers.states() == [None, ANSWERED, FAILED]
 
 
 async def test_the_parts_and_repeated_items_of_a_batch_are_one_call() -> None:

@@ -280,6 +280,8 @@ export class Core {
   async *stream<Q, R>(method: Method<Q, R>, request: NoInfer<Q>, retries: Retries): AsyncGenerator<R, void> {
     let responses: AsyncGenerator<R, void> | undefined;
     const attempt: Attempt<R> = async (router, history) => {
+      // Routers count only the first response of a stream.
+      if (responses) retries.history?.endRequest(history);
       const current = responses ?? router.responses(method, request, retries, history);
       // If the read fails, the next attempt opens a new stream.
       responses = undefined;

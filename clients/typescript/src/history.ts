@@ -43,7 +43,7 @@ export class History {
   }
 
   endRequest(sent: v1.ICallHistory | undefined, state: State = STATE_ANSWERED): void {
-    if (sent?.state === STATE_CONCURRENT) return;
+    if (!this.isHeld || sent?.state === STATE_CONCURRENT) return;
     this.isHeld = false;
     this.state = state || this.state;
   }

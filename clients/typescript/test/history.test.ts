@@ -28,6 +28,12 @@ function send(stream: http2.ServerHttp2Stream, message: { finish(): Uint8Array }
   stream.write(Buffer.concat([prefix, bytes]));
 }
 
+function endAsBusy(stream: http2.ServerHttp2Stream): void {
+  const details = [{ typeUrl: '/fulcrum.v1.Error', value: v1.Error.encode(BUSY.error).finish() }];
+  const status = Buffer.from(v1.RpcStatus.encode({ details }).finish()).toString('base64');
+  stream.on('wantTrailers', () => stream.sendTrailers({ 'grpc-status': 14, 'grpc-status-details-bin': status })).end();
+}
+
 /** Gives each request the next response of a script, and records its history. */
 class Routers {
   readonly histories: (v1.CallHistory | null)[] = [];
@@ -41,7 +47,7 @@ class Routers {
 
   serve(stream: http2.ServerHttp2Stream, headers: http2.IncomingHttpHeaders): void {
     let unread = Buffer.alloc(0);
-    stream.on('error', () => {}).respond();
+    stream.on('error', () => {}).respond({}, { waitForTrailers: headers[':path']!.endsWith('/Scan') });
     stream.on('data', (chunk: Buffer) => {
       unread = Buffer.concat([unread, chunk]);
       while (unread.length >= 5 && unread.length >= 5 + unread.readUInt32BE(1)) {
@@ -60,8 +66,8 @@ class Routers {
     if (path.endsWith('/Scan')) {
       const header = headers['fulcrum-call-bin'];
       const page = this.next(header ? v1.CallHistory.decode(Buffer.from(`${header}`, 'base64')) : null);
-      if (page !== LOST) send(stream, v1.ScanPage.encode(page));
-      return void stream.end();
+      if (page !== BUSY) send(stream, v1.ScanPage.encode(page));
+      return endAsBusy(stream);
     }
 
     const isKv = path.endsWith('Kv/Pipeline');
@@ -114,14 +120,14 @@ describe('the history of a call', () => {
 
   it('omits the time of the application from a resumed scan', async (t) => {
     const page = { rows: [{ key: Buffer.from('key'), value: {} }], resumeToken: Buffer.from('1') };
-    const { keyspace, routers } = await scripted(t, page, LOST, {});
+    const { keyspace, routers } = await scripted(t, page, BUSY, {});
     let askedAt = Infinity;
     for await (const _ of keyspace.scan()) {
       await sleep(100);
       askedAt = performance.now();
     }
     assert.ok(numberOf(routers.histories[2]!.elapsedUs) <= (performance.now() - askedAt) * 1000);
-    assert.equal(routers.states, 'none ANSWERED ANSWERED');
+    assert.equal(routers.states, 'none ANSWERED FAILED');
   });
 
   it('covers the parts and the repeated items of a batch', async (t) => {

@@ -268,7 +268,8 @@ class Core:
                 self._switch_if_at_fault(router, "UNKNOWN", retries.deadline)
                 failure: FulcrumError = UnknownOutcomeError("no response from the router (timed out)")
             except FulcrumError as error:
-                state = state_after(error.details) or state
+                # Routers count only the first response of a stream.
+                state = state or state_after(error.details)
                 failure = self.observe_error(error, router, retries.deadline)
 
             if history:
