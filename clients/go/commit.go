@@ -252,14 +252,13 @@ func (tx *Tx) settle(ctx context.Context, commit *pb.CommitRequest, cause *Error
 	// The home group aborts the transaction if it is still undecided.
 	home := &pb.KeyRef{Keyspace: commit.Writes[0].Keyspace, Key: commit.Writes[0].Write.Key}
 	request := &pb.TransactionOutcomeRequest{Id: commit.Id, FirstWritten: home, FirstWrittenVerified: true, Settle: true}
-	lookUp := func(ctx context.Context) (bool, error) { return tx.lookUp(ctx, request) }
 
-	isCommitted, err := lookUp(ctx)
+	isCommitted, err := tx.lookUp(ctx, tx.reader.history, request)
 	switch {
 	case err != nil:
 		const format = "the transaction may have committed (%s); call LookUp of this error before you run it again"
 		failure := unknownOutcome(format, summary(cause)).causedBy(cause.cause)
-		failure.lookUp = lookUp
+		failure.lookUp = func(ctx context.Context) (bool, error) { return tx.lookUp(ctx, nil, request) }
 		return failure
 	case isCommitted:
 		return nil
@@ -268,11 +267,14 @@ func (tx *Tx) settle(ctx context.Context, commit *pb.CommitRequest, cause *Error
 	}
 }
 
-func (tx *Tx) lookUp(ctx context.Context, request *pb.TransactionOutcomeRequest) (bool, error) {
+func (tx *Tx) lookUp(ctx context.Context, h *history, request *pb.TransactionOutcomeRequest) (bool, error) {
 	ctx, cancel := tx.client.limit(ctx)
 	defer cancel()
 	outcome := &pb.TransactionOutcomeResponse{}
-	if err := tx.client.unary(ctx, &retries{}, "Transactions/GetOutcome", request, outcome); err != nil {
+	err := tx.client.call(ctx, &retries{}, func(current *router) error {
+		return current.unary(ctx, "Transactions/GetOutcome", request, outcome, h.lookUpHeaders()...)
+	})
+	if err != nil {
 		return false, unknownOutcome("the outcome is still unknown (%s); look it up again", summary(asError(err)))
 	}
 

@@ -43,13 +43,24 @@ func (h *history) beginRequest() (pb.CallHistory_State, []byte) {
 	if taken == stateNoResponse && h.transactionAttempt == 0 && !h.hasSent.Swap(true) {
 		return taken, nil
 	}
+	return taken, h.encode(taken)
+}
 
+// lookUpHeaders carries the history and leaves its state. Routers count a lookup only if the transaction has committed.
+func (h *history) lookUpHeaders() []string {
+	if h == nil {
+		return nil
+	}
+	return []string{historyHeader, string(h.encode(pb.CallHistory_State(h.state.Load())))}
+}
+
+func (h *history) encode(state pb.CallHistory_State) []byte {
 	// Only the name of the keyspace can fail to encode, and the request has that name too.
 	encoded, _ := proto.Marshal(&pb.CallHistory{
-		ElapsedUs: uint64(time.Since(h.begunAt).Microseconds()), State: taken,
+		ElapsedUs: uint64(time.Since(h.begunAt).Microseconds()), State: state,
 		TransactionAttempt: h.transactionAttempt, Keyspace: h.keyspace,
 	})
-	return taken, encoded
+	return encoded
 }
 
 func (h *history) endRequest(taken, result pb.CallHistory_State) {

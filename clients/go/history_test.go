@@ -2,6 +2,7 @@ package fulcrum_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
@@ -27,6 +28,7 @@ const (
 	replyUnknown   = `error {code: "UNKNOWN" action: ERROR_ACTION_CHECK_OUTCOME}`
 	replyExpired   = `error {code: "OUTCOME_EXPIRED" action: ERROR_ACTION_FIX_REQUEST}`
 	replyAborted   = `error {code: "ABORTED" action: ERROR_ACTION_RESTART_TRANSACTION}`
+	replyRejected  = `error {code: "UNAUTHENTICATED" action: ERROR_ACTION_FIX_REQUEST}`
 	replyGot       = `get {value {}}`
 	replyWritten   = `write {outcome {applied {}}}`
 	replyRead      = `read {observed {value {}}}`
@@ -89,16 +91,9 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 	case "Admin/GetKeyspace":
 		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC}")
 	case "Kv/Scan":
-		var history *pb.CallHistory
-		for _, header := range metadata.ValueFromIncomingContext(stream.Context(), "fulcrum-call-bin") {
-			history = &pb.CallHistory{}
-			check(proto.Unmarshal([]byte(header), history))
-		}
-		if page := s.next(history); page != replyBusy {
-			reply(stream, &pb.ScanPage{}, page)
-		}
-		busy := &pb.Error{Code: "OVERLOADED", Action: pb.ErrorAction_ERROR_ACTION_RETRY}
-		return must(status.New(codes.Unavailable, "scripted").WithDetails(busy)).Err()
+		return s.serveSingle(stream, &pb.ScanPage{})
+	case "Transactions/GetOutcome":
+		return s.serveSingle(stream, &pb.TransactionOutcomeResponse{})
 	case "Kv/Pipeline":
 		s.serveKeys(stream)
 	case "Transactions/Pipeline":
@@ -109,6 +104,19 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 		}
 	}
 	return nil
+}
+
+func (s *scriptedRouters) serveSingle(stream grpc.ServerStream, response proto.Message) error {
+	var history *pb.CallHistory
+	for _, header := range metadata.ValueFromIncomingContext(stream.Context(), "fulcrum-call-bin") {
+		history = &pb.CallHistory{}
+		check(proto.Unmarshal([]byte(header), history))
+	}
+	if text := s.next(history); text != replyBusy {
+		reply(stream, response, text)
+	}
+	busy := &pb.Error{Code: "OVERLOADED", Action: pb.ErrorAction_ERROR_ACTION_RETRY}
+	return must(status.New(codes.Unavailable, "scripted").WithDetails(busy)).Err()
 }
 
 func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) {
@@ -195,4 +203,24 @@ func TestTransactionHasOneHistoryOverAllRuns(t *testing.T) {
 		equal(t, routers.histories[index].TransactionAttempt, attempt)
 		equal(t, routers.histories[index].Keyspace, "first")
 	}
+}
+
+func TestOnlyTheAutomaticLookupCarriesTheHistoryAndLeavesItsState(t *testing.T) {
+	client, routers := scripted(t,
+		replyUnknown, replyRejected, "state: STATE_ABORTED",
+		replyExpired, replyBusy, "state: STATE_UNSPECIFIED",
+		"state: STATE_COMMITTED")
+	err := client.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error {
+		client.Keyspace("first").In(tx).Put("key", nil)
+		return nil
+	})
+	var unknown *fulcrum.Error
+	equal(t, errors.As(err, &unknown), true)
+	equal(t, must(unknown.LookUp(ctx)), true)
+
+	equal(t, routers.states(), "UNSPECIFIED FAILED FAILED FAILED ANSWERED ANSWERED none")
+	retry := routers.histories[5]
+	equal(t, retry.GetKeyspace(), "first")
+	equal(t, retry.GetTransactionAttempt(), uint32(2))
+	equal(t, retry.GetElapsedUs() > routers.histories[4].GetElapsedUs(), true)
 }

@@ -262,12 +262,12 @@ func (s *resumable) close() {
 }
 
 // unary makes one attempt of a call with one response.
-func (r *router) unary(ctx context.Context, method string, request, response proto.Message) error {
+func (r *router) unary(ctx context.Context, method string, request, response proto.Message, headers ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, wireTimeoutMax)
 	defer cancel()
 	call := resumable{lifetime: ctx, method: method, request: request}
 	defer call.close()
-	return call.attempt(ctx, r, response)
+	return call.attempt(ctx, r, response, headers...)
 }
 
 func (c *Client) unary(ctx context.Context, r *retries, method string, request, response proto.Message) error {

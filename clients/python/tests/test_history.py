@@ -24,6 +24,7 @@ STOPPED = {"error": {"code": "STOPPED", "action": pb.ERROR_ACTION_RETRY}}
 UNKNOWN = {"error": {"code": "UNKNOWN", "action": pb.ERROR_ACTION_CHECK_OUTCOME}}
 EXPIRED = {"error": {"code": "OUTCOME_EXPIRED", "action": pb.ERROR_ACTION_FIX_REQUEST}}
 ABORTED = {"error": {"code": "ABORTED", "action": pb.ERROR_ACTION_RESTART_TRANSACTION}}
+REJECTED = {"error": {"code": "UNAUTHENTICATED", "action": pb.ERROR_ACTION_FIX_REQUEST}}
 GOT = {"get": kv.GetResponse()}
 APPLIED = {"outcome": {"applied": {"version": 1}}}
 WRITTEN = {"write": APPLIED}
@@ -54,6 +55,7 @@ class Routers:
         methods = {
             "Kv/Pipeline": (self._pipeline, kv.PipelineRequest, kv.PipelineResponse),
             "Transactions/Pipeline": (self._pipeline, txn.TransactionPipelineRequest, txn.TransactionPipelineResponse),
+            "Transactions/GetOutcome": (self._single, txn.TransactionOutcomeRequest, txn.TransactionOutcomeResponse),
             "Kv/Scan": (self._single, kv.ScanRequest, kv.ScanPage),
             "Kv/Put": (self._single, kv.PutRequest, kv.WriteResponse),
             "Kv/OpenSession": (self._unscripted, kv.OpenSessionRequest, kv.OpenSessionResponse),
@@ -172,3 +174,19 @@ async def test_one_read_holds_the_state_until_it_is_cancelled() -> None:
     async with scripted(SILENT, BUSY, READ, COMMITTED) as (db, routers):
         await db.transact(work)
     assert routers.states() == [NO_RESPONSE, CONCURRENT, CONCURRENT, NO_RESPONSE]
+
+
+async def test_only_the_automatic_lookup_carries_the_history_and_leaves_its_state() -> None:
+    async def work(t: Any) -> None:
+        t.put("a", "key", "")
+
+    first_run = (UNKNOWN, REJECTED, [{"state": "STATE_ABORTED"}])
+    second_run = (EXPIRED, [BUSY], [{"state": "STATE_UNSPECIFIED"}])
+    async with scripted(*first_run, *second_run, [{"state": "STATE_COMMITTED"}]) as (db, routers):
+        with pytest.raises(fulcrum.UnknownOutcomeError) as raised:
+            await db.transact(work)
+        assert await db.outcome(raised.value)
+
+    assert routers.states() == [NO_RESPONSE, FAILED, FAILED, FAILED, ANSWERED, ANSWERED, None]
+    assert (routers.histories[5].keyspace, routers.histories[5].transaction_attempt) == ("a", 2)
+    assert routers.histories[5].elapsed_us > routers.histories[4].elapsed_us > routers.histories[3].elapsed_us

@@ -28,11 +28,12 @@ export class History {
   private state: State = STATE_UNSPECIFIED;
   private isHeld = false;
   private isFirst = true;
+  private isFrozen = false;
 
   /** Returns what the request carries. The caller passes that to `endRequest`, also after a cancellation. */
   beginRequest(): v1.ICallHistory | undefined {
     const state = this.isHeld ? STATE_CONCURRENT : this.state;
-    this.isHeld = true;
+    this.isHeld ||= !this.isFrozen;
     if (this.isFirst && this.transactionAttempt === 0) {
       this.isFirst = false;
       return undefined;
@@ -43,9 +44,16 @@ export class History {
   }
 
   endRequest(sent: v1.ICallHistory | undefined, state: State = STATE_ANSWERED): void {
-    if (!this.isHeld || sent?.state === STATE_CONCURRENT) return;
+    if (this.isFrozen || !this.isHeld || sent?.state === STATE_CONCURRENT) return;
     this.isHeld = false;
     this.state = state || this.state;
+  }
+
+  /** Returns a copy whose state never changes. Routers count a lookup only if the transaction has committed. */
+  frozen(): History {
+    const copy: History = Object.assign(new History(), this);
+    copy.isFrozen = true;
+    return copy;
   }
 
   /** A part of a batch has failed for good. Answers to its other parts must not count as a recovery. */

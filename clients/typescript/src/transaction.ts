@@ -425,9 +425,9 @@ export class Transaction {
   /** Returns if the transaction has committed although its commit has no response. */
   private async settle({ id }: v1.ICommitRequest, home: v1.IKeyRef, cause: Error): Promise<undefined> {
     // The home group aborts the transaction if it is still undecided.
-    const lookUp = async (deadline = this.core.deadline()) => {
+    const lookUp = async (retries = new Retries(this.core.deadline())) => {
       const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
-      const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, new Retries(deadline));
+      const { state, parts } = await this.core.unary(wire.rpc.transactionOutcome, request, retries);
       for (const { session } of this.keyspaces) {
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
       }
@@ -437,7 +437,8 @@ export class Transaction {
       return undefined;
     };
 
-    const isCommitted = await lookUp(this.limits.lookUp).catch(() => undefined);
+    const retries = new Retries(this.limits.lookUp, undefined, this.reader.history.frozen());
+    const isCommitted = await lookUp(retries).catch(() => undefined);
     if (isCommitted) return;
     if (isCommitted === false) throw new TransactionAbortedError('ABORTED', 'the commit had no response', { cause });
 

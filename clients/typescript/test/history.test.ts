@@ -14,6 +14,7 @@ const STOPPED = { error: { code: 'STOPPED', action: v1.ErrorAction.ERROR_ACTION_
 const UNKNOWN = { error: { code: 'UNKNOWN', action: v1.ErrorAction.ERROR_ACTION_CHECK_OUTCOME } };
 const EXPIRED = { error: { code: 'OUTCOME_EXPIRED', action: v1.ErrorAction.ERROR_ACTION_FIX_REQUEST } };
 const ABORTED = { error: { code: 'ABORTED', action: v1.ErrorAction.ERROR_ACTION_RESTART_TRANSACTION } };
+const REJECTED = { error: { code: 'UNAUTHENTICATED', action: v1.ErrorAction.ERROR_ACTION_FIX_REQUEST } };
 const GOT = { get: { receipt: {} } };
 const WRITTEN = { write: { outcome: { applied: { version: 1 } }, receipt: {} } };
 const READ = { read: { observed: [{}] } };
@@ -47,7 +48,7 @@ class Routers {
 
   serve(stream: http2.ServerHttp2Stream, headers: http2.IncomingHttpHeaders): void {
     let unread = Buffer.alloc(0);
-    stream.on('error', () => {}).respond({}, { waitForTrailers: headers[':path']!.endsWith('/Scan') });
+    stream.on('error', () => {}).respond({}, { waitForTrailers: !headers[':path']!.endsWith('/Pipeline') });
     stream.on('data', (chunk: Buffer) => {
       unread = Buffer.concat([unread, chunk]);
       while (unread.length >= 5 && unread.length >= 5 + unread.readUInt32BE(1)) {
@@ -63,10 +64,11 @@ class Routers {
     if (path.endsWith('/OpenSession')) return send(stream, v1.OpenSessionResponse.encode({}));
     if (path.endsWith('/GetKeyspace'))
       return send(stream, v1.Keyspace.encode({ options: { mode: v1.Mode.MODE_SYNC } }));
-    if (path.endsWith('/Scan')) {
+    if (path.endsWith('/Scan') || path.endsWith('/GetOutcome')) {
       const header = headers['fulcrum-call-bin'];
-      const page = this.next(header ? v1.CallHistory.decode(Buffer.from(`${header}`, 'base64')) : null);
-      if (page !== BUSY) send(stream, v1.ScanPage.encode(page));
+      const response = this.next(header ? v1.CallHistory.decode(Buffer.from(`${header}`, 'base64')) : null);
+      const type = path.endsWith('/Scan') ? v1.ScanPage : v1.TransactionOutcomeResponse;
+      if (response !== BUSY) send(stream, type.encode(response));
       return endAsBusy(stream);
     }
 
@@ -153,6 +155,20 @@ describe('the history of a call', () => {
     assert.equal(routers.states, 'UNSPECIFIED ANSWERED FAILED ANSWERED');
     const attempts = routers.histories.map((history) => `${history!.keyspace}${history!.transactionAttempt}`);
     assert.deepEqual(attempts, ['a1', 'a1', 'a2', 'a2']);
+  });
+
+  it('accompanies only the automatic lookup, which leaves its state', async (t) => {
+    const { STATE_ABORTED, STATE_COMMITTED, STATE_UNSPECIFIED } = v1.TransactionOutcomeResponse.State;
+    const firstRun = [UNKNOWN, REJECTED, { state: STATE_ABORTED }];
+    const secondRun = [EXPIRED, BUSY, { state: STATE_UNSPECIFIED }];
+    const { db, keyspace, routers } = await scripted(t, ...firstRun, ...secondRun, { state: STATE_COMMITTED });
+    const unknown = await db.transact(async (tx) => tx.put(keyspace, 'key', '')).catch((error) => error);
+    assert.equal(await unknown.lookUp(), true);
+
+    assert.equal(routers.states, 'UNSPECIFIED FAILED FAILED FAILED ANSWERED ANSWERED none');
+    const retry = routers.histories[5]!;
+    assert.deepEqual([retry.keyspace, retry.transactionAttempt], ['a', 2]);
+    assert.ok(numberOf(retry.elapsedUs) > numberOf(routers.histories[4]!.elapsedUs));
   });
 
   it('gives its state to one of two concurrent reads', async (t) => {

@@ -128,7 +128,7 @@ class Client:
         """
         if not error._commit:
             return None
-        return await look_up(self._core, error._commit, error._sessions, self._core.deadline())
+        return await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline()))
 
     def snapshot(self, *keyspaces: Handle[Any] | str, timeout: Seconds = None) -> Opening[Snapshot]:
         """Takes a snapshot of keyspaces, for reads of any size. Use it in a `with` block, or close it.

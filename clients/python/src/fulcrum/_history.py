@@ -1,5 +1,7 @@
 """The history of a call. With it, routers count the call once, however many requests it needs."""
 
+import copy
+
 from fulcrum._runtime import now
 from fulcrum.v1 import types_pb2 as pb
 
@@ -25,6 +27,7 @@ class History:
     transaction_attempt = 0
     keyspace = ""
     """The keyspace in which a transaction counts."""
+    _is_frozen = False
 
     def __init__(self) -> None:
         self.begun = now()
@@ -35,7 +38,7 @@ class History:
     def begin_request(self) -> pb.CallHistory | None:
         """Returns what the request carries. The caller passes that to `end_request`, also after a cancellation."""
         state = CONCURRENT if self._is_held else self._state
-        self._is_held = True
+        self._is_held |= not self._is_frozen
         if self._is_first and not self.transaction_attempt:
             self._is_first = False
             return None
@@ -48,10 +51,16 @@ class History:
         )
 
     def end_request(self, sent: pb.CallHistory | None, state: State) -> None:
-        if sent is None or sent.state != CONCURRENT:
+        if not self._is_frozen and (sent is None or sent.state != CONCURRENT):
             self._is_held = False
             self._state = state or self._state
 
     def keep_failed(self) -> None:
         """A part of a batch has failed for good. Answers to its other parts must not count as a recovery."""
         self._is_held |= self._state == FAILED
+
+    def frozen(self) -> "History":
+        """Returns a copy whose state never changes. Routers count a lookup only if the transaction has committed."""
+        history = copy.copy(self)
+        history._is_frozen = True
+        return history

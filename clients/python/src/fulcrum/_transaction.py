@@ -310,9 +310,10 @@ class Transaction:
 
     async def _settle(self, cause: FulcrumError, deadline: float) -> txn.CommitResponse:
         """Looks up the outcome of a commit that has no response."""
+        retries = Retries(deadline, history=self._reader.history.frozen())
         is_committed = None
         with contextlib.suppress(FulcrumError):
-            is_committed = await look_up(self._core, self._request, self._written_sessions(), deadline)
+            is_committed = await look_up(self._core, self._request, self._written_sessions(), retries)
 
         if is_committed is None:
             reason = f"the transaction may have committed ({cause}); call `outcome` before you run it again"
@@ -392,11 +393,11 @@ def _may_run_again(error: FulcrumError) -> bool:
     return error.code in ("ABORTED", "OUTCOME_EXPIRED") and not is_by_operator
 
 
-async def look_up(core: Core, commit: txn.CommitRequest, sessions: Iterable[Session], deadline: float) -> bool | None:
+async def look_up(core: Core, commit: txn.CommitRequest, sessions: Iterable[Session], retries: Retries) -> bool | None:
     """Asks the home group whether a transaction has committed. The group aborts it if it is undecided."""
     home = txn.KeyRef(keyspace=commit.writes[0].keyspace, key=commit.writes[0].write.key)
     lookup = txn.TransactionOutcomeRequest(id=commit.id, first_written=home, first_written_verified=True, settle=True)
-    outcome = await core.call(wire.TRANSACTION_OUTCOME, lookup, Retries(deadline))
+    outcome = await core.call(wire.TRANSACTION_OUTCOME, lookup, retries)
 
     for session in {*sessions, *(core.sessions[written.keyspace] for written in commit.writes)}:
         session.unknown_groups.update(part.group for part in outcome.parts)
