@@ -20,7 +20,8 @@ use fulcrum_server::listener::StreamMessages;
 use fulcrum_server::metrics::{CallMetrics, RequestMetrics};
 use fulcrum_server::pools::Account;
 use fulcrum_types::{
-    CommitRequest, OutcomeRequest, Receipt, RequestError, ResolveRequest, TraceContext, TransactionRead,
+    CommitRequest, OutcomeRequest, Receipt, RequestError, ResolveRequest, TraceContext, TransactionOutcome,
+    TransactionRead,
 };
 use futures::stream::BoxStream;
 use measurement::Measurement;
@@ -225,11 +226,20 @@ impl Transactions for TransactionsService {
     ) -> Result<Response<v1::TransactionOutcomeResponse>, Status> {
         let until = self.deadline(timeout::asked(&request));
         let caller = Caller::of(&request)?;
+        let history = call_history::from_metadata(request.metadata());
         let outcome = async {
             let request = request.into_inner();
             request.check(&caller)?;
             let verified = request.first_written_verified;
-            self.coordinator.outcome(OutcomeRequest::try_from(request)?, verified, until).await
+            let lookup = OutcomeRequest::try_from(request)?;
+
+            let measure = |(home, history)| Measurement::of_lookup(&self.coordinator.map(), home, &caller, history);
+            let measurement = lookup.first_written.as_ref().zip(history.as_ref()).map(measure);
+            let response = self.coordinator.outcome(lookup, verified, until).await?;
+            if let (Some(measurement), TransactionOutcome::Committed(_)) = (measurement, &response.outcome) {
+                measurement.end(&self.calls, &self.requests, None);
+            }
+            Ok(response)
         };
         respond(outcome.await)
     }

@@ -12,6 +12,7 @@ mod weighted;
 
 pub use calls::{CallMetrics, CallOutcome, CallProgress, CallSample, CallState, DEFAULT_LATENCY_GOAL};
 pub use outcomes::{action_name, cause};
+pub use pauses::CallStep;
 pub use requests::{RequestMetrics, RequestSample};
 
 /// The types that [`declare_metrics!`](crate::declare_metrics) accepts.

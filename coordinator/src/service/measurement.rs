@@ -4,8 +4,10 @@
 use fulcrum_api::wire::v1::CallHistory;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_server::auth::Caller;
-use fulcrum_server::metrics::{CallMetrics, CallOutcome, CallProgress, CallSample, RequestMetrics, RequestSample};
-use fulcrum_types::{CommitRequest, ErrorAction, GroupId, Level, Locking, RequestError, TransactionRead};
+use fulcrum_server::metrics::{
+    CallMetrics, CallOutcome, CallProgress, CallSample, CallStep, RequestMetrics, RequestSample,
+};
+use fulcrum_types::{CommitRequest, ErrorAction, GroupId, Level, Locking, NamedKey, RequestError, TransactionRead};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -14,8 +16,8 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Read,
-    /// A consistent read that is a whole transaction.
-    OnlyRead,
+    /// It completes a read-only transaction, which then needs no commit.
+    ConsistentRead,
     Commit,
 }
 
@@ -23,7 +25,7 @@ impl Step {
     /// The labels `level` and `operation` of the request.
     fn labels(self) -> (&'static str, &'static str) {
         match self {
-            Step::Read | Step::OnlyRead => (Level::Linearizable.name(), "transaction_read"),
+            Step::Read | Step::ConsistentRead => (Level::Linearizable.name(), "transaction_read"),
             Step::Commit => ("transaction", "commit"),
         }
     }
@@ -48,8 +50,7 @@ impl<'a> Measurement<'a> {
         caller: &Caller,
         history: Option<&'a CallHistory>,
     ) -> Self {
-        let has_function = history.is_some_and(|history| history.transaction_attempt > 0);
-        let step = if read.consistent && !has_function { Step::OnlyRead } else { Step::Read };
+        let step = if read.consistent { Step::ConsistentRead } else { Step::Read };
         let mut measurement = Self::begin(map, step, caller, history);
 
         // A release reads nothing, and succeeds even if its groups are unavailable.
@@ -85,6 +86,13 @@ impl<'a> Measurement<'a> {
         for range in &commit.ranges {
             measurement.add(map, &range.keyspace, None);
         }
+        measurement
+    }
+
+    /// Measures the lookup after a commit with an unknown outcome. Record it only if the transaction has committed.
+    pub(super) fn of_lookup(map: &ClusterMap, home: &NamedKey, caller: &Caller, history: &'a CallHistory) -> Self {
+        let mut measurement = Self::begin(map, Step::Commit, caller, Some(history));
+        measurement.add(map, &home.keyspace, Some(&home.what));
         measurement
     }
 
@@ -138,7 +146,19 @@ impl<'a> Measurement<'a> {
         let CallProgress { began, state } = CallProgress::of(self.history, self.arrived);
         let latency = self.arrived - began + waited;
         let groups = &self.groups;
-        metrics.record(&CallSample { keyspace, groups, level, operation, calls: 1, state, outcome, latency, waited });
+        let step = if self.step == Step::Read { CallStep::Part } else { CallStep::Main };
+        metrics.record(&CallSample {
+            keyspace,
+            groups,
+            level,
+            operation,
+            calls: 1,
+            state,
+            step,
+            outcome,
+            latency,
+            waited,
+        });
 
         if let (Step::Commit, None, Some(history)) = (self.step, error, self.history) {
             metrics.record_commit(keyspace, history.transaction_attempt.max(1));
@@ -149,7 +169,7 @@ impl<'a> Measurement<'a> {
         let is_conflict = error.is_some_and(|error| error.action() == ErrorAction::RestartTransaction);
         let outcome = match CallOutcome::of(error)? {
             CallOutcome::Answered if is_conflict => CallOutcome::Conflict,
-            CallOutcome::Answered if self.step == Step::Read => CallOutcome::PartAnswered,
+            CallOutcome::Answered if self.step == Step::Read => CallOutcome::Answered,
             ending => return Some(ending),
         };
         // Without a history, each request would look like a new call. Only one that can end the transaction counts.

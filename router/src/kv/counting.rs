@@ -5,7 +5,7 @@ use crate::dispatch::{Dispatch, RoutedRequest};
 use fulcrum_api::wire::v1::{self, pipeline_answer::Answer, pipeline_op::Op};
 use fulcrum_api::wire::{call_history, status};
 use fulcrum_cluster::Keyspace;
-use fulcrum_server::metrics::{CallMetrics, CallOutcome, CallProgress, CallSample, CallState};
+use fulcrum_server::metrics::{CallMetrics, CallOutcome, CallProgress, CallSample, CallState, CallStep};
 use fulcrum_types::{GroupId, Level, RequestError};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -216,11 +216,8 @@ impl<'a> CallKind<'a> {
     ) {
         let Self { keyspace, groups, level, operation } = *self;
         let CallProgress { began, state } = progress;
-        let outcome = match CallOutcome::of(error) {
-            None => return,
-            Some(CallOutcome::Answered) if state == CallState::Answered => CallOutcome::PartAnswered,
-            Some(outcome) => outcome,
-        };
+        let Some(outcome) = CallOutcome::of(error) else { return };
+        let step = if state == CallState::Answered { CallStep::Part } else { CallStep::Main };
 
         let latency = began.elapsed();
         metrics.record(&CallSample {
@@ -230,6 +227,7 @@ impl<'a> CallKind<'a> {
             operation,
             calls,
             state,
+            step,
             outcome,
             latency,
             waited: latency,

@@ -14,7 +14,7 @@
 //! coordinator exports the same names as a router, so that one query covers both.
 
 use super::outcomes::is_failure;
-use super::pauses::LongestPause;
+use super::pauses::{CallStep, LongestPause};
 use super::requests::SeriesKey;
 use super::weighted::WeightedHistogram;
 use foldhash::HashMap;
@@ -90,13 +90,11 @@ impl CallProgress {
 /// What a response means for its call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
-    /// A result, or an error that the caller has caused. It determines the latency.
+    /// A result, or an error that the caller has caused.
     Answered,
-    /// A read within a transaction, or a later page. It has no latency of its own.
-    PartAnswered,
     /// The cluster has not served the request.
     Failed,
-    /// The transaction must run again. It fails unless it does.
+    /// The transaction must run again. It fails unless it does, but its groups have not paused.
     Conflict,
 }
 
@@ -127,6 +125,8 @@ pub struct CallSample<'a> {
     pub calls: u64,
     /// The state before this response.
     pub state: CallState,
+    /// The role of the request.
+    pub step: CallStep,
     /// What the response means.
     pub outcome: CallOutcome,
     /// Time since the application made the call.
@@ -185,7 +185,7 @@ impl CallMetrics {
 
     /// Records a response.
     pub fn record(&self, sample: &CallSample<'_>) {
-        let CallSample { keyspace, groups, level, operation, calls, state, outcome, latency, waited } = *sample;
+        let CallSample { keyspace, groups, level, operation, calls, state, step, outcome, latency, waited } = *sample;
         if state == CallState::Concurrent {
             return;
         }
@@ -194,17 +194,13 @@ impl CallMetrics {
         let key = SeriesKey::new(keyspace, level, operation);
         let series = series_by_kind.entry(key).or_insert_with(|| self.create_series(sample));
         series.count(calls, state, outcome);
+        series.longest_pause.observe(step, groups, waited, outcome == CallOutcome::Failed);
 
-        match outcome {
-            CallOutcome::Answered => {
-                series.latency.observe(latency.as_secs_f64(), calls);
-                series.longest_pause.observe(groups, waited, false);
-                if self.is_slow(level, operation, waited) {
-                    series.slow.inc_by(calls);
-                }
+        if step == CallStep::Main && outcome == CallOutcome::Answered {
+            series.latency.observe(latency.as_secs_f64(), calls);
+            if self.is_slow(level, operation, waited) {
+                series.slow.inc_by(calls);
             }
-            CallOutcome::Failed => series.longest_pause.observe(groups, waited, true),
-            CallOutcome::PartAnswered | CallOutcome::Conflict => series.longest_pause.observe_wait(waited),
         }
     }
 
@@ -242,7 +238,7 @@ impl Series {
         }
 
         let had_failed = state == CallState::Failed;
-        let has_failed = matches!(outcome, CallOutcome::Failed | CallOutcome::Conflict);
+        let has_failed = outcome != CallOutcome::Answered;
         if has_failed && !had_failed {
             self.failed.inc_by(calls);
         } else if had_failed && !has_failed {

@@ -9,12 +9,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A failed call continues a pause if it began within this time after the last failure.
-const FAILURE_GAP_MAX: Duration = Duration::from_secs(30);
+/// A failed call continues a pause if it began within this time after the last failure. During a longer gap, another
+/// router has probably answered.
+const FAILURE_GAP_MAX: Duration = Duration::from_secs(15);
 /// The same limit for an answered call. It is short, because the group may have recovered at any time in the gap.
 const ANSWER_GAP_MAX: Duration = Duration::from_secs(1);
 /// No call that ends later continues a pause.
 const FORGET_AFTER: Duration = FAILURE_GAP_MAX.saturating_add(fulcrum_api::wire::timeout::LONGEST_DEADLINE);
+
+/// The role of a request in its call. Each role has its own pauses, because reads can succeed while all commits fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CallStep {
+    /// The request whose answer determines the latency.
+    Main,
+    /// A read within a transaction, or a later page.
+    Part,
+}
 
 /// The longest pause of one kind of call, in the current period and the one before it.
 pub(super) struct LongestPause {
@@ -22,7 +32,7 @@ pub(super) struct LongestPause {
     longest_in_period: Duration,
     /// The groups whose last call has failed. `None` stands for all groups together, because light traffic rarely
     /// asks one of many groups twice.
-    failing: BTreeMap<Option<GroupId>, Failures>,
+    failing: BTreeMap<(CallStep, Option<GroupId>), Failures>,
 }
 
 /// A series of failed calls.
@@ -37,18 +47,14 @@ impl LongestPause {
     }
 
     /// Records a wait for these groups that has just ended.
-    pub(super) fn observe(&mut self, groups: &[GroupId], took: Duration, has_failed: bool) {
+    pub(super) fn observe(&mut self, step: CallStep, groups: &[GroupId], took: Duration, has_failed: bool) {
         let mut pause = took;
         if has_failed || !self.failing.is_empty() {
             for group in groups.iter().copied().map(Some).chain([None]) {
-                pause = pause.max(self.update_group(group, took, has_failed));
+                pause = pause.max(self.update_group((step, group), took, has_failed));
             }
         }
-        self.observe_wait(pause);
-    }
 
-    /// Records a wait that does not end a series of failures. A read can succeed while all commits fail.
-    pub(super) fn observe_wait(&mut self, pause: Duration) {
         if pause > self.longest_in_period {
             self.longest_in_period = pause;
             self.gauge.set(self.gauge.get().max(pause.as_secs_f64()));
@@ -56,16 +62,16 @@ impl LongestPause {
     }
 
     /// Returns the pause that this call ends or extends. After a failure, remembers it for the group's next call.
-    fn update_group(&mut self, group: Option<GroupId>, took: Duration, has_failed: bool) -> Duration {
+    fn update_group(&mut self, key: (CallStep, Option<GroupId>), took: Duration, has_failed: bool) -> Duration {
         let gap_max = if has_failed { FAILURE_GAP_MAX } else { ANSWER_GAP_MAX };
-        let pause = match self.failing.remove(&group) {
+        let pause = match self.failing.remove(&key) {
             Some(earlier) if earlier.last.elapsed() <= took + gap_max => {
                 took.max(earlier.pause + earlier.last.elapsed())
             }
             _ => took,
         };
         if has_failed {
-            self.failing.insert(group, Failures { pause, last: Instant::now() });
+            self.failing.insert(key, Failures { pause, last: Instant::now() });
         }
         pause
     }
@@ -89,31 +95,32 @@ mod tests {
         let shown_ms = || Duration::from_secs_f64(gauge.get()).as_millis();
         for has_failed in [true, true, true, false, false] {
             tokio::time::advance(took).await;
-            longest.observe(&[GroupId(2), GroupId(1)], took, has_failed);
-            longest.observe(&[GroupId(2)], Duration::ZERO, false);
+            longest.observe(CallStep::Main, &[GroupId(2), GroupId(1)], took, has_failed);
+            longest.observe(CallStep::Main, &[GroupId(2)], Duration::ZERO, false);
         }
         assert_eq!(shown_ms(), 1000, "the answers of another group must not end the pause");
         longest.next_period();
-        longest.observe(&[GroupId(1)], took, true);
+        longest.observe(CallStep::Main, &[GroupId(1)], took, true);
         tokio::time::advance(10 * ANSWER_GAP_MAX).await;
-        longest.observe(&[GroupId(1)], took, false);
+        longest.observe(CallStep::Main, &[GroupId(1)], took, false);
         assert_eq!(shown_ms(), 1000);
         longest.next_period();
         assert_eq!(shown_ms(), 250, "a time without requests is no pause");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rare_calls_to_many_groups_show_a_whole_outage() {
+    async fn rare_calls_to_many_groups_show_a_whole_outage_although_their_reads_succeed() {
         let gauge = Gauge::new("pause", "The pause.").unwrap();
         let mut longest = LongestPause::new(gauge.clone());
         for group in 0..=16 {
-            longest.observe(&[GroupId(group)], Duration::ZERO, true);
+            longest.observe(CallStep::Part, &[GroupId(group)], Duration::ZERO, false);
+            longest.observe(CallStep::Main, &[GroupId(group)], Duration::ZERO, true);
             tokio::time::advance(Duration::from_secs(4)).await;
         }
         assert_eq!(gauge.get(), 64.0);
 
         tokio::time::advance(FAILURE_GAP_MAX).await;
-        longest.observe(&[GroupId(16)], Duration::ZERO, true);
+        longest.observe(CallStep::Main, &[GroupId(16)], Duration::ZERO, true);
         assert_eq!(gauge.get(), 64.0, "a much later failure begins a new pause");
     }
 }

@@ -203,7 +203,7 @@ mod tests {
     use crate::model::{Rates, ReadCounts};
     use crate::testing::Recording;
     use fulcrum_server::metrics::{
-        CallMetrics, CallOutcome, CallSample, CallState, Metrics, RequestMetrics, RequestSample,
+        CallMetrics, CallOutcome, CallSample, CallState, CallStep, Metrics, RequestMetrics, RequestSample,
     };
     use fulcrum_types::{AbortCause, GroupId, RequestError, TransactionId};
 
@@ -267,6 +267,7 @@ mod tests {
                 operation,
                 calls: 1,
                 state,
+                step: CallStep::Main,
                 outcome,
                 latency: waited,
                 waited,

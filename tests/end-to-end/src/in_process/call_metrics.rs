@@ -1,11 +1,12 @@
 //! The routers' metrics of calls agree with what the application has seen.
 
 use crate::in_process::router_partitions::{is_ready, router_behind_firewall};
-use crate::in_process::support::{GROUPS, TIMEOUT, connect, create, start};
+use crate::in_process::support::{GROUPS, TIMEOUT, World, connect, create, key, put, start, timed, writes};
 use crate::in_process::zones::sum;
+use fulcrum_api::wire::{call_history, v1};
 use fulcrum_client::{Client, Config, Error, Range};
 use fulcrum_test_support::eventually;
-use fulcrum_types::{Mutation, WriteOp};
+use fulcrum_types::{Mutation, OutcomeRequest, WriteOp};
 use futures::future::{LocalBoxFuture, join_all};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -118,4 +119,22 @@ async fn a_transaction_is_one_call_whose_latency_includes_all_attempts() {
     let shown = Duration::from_secs_f64(in_stock("fulcrum_router_request_duration_seconds_sum").await);
     assert!((WORK..took).contains(&shown), "{shown:?} of {took:?}");
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lookup_recovers_a_call_only_if_its_transaction_has_committed() {
+    let mut world = World::new().await;
+    let router = world.cluster.router_metrics_address().unwrap();
+    let before = total(router, "calls_recovered_total").await;
+    let [unsent, committed] = [(); 2].map(|()| writes(vec![put("stock", "tea", "1")]));
+    world.transactions.commit(committed.clone()).await.unwrap();
+
+    let history = v1::CallHistory { state: v1::call_history::State::Failed.into(), ..Default::default() };
+    for (id, recovered) in [(unsent.id, 0.0), (committed.id, 1.0)] {
+        let lookup = OutcomeRequest { id, first_written: Some(key("stock", "tea")), settle: true };
+        let mut request = timed(v1::TransactionOutcomeRequest { first_written_verified: true, ..lookup.into() });
+        call_history::into_metadata(&history, request.metadata_mut());
+        world.transactions.rpc.get_outcome(request).await.unwrap();
+        assert_eq!(total(router, "calls_recovered_total").await - before, recovered);
+    }
 }
