@@ -6,7 +6,21 @@ from grafana_foundation_sdk.models.common import BigValueColorMode, GraphDrawSty
 from . import health
 from .layout import dashboard, keyspaces
 from .panels import Style, graph, stat, table
-from .promql import GROUP, KEYSPACE, NODES, ROUTERS, labelled, node, or_zero, placement, rate, ratio, router, series
+from .promql import (
+    GROUP,
+    KEYSPACE,
+    NODES,
+    ROUTERS,
+    labelled,
+    node,
+    or_none,
+    or_zero,
+    placement,
+    rate,
+    ratio,
+    router,
+    series,
+)
 
 DAY = 86_400
 #: Stands for a text, where a cluster does not use a feature.
@@ -25,21 +39,25 @@ VERDICTS = {
 OBSERVED = f"0 * {NODES} * {ROUTERS}"
 
 SLOT_LOAD = f"sum by (keyspace, slot) ({node('hot_slot_requests_per_second', KEYSPACE)})"
-SIBLINGS = rate(node("sibling_entries_count", KEYSPACE), "keyspace")
+SIBLINGS = rate(node("sibling_entries_count", KEYSPACE))
 #: Prometheus 3 stores the bound 8 as "8.0".
-FEW_SIBLINGS = rate(node("sibling_entries_bucket", KEYSPACE, 'le=~"8|8.0"'), "keyspace")
-DROPPED_WRITES = rate(series("fulcrum_concurrent_writes_dropped_total", KEYSPACE), "keyspace")
+FEW_SIBLINGS = rate(node("sibling_entries_bucket", KEYSPACE, 'le=~"8|8.0"'))
+DROPPED_WRITES = rate(series("fulcrum_concurrent_writes_dropped_total", KEYSPACE))
 
 
 def highest(metric, by):
     return f"max by ({by}) ({node(metric, KEYSPACE)})"
 
 
-def failover_phases():
-    # The last phase waits for a client's write, so it can take hours in an idle group.
-    phases = (KEYSPACE, 'phase!="first_acknowledgement"')
-    failovers = rate(node("failover_phase_seconds_count", *phases), "phase")
-    return f"{ratio(rate(node('failover_phase_seconds_sum', *phases), 'phase'), failovers)} or 0 * {failovers}"
+def in_sync_replicas():
+    without_primary = f"0 * {highest('epoch', GROUP)} and {health.WITHOUT_PRIMARY}"
+    return f"min by (keyspace) ({highest('in_sync_replicas', GROUP)} or {without_primary})"
+
+
+def failover_phase(phase):
+    matchers = (KEYSPACE, f'phase="{phase}"')
+    failovers = rate(node("failover_phase_seconds_count", *matchers))
+    return f"{ratio(rate(node('failover_phase_seconds_sum', *matchers)), failovers)} or 0 * {failovers}"
 
 
 def watch_lag():
@@ -69,7 +87,7 @@ FIRST_SCREEN = [
     ).span(3),
     stat(
         "Groups without primary",
-        "Groups in which no replica serves as primary. Their writes fail.",
+        "Groups in which no replica has served as primary for 30 s. Their writes fail.",
         or_zero(f"count({health.WITHOUT_PRIMARY})", NODES),
         BAD_COUNT,
         alerts=["GroupWithoutPrimary"],
@@ -108,7 +126,7 @@ FIRST_SCREEN = [
     graph(
         "In-sync replicas",
         "The fewest live in-sync replicas in a group of each keyspace. A group without a primary counts as 0.",
-        {"{{keyspace}}": f"min by (keyspace) ({highest('in_sync_replicas', GROUP)} or 0 * {highest('epoch', GROUP)})"},
+        {"{{keyspace}}": in_sync_replicas()},
         "short",
     )
     .decimals(0)
@@ -127,7 +145,8 @@ FIRST_SCREEN = [
         "Phases of failovers",
         "Mean duration of the failovers of about the last minute, until the new primary serves. It is 0 without a "
         "failover. New groups and planned transfers do not count.",
-        {"{{phase}}": failover_phases()},
+        # The phase first_acknowledgement waits for a client's write, so it can take hours in an idle group.
+        {phase: failover_phase(phase) for phase in ("detect", "fence", "catch_up")},
         "s",
     )
     .draw_style(GraphDrawStyle.BARS)
@@ -163,7 +182,7 @@ DETAILS = [
     graph(
         "Hottest slot",
         "Keys read or written per second in the busiest slot of each keyspace. `fulcrum status` names a hot slot.",
-        {"slot {{keyspace}}": or_zero(f"max by (keyspace) ({SLOT_LOAD})", NODES)},
+        {"{{keyspace}}": or_none(f"max by (keyspace) ({SLOT_LOAD})", "keyspace", NODES)},
         "reqps",
         limit=1000,
         alerts=["HotSlot"],
@@ -192,7 +211,7 @@ DETAILS = [
     graph(
         "Watch lag, as a share of the safe lag",
         "At 100 %, the slowest watch of a keyspace has used half of the change history. It is 0 without watches.",
-        {"lag {{keyspace}}": or_zero(watch_lag(), ROUTERS)},
+        {"{{keyspace}}": or_none(watch_lag(), "keyspace", ROUTERS)},
         "percentunit",
         limit=1,
         alerts=["WatchFallsBehind"],
@@ -202,7 +221,7 @@ DETAILS = [
     graph(
         "Repair backlog",
         "Writes that a node is not known to have. The writes of the last few seconds are normal.",
-        {"backlog {{peer}}": or_zero(highest("repair_backlog", "peer"), NODES)},
+        {"{{peer}}": or_none(highest("repair_backlog", "peer"), "peer", NODES)},
         "short",
         limit=10_000,
         alerts=["RepairBacklog"],
@@ -210,7 +229,7 @@ DETAILS = [
     graph(
         "Blocked garbage collection",
         "How long each node has blocked the removal of tombstones. A few seconds are normal.",
-        {"blocked {{peer}}": or_zero(highest("garbage_collection_blocked_seconds", "peer"), NODES)},
+        {"{{peer}}": or_none(highest("garbage_collection_blocked_seconds", "peer"), "peer", NODES)},
         "s",
         limit=3600,
         alerts=["GarbageCollectionBlocked"],
@@ -219,9 +238,9 @@ DETAILS = [
         "Conflicts",
         "Reads with siblings, and concurrent writes that last_writer_wins dropped. Each replica counts a drop.",
         {
-            "reads with siblings {{keyspace}}": or_zero(SIBLINGS, NODES),
-            "over 8 siblings {{keyspace}}": or_zero(f"{SIBLINGS} - {FEW_SIBLINGS}", NODES),
-            "dropped writes {{keyspace}}": or_zero(DROPPED_WRITES, NODES),
+            "reads with siblings": or_zero(SIBLINGS, NODES),
+            "over 8 siblings": or_zero(f"{SIBLINGS} - {FEW_SIBLINGS}", NODES),
+            "dropped writes": or_zero(DROPPED_WRITES, NODES),
             "read repairs": or_zero(rate(node("read_repairs_total", KEYSPACE)), NODES),
         },
         "ops",

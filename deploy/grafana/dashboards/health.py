@@ -37,7 +37,11 @@ def by_group(metric):
 
 
 READY = f"{by_group('group_ready')} == 1"
-WITHOUT_PRIMARY = f"({by_group('epoch')} unless {READY})"
+#: Waits 30 s, because Prometheus scrapes the nodes at different times. A planned transfer would look like an outage.
+WITHOUT_PRIMARY = (
+    f"({by_group('epoch')} and on ({GROUP}) {node('epoch')} offset 30s"
+    f" unless {READY} unless on ({GROUP}) max_over_time({node('group_ready')}[30s]) == 1)"
+)
 WITHOUT_QUORUM = union(
     f"{by_group('in_sync_replicas')} < {by_group('min_in_sync')}",
     f"{by_group('leaderless_accepts_writes')} == 0",
@@ -52,11 +56,19 @@ def stopped_nodes():
     return f"({named} or on (cluster, instance) {joined(stopped, 'shard_node', 'instance')})"
 
 
+def running_peers(query):
+    """Names the peers in `query`, except the nodes that are known to be down."""
+    return f"({joined(query, 'shard_node', 'peer')} unless on (cluster, shard_node) {stopped_nodes()})"
+
+
 def unreachable_nodes():
-    """Nodes with replicas that most other nodes cannot reach. A pending or deleted pod appears only here."""
+    """Nodes that most other nodes cannot reach. A pending or deleted pod appears only here."""
+    # The links to a removed node stay at 0.
     has_replicas = union(node("replication_lag_seconds"), node("repair_backlog"))
     unreachable = f"avg by (cluster, peer) ({node('link_up')}) < 0.5 and on (cluster, peer) {has_replicas}"
-    return f"{joined(unreachable, 'shard_node', 'peer')} unless on (cluster, shard_node) {stopped_nodes()}"
+    # A proxy keeps the links open in a partition, but a voter notices that it has lost the majority.
+    in_minority = f"{node('majority_lost')} == 1 and on ({GROUP}) {READY}"
+    return union(running_peers(unreachable), with_node_name(in_minority))
 
 
 def stopped_services():
@@ -146,6 +158,7 @@ PROBLEMS = [
     above_zero(NOW, "Watch missed changes", COMPACTED, "WatchCompacted", "keyspace"),
     above_zero(NOW, "Receipts were invalid", VIOLATIONS, "ReceiptViolated", "reason"),
     above_zero(NOW, "Commit received an abort", node("invalid_aborts_total"), "InvalidAborts", "keyspace"),
+    Problem(SOON, "Node is over 5 s behind", running_peers(f"{node('replication_lag_seconds')} > 5"), "shard_node"),
     Problem(SOON, "etcd member is down", f"{up('metadata')} == 0", "instance"),
     Problem(SOON, "No connection to etcd", DISCONNECTED, "service instance"),
     Problem(SOON, "etcd is over half of its quota", f"{ETCD_USED} > 0.5", alert="MetadataFillsUp"),

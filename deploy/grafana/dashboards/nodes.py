@@ -3,7 +3,7 @@
 from .health import FREE_DISK
 from .layout import dashboard, selection
 from .panels import graph
-from .promql import NODES, node, or_zero, quantile, rate, series, with_node_name
+from .promql import NODES, node, or_none, quantile, rate, series, with_node_name
 
 PROCESS = "cluster, instance"
 
@@ -23,13 +23,14 @@ def p99(histogram, *matchers):
 
 
 def rejected(counter, by):
-    return or_zero(f"{rate(counter, by)} > 0", NODES)
+    return or_none(f"{rate(counter, by)} > 0", by, NODES)
 
 
 FIRST_SCREEN = [
     graph(
         "Load of the event loop",
-        "Share of the time in which a node's event loop works. Near 100 %, add nodes, even if cores are idle.",
+        "Share of the time in which a node's event loop works. Near 100 %, the node is at its limit. If it uses "
+        "little CPU meanwhile, it waits for a core or for its disk.",
         per_node(rate(node("event_loop_busy_seconds_total"), PROCESS)),
         "percentunit",
     ).axis_soft_max(1),
@@ -98,7 +99,7 @@ DETAILS = [
     ),
     graph(
         "Links between nodes",
-        "Number of peers to which each node has a connection. It falls in a partition.",
+        "Number of peers to which each node has a connection. A proxy between nodes can hide a partition here.",
         per_node(f"sum by ({PROCESS}) ({node('link_up')})"),
         "short",
     )
@@ -108,10 +109,10 @@ DETAILS = [
         "Rejected calls and connections",
         "Covers all processes. Their logs name the callers.",
         {
-            "token {{reason}}": rejected(series("fulcrum_auth_refused_total"), "reason"),
-            "TLS {{reason}}": rejected(series("fulcrum_tls_refused_total", 'reason!="hung_up"'), "reason"),
-            "connection limit {{service}}": rejected(series("fulcrum_connections_refused_total"), "service"),
-            "full queue {{queue}}": rejected(node("shed_total"), "queue"),
+            "token: {{reason}}": rejected(series("fulcrum_auth_refused_total"), "reason"),
+            "TLS: {{reason}}": rejected(series("fulcrum_tls_refused_total", 'reason!="hung_up"'), "reason"),
+            "connection limit: {{service}}": rejected(series("fulcrum_connections_refused_total"), "service"),
+            "full queue: {{queue}}": rejected(node("shed_total"), "queue"),
         },
         "ops",
         alerts=["CallsRejected", "ConnectionsFull", "ConnectionsRefused"],

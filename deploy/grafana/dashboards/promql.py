@@ -51,6 +51,11 @@ def or_zero(query, reporters):
     return f"({query} or on () 0 * {reporters})"
 
 
+def or_none(query, label, reporters):
+    """Like `or_zero`, for a legend that shows `label`. The line at 0 is named "none"."""
+    return or_zero(query, labelled(reporters, **{label: "none"}))
+
+
 def labelled(query, **labels):
     for name, value in labels.items():
         query = f'label_replace({query}, "{name}", "{value}", "", "")'

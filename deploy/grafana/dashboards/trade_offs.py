@@ -5,7 +5,7 @@ from dataclasses import replace
 from .calls import HIGHEST_BUCKET, LOST_WRITES, READS, UNREPORTED_LOSSES, WEAK_READS, WRITES, Calls, lost_writes_by_mode
 from .layout import dashboard, keyspaces, selection
 from .panels import MODES, Style, graph, stat, table
-from .promql import GROUP, KEYSPACE, RANGE, ROUTERS, labelled, or_zero, ratio, router, union
+from .promql import GROUP, KEYSPACE, RANGE, ROUTERS, labelled, or_none, ratio, router, union
 
 #: Values that stand for a text in a cell.
 UNKNOWN = -1
@@ -115,9 +115,9 @@ FIRST_SCREEN = [
     ).span(5),
     table(
         "Modes: median latency, availability and consistency",
-        "The calls of the time range. Weak reads have the level bounded, session or eventual. Stale reads are the weak "
-        "reads that missed an acknowledged write. Available writes include transactions. Lost writes cover all zones. "
-        "Leaderless keyspaces have no failovers: the dashboard Cluster shows their conflicts.",
+        "The calls of the time range. Weak reads have the level bounded, session or eventual. They are stale if they "
+        "missed an acknowledged write, or if their freshness is unknown. Available writes include transactions. Lost "
+        "writes cover all zones. Leaderless keyspaces have no failovers: the dashboard Cluster shows their conflicts.",
         in_order_of_modes(MODES_IN_USE),
         {"mode": MODE},
         [
@@ -127,7 +127,7 @@ FIRST_SCREEN = [
             ("writes available", by_mode.where(WRITES).available(), AVAILABLE),
             ("reads available", by_mode.where(READS).available(), AVAILABLE),
             ("longest pause", by_mode.longest_pause(), PAUSE),
-            ("stale reads", stale_or_unknown(by_mode), SHARE),
+            ("stale weak reads", stale_or_unknown(by_mode), SHARE),
             ("lost writes", lost_writes_by_mode(UNKNOWN), LOST),
         ],
     ),
@@ -209,7 +209,7 @@ DETAILS = [
         "percentunit",
     ).max(1),
     graph(
-        "Stale reads",
+        "Stale weak reads",
         "Share of the weak reads that missed an acknowledged write, or whose freshness is unknown. A gap means fewer "
         "than 20 samples.",
         {"{{mode}}": over_time.stale()},
@@ -228,7 +228,7 @@ DETAILS = [
         "Lowered reads by reason",
         "distance: the primary is too far away for the latency target. silence: no response arrived in time. lag: the "
         "replica could not prove the level.",
-        {"lowered {{reason}}": or_zero(Calls("reason").rate("lowered_reads_total"), ROUTERS)},
+        {"{{reason}}": or_none(Calls("reason").rate("lowered_reads_total"), "reason", ROUTERS)},
         "reqps",
     ).axis_soft_max(1),
 ]

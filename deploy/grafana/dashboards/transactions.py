@@ -2,7 +2,7 @@
 
 from .layout import dashboard, keyspaces
 from .panels import graph
-from .promql import KEYSPACE, NODES, ROUTERS, node, or_zero, quantile, rate, ratio, router, series
+from .promql import KEYSPACE, NODES, ROUTERS, node, or_none, or_zero, quantile, rate, ratio, router, series
 
 COMMITS = rate(router("transaction_attempts_count", KEYSPACE), "mode")
 ATTEMPTS = rate(router("transaction_attempts_sum", KEYSPACE), "mode")
@@ -34,7 +34,7 @@ FIRST_SCREEN = [
         "Aborted attempts by cause",
         "Client libraries retry after conflict, lock_timeout and read_invalidated. condition_failed is a final result. "
         "Covers all keyspaces.",
-        {"aborts {{cause}}": or_zero(rate(coordinator("aborts_total"), "cause"), ROUTERS)},
+        {"{{cause}}": or_none(rate(coordinator("aborts_total"), "cause"), "cause", ROUTERS)},
         "ops",
     ).axis_soft_max(1),
     graph(

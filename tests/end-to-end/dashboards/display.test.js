@@ -31,8 +31,7 @@ async function queriesWith(range, predicate) {
 test("every query returns a number, and the labels of its legend", async () => {
   assert.deepEqual(await queriesWith(recording, (series) => !hasNumber(series)), []);
 
-  const lacksLabel = ({ labels }, legend) =>
-    Object.keys(labels).length > 0 && [...legend.matchAll(/{{(\w+)}}/g)].some(([, name]) => !(name in labels));
+  const lacksLabel = ({ labels }, legend) => [...legend.matchAll(/{{(\w+)}}/g)].some(([, name]) => !(name in labels));
   const isUnnamed = (series, target) => series.some((one) => lacksLabel(one, target.legendFormat));
   assert.deepEqual(await queriesWith(recording, isUnnamed), []);
 });
