@@ -308,7 +308,7 @@ pub enum Command {
     /// Create, verify and restore consistent backups
     #[command(subcommand, after_help = "Example:\n  fulcrum backup create ./backup")]
     Backup(BackupCommand),
-    /// Show the state of the nodes and groups
+    /// Show problems, nodes, routers and keyspaces. With -v, all groups
     #[command(after_help = "Example:\n  fulcrum status users")]
     Status(StatusArgs),
     /// Drain or remove a node, or check that it can stop

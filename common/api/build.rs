@@ -67,13 +67,15 @@ const JSON: &[&str] = &[
 ];
 
 /// The `serde` attributes of fields of these messages. The name of a message stands for all its fields.
-const JSON_FIELDS: [(&str, &str); 6] = [
+const JSON_FIELDS: [(&str, &str); 7] = [
     ("FailoverReportResponse.Certificate.entries", "skip"),
     ("KeyspaceSpec", r#"skip_serializing_if = "Option::is_none""#),
     ("StatusResponse.Group.mode", r#"serialize_with = "crate::wire::admin::mode_name""#),
     // The web console replaces this list with its own.
     ("StatusResponse.Group.replicas", r#"skip_serializing_if = "Vec::is_empty""#),
     ("StatusResponse.Group.state", r#"serialize_with = "crate::wire::admin::state_name""#),
+    // The command line adds each key to its slot.
+    ("StatusResponse.hot_keys", "skip"),
     ("StatusResponse.Replica.role", r#"serialize_with = "crate::wire::admin::role_name""#),
 ];
 

@@ -371,7 +371,7 @@ impl Coordinator {
     pub(crate) fn participant(&self, group: GroupId) -> Result<Participant, RequestError> {
         let view = self.0.table.view();
         let keyspace = view.map.keyspace_of(group).ok_or_else(|| RequestError::Invalid {
-            reason: format!("group {group} does not exist; `fulcrum status` lists the groups"),
+            reason: format!("group {group} does not exist; `fulcrum status -v` lists the groups"),
         })?;
         Ok(Participant::new(keyspace.id, group))
     }

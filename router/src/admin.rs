@@ -2,6 +2,7 @@
 //!
 //! - Keyspaces: [`alters`] and [`drops`] continue their changes. [`advice`] gathers the input of predictions.
 //! - Nodes and groups: [`cluster_status`], [`placement`], [`primary_change`] and [`spares`].
+//! - The rest of a status: [`routers`] lists the routers and their clients, and [`verdict`] names the problems.
 //! - Lost writes: [`loss_reports`] asks the nodes, [`certificates`] combines their reports, and [`losses`] keeps them.
 //! - Access: [`tokens`] manages tokens, and [`visible`] hides what a caller may not see.
 //! - [`backup`] is a gRPC service of its own.
@@ -21,14 +22,18 @@ mod certificates;
 mod loss_reports;
 mod methods;
 mod primary_change;
+mod routers;
 mod spares;
 mod tokens;
+mod verdict;
 mod visible;
 
 use crate::dispatch::Dispatch;
 use drops::KeyspaceDrops;
 use fulcrum_api::wire::{internal, map, status, v1};
 use fulcrum_cluster::{ClusterMap, Keyspace, MapError};
+use fulcrum_console::Verdicts;
+use fulcrum_coordinator::TransactionsService;
 use fulcrum_metadata::{ClusterStore, StoreError};
 use fulcrum_os::Clock;
 use fulcrum_routing::{NodeClient, RoutingView};
@@ -52,6 +57,10 @@ pub(crate) struct AdminService {
     pub(crate) store: ClusterStore,
     pub(crate) drops: KeyspaceDrops,
     pub(crate) losses: Arc<LossLedger>,
+    pub(crate) transactions: TransactionsService,
+    pub(crate) verdicts: Arc<Verdicts>,
+    /// This router, as a status lists it.
+    pub(crate) router: Arc<v1::status_response::Router>,
     pub(crate) guard: Arc<Guard>,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,

@@ -39,7 +39,6 @@ pub struct RouterInspector {
     pub(crate) runtime: Handle,
     pub(crate) admin: AdminService,
     pub(crate) kv: KvService,
-    pub(crate) transactions: TransactionsService,
     pub(crate) tls: Option<Arc<Tls>>,
 }
 
@@ -102,9 +101,7 @@ impl Inspector for RouterInspector {
     }
 
     async fn in_doubt(&self) -> Result<v1::ListInDoubtResponse, RequestError> {
-        let request = request_from(Caller::anyone(), v1::ListInDoubtRequest::default(), LIST_DEADLINE);
-        let transactions = self.transactions.clone();
-        self.run(async move { transactions.list_in_doubt(request).await }).await
+        self.run(list_in_doubt(self.admin.transactions.clone())).await
     }
 
     async fn get(&self, caller: Caller, request: v1::GetRequest) -> Result<v1::GetResponse, RequestError> {
@@ -153,6 +150,11 @@ impl RouterInspector {
         let response = in_time.map_err(|_| RequestError::DeadlineExceeded)?;
         response.map(Response::into_inner).map_err(|status| error_from_status(&status))
     }
+}
+
+/// Lists the transactions in doubt of all keyspaces.
+pub(crate) async fn list_in_doubt(service: TransactionsService) -> Result<Response<v1::ListInDoubtResponse>, Status> {
+    service.list_in_doubt(request_from(Caller::anyone(), v1::ListInDoubtRequest::default(), LIST_DEADLINE)).await
 }
 
 /// Creates a request as the authentication check would pass it on.

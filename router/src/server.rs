@@ -14,13 +14,16 @@ use crate::staleness::{Measurement, SampledGroups};
 use fulcrum_api::wire::v1::admin_server::AdminServer;
 use fulcrum_api::wire::v1::backup_server::BackupServer;
 use fulcrum_api::wire::v1::kv_server::KvServer;
+use fulcrum_api::wire::v1::status_response;
 use fulcrum_api::wire::v1::transactions_server::TransactionsServer;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
+use fulcrum_console::Verdicts;
 use fulcrum_coordinator::TransactionsService;
 use fulcrum_metadata::{ClusterStore, StartError};
 use fulcrum_os::Clock;
 use fulcrum_routing::server::{Server, ServerContext};
-use fulcrum_server::auth::AuthenticationCheck;
+use fulcrum_server::auth::{AuthenticationCheck, ClientMeter};
+use fulcrum_server::machine;
 use fulcrum_server::tls::Port;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -64,7 +67,9 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
     let transactions = TransactionsService::start(&context, groups, config.transactions_max, config.default_deadline)
         .with_observer(dispatch.clone());
     let backup = start_backup(&context, &dispatch);
-    let admin = start_admin(config, &context, &dispatch);
+    let admin = start_admin(config, &context, &dispatch, transactions.clone());
+    let meter = Arc::new(ClientMeter::default());
+    context.final_tasks.spawn(admin.clone().report_router(meter.clone()));
     let kv =
         KvService::new(dispatch, backup.cutter(), context.cluster_clock, config.default_deadline, context.lifecycle);
 
@@ -72,12 +77,12 @@ fn create_services(config: &RouterConfig, context: ServerContext) -> (Routes, Ro
     let guard = context.guard;
     let kv_server = KvServer::new(kv.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let backup_server = BackupServer::new(backup).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let routes = Routes::new(AuthenticationCheck::for_clients(&guard, kv_server))
-        .add_service(AuthenticationCheck::for_clients(&guard, transactions.clone().into_server()))
+    let routes = Routes::new(AuthenticationCheck::for_clients(&guard, kv_server).metered(&meter))
+        .add_service(AuthenticationCheck::for_clients(&guard, transactions.into_server()).metered(&meter))
         .add_service(AuthenticationCheck::for_clients(&guard, AdminServer::new(admin.clone())))
         .add_service(AuthenticationCheck::for_clients(&guard, backup_server));
 
-    let inspector = RouterInspector { runtime: Handle::current(), admin, kv, transactions, tls: context.tls };
+    let inspector = RouterInspector { runtime: Handle::current(), admin, kv, tls: context.tls };
     (routes, inspector)
 }
 
@@ -112,13 +117,26 @@ fn start_backup(context: &ServerContext, dispatch: &Dispatch) -> BackupService {
 }
 
 /// Creates the `Admin` service, and starts its background tasks.
-fn start_admin(config: &RouterConfig, context: &ServerContext, dispatch: &Arc<Dispatch>) -> AdminService {
+fn start_admin(
+    config: &RouterConfig,
+    context: &ServerContext,
+    dispatch: &Arc<Dispatch>,
+    transactions: TransactionsService,
+) -> AdminService {
     let ServerContext { store, table, groups, .. } = context;
     let admin = AdminService {
         dispatch: dispatch.clone(),
         losses: Arc::new(LossLedger::new(store.clone())),
         store: store.clone(),
         drops: KeyspaceDrops { groups: groups.clone(), table: table.clone(), store: store.clone() },
+        transactions,
+        verdicts: Verdicts::start(context.metrics.registry().clone(), table.clone()),
+        router: Arc::new(status_response::Router {
+            address: machine::shown_address(context.address),
+            host: machine::host_name().unwrap_or_default(),
+            zone: config.zone.clone().unwrap_or_default(),
+            ..Default::default()
+        }),
         guard: context.guard.clone(),
         audit: context.audit.clone(),
         clock: context.clock.clone(),

@@ -67,6 +67,20 @@ const _: () = {
     assert!(CUT_PAUSE_MAX.as_millis() < DEFAULT_DEADLINE.as_millis(), "a pause must not make transactions fail");
 };
 
+// ---- reports of routers ----
+
+/// Interval between two reports of a router to the nodes.
+pub(crate) const ROUTER_REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Time limit for a node to take a report.
+pub(crate) const ROUTER_REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A router counts as silent if its newest report is older.
+pub(crate) const ROUTER_SILENT_AFTER: Duration = Duration::from_secs(6);
+
+const _: () = assert!(
+    2 * ROUTER_REPORT_EVERY.as_millis() + ROUTER_REPORT_TIMEOUT.as_millis() < ROUTER_SILENT_AFTER.as_millis(),
+    "one lost report must not make a router silent"
+);
+
 // ---- the console ----
 
 /// Deadline of a read.

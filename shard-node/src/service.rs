@@ -11,6 +11,7 @@ mod force;
 mod kv;
 pub(crate) mod listen;
 mod measurements;
+mod router_reports;
 mod shard;
 mod status;
 mod submit;
@@ -42,6 +43,7 @@ pub(crate) struct ServiceContext {
     pub(crate) default_deadline: Duration,
     pub(crate) budgets: RequestBudgets,
     pub(crate) measurements: Arc<Measurements>,
+    pub(crate) routers: Arc<router_reports::RouterReports>,
 }
 
 impl ServiceContext {

@@ -1,10 +1,13 @@
 //! The request rates and hot slots of each keyspace, as `fulcrum status` shows them.
 
+use crate::key::{key_fields, show_key};
 use crate::render::{Paint, Table, bytes, count};
+use fulcrum_client::v1::status_response::HotKey;
 use fulcrum_client::{ClusterStatus, v1};
 use fulcrum_console::{HOT_REQUESTS, HOT_SHARE};
-use fulcrum_types::{GroupId, Rate, Traffic};
+use fulcrum_types::{GroupId, Rate, Slot, Traffic};
 use serde_json::{Value, json};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// A slot with few requests can be hot from this many bytes per second on.
@@ -28,12 +31,54 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     super::status::section(&table, paint)
 }
 
+/// Table of the hot slots, busiest first. Each has its hottest key, and that key's share of its requests.
+pub(super) fn key_table(status: &ClusterStatus) -> Table {
+    let names: BTreeSet<&str> = status.groups.iter().map(|group| group.keyspace.as_str()).collect();
+    let mut slots = Vec::new();
+    for name in names {
+        let (traffic, owners) = traffic_of(status, name);
+        slots.extend(traffic.hot_slots.into_iter().zip(owners).map(|((slot, rate), group)| (rate, name, slot, group)));
+    }
+    slots.sort_by_key(|(rate, ..)| Reverse(rate.requests));
+
+    let mut table = Table::new(&["hot slot", "keyspace"])
+        .right(&["requests/s", "bytes/s"])
+        .left(&["hottest key"])
+        .right(&["share"]);
+    for (rate, name, slot, group) in slots {
+        let mut cells =
+            vec![format!("{} in {group}", slot.0), name.to_owned(), count(rate.requests), bytes(rate.bytes)];
+        if let Some(hot) = hottest_key(status, name, slot) {
+            cells.push(show_key(&hot.key) + if hot.is_truncated { "…" } else { "" });
+            cells.push(rough_share(hot.requests_per_second, rate.requests));
+        }
+        table.row(cells);
+    }
+    table
+}
+
+/// Formats the ratio of two estimates in whole percent.
+pub(super) fn rough_share(part: u64, whole: u64) -> String {
+    format!("{:.0} %", (100.0 * part as f64 / whole.max(1) as f64).min(100.0))
+}
+
+fn hottest_key<'a>(status: &'a ClusterStatus, keyspace: &str, slot: Slot) -> Option<&'a HotKey> {
+    status.hot_keys.iter().find(|hot| hot.keyspace == keyspace && hot.slot == u32::from(slot.0))
+}
+
+fn key_json(hot: &HotKey) -> Value {
+    let mut document = json!({"is_truncated": hot.is_truncated, "requests_per_second": hot.requests_per_second});
+    key_fields(&mut document, &hot.key);
+    document
+}
+
 /// The rates of a keyspace and of its hot slots.
 pub(super) fn as_json(status: &ClusterStatus, keyspace: &str) -> Value {
     let (traffic, owners) = traffic_of(status, keyspace);
     let mut document = json!(v1::Traffic::from(&traffic));
-    for (index, group) in owners.iter().enumerate() {
+    for (index, (group, (slot, _))) in owners.iter().zip(&traffic.hot_slots).enumerate() {
         document["hot_slots"][index]["group"] = json!(group);
+        document["hot_slots"][index]["hottest_key"] = json!(hottest_key(status, keyspace, *slot).map(key_json));
     }
     document
 }

@@ -36,6 +36,15 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     let releases = processes_by_release(status);
     let mut lines = vec![format!("\ncluster version {active} is active")];
     lines.extend(releases.iter().map(|(release, names)| format!("{release}: {}", names.join(", "))));
+    lines.extend(next_steps(status, paint, group_names));
+    lines.join("\n") + "\n"
+}
+
+/// Says what an unfinished upgrade waits for.
+pub(super) fn next_steps(status: &ClusterStatus, paint: Paint, group_names: fn(&[u64]) -> String) -> Vec<String> {
+    let active = status.cluster_version;
+    let releases = processes_by_release(status);
+    let mut lines = Vec::new();
 
     // A process that has not reported could still run an older release.
     let all_have_reported = status.placement.is_some() && status.nodes.iter().all(|node| node.reachable);
@@ -52,7 +61,7 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint) -> String {
     if !lagging.is_empty() {
         lines.push(paint.yellow(&format!("not yet in version {active}: {}", group_names(&lagging))));
     }
-    lines.join("\n") + "\n"
+    lines
 }
 
 /// Returns the names of the nodes and other processes that have reported each release.

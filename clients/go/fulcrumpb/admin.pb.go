@@ -1027,7 +1027,9 @@ func (*DropKeyspaceResponse) Descriptor() ([]byte, []int) {
 type StatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of a keyspace. Empty means all keyspaces.
-	Keyspace      string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Also returns the verdict. The router reads all its metrics for that.
+	WithVerdict   bool `protobuf:"varint,2,opt,name=with_verdict,json=withVerdict,proto3" json:"with_verdict,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1069,6 +1071,13 @@ func (x *StatusRequest) GetKeyspace() string {
 	return ""
 }
 
+func (x *StatusRequest) GetWithVerdict() bool {
+	if x != nil {
+		return x.WithVerdict
+	}
+	return false
+}
+
 type StatusResponse struct {
 	state      protoimpl.MessageState  `protogen:"open.v1"`
 	ClusterId  string                  `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -1091,8 +1100,16 @@ type StatusResponse struct {
 	MetadataSpace *DiskSpace `protobuf:"bytes,15,opt,name=metadata_space,json=metadataSpace,proto3" json:"metadata_space,omitempty"`
 	// The voting members of etcd. Empty if the router has no connection of its own to etcd, or the store is embedded.
 	MetadataMembers []*StatusResponse_MetadataMember `protobuf:"bytes,16,rep,name=metadata_members,json=metadataMembers,proto3" json:"metadata_members,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Absent unless the request asks for it.
+	Verdict *StatusResponse_Verdict `protobuf:"bytes,17,opt,name=verdict,proto3" json:"verdict,omitempty"`
+	// The routers that have reported to a reachable node in the last 10 minutes, and have not shut down.
+	Routers []*StatusResponse_Router `protobuf:"bytes,18,rep,name=routers,proto3" json:"routers,omitempty"`
+	// The sums over all routers. Absent unless the caller has the admin right for all keyspaces.
+	Clients *StatusResponse_Clients `protobuf:"bytes,19,opt,name=clients,proto3" json:"clients,omitempty"`
+	// The key with the most requests in each busy slot.
+	HotKeys       []*StatusResponse_HotKey `protobuf:"bytes,20,rep,name=hot_keys,json=hotKeys,proto3" json:"hot_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1205,6 +1222,34 @@ func (x *StatusResponse) GetMetadataSpace() *DiskSpace {
 func (x *StatusResponse) GetMetadataMembers() []*StatusResponse_MetadataMember {
 	if x != nil {
 		return x.MetadataMembers
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetVerdict() *StatusResponse_Verdict {
+	if x != nil {
+		return x.Verdict
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetRouters() []*StatusResponse_Router {
+	if x != nil {
+		return x.Routers
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetClients() *StatusResponse_Clients {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetHotKeys() []*StatusResponse_HotKey {
+	if x != nil {
+		return x.HotKeys
 	}
 	return nil
 }
@@ -3015,6 +3060,430 @@ func (x *AdviseResponse) GetJson() string {
 	return ""
 }
 
+// The headline and the problems of the web console, for the keyspaces in the response.
+type StatusResponse_Verdict struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `ok`, or the severity of the first problem.
+	Level    string `protobuf:"bytes,1,opt,name=level,proto3" json:"level,omitempty"`
+	Headline string `protobuf:"bytes,2,opt,name=headline,proto3" json:"headline,omitempty"`
+	// Worst first.
+	Problems      []*StatusResponse_Problem `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Verdict) Reset() {
+	*x = StatusResponse_Verdict{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Verdict) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Verdict) ProtoMessage() {}
+
+func (x *StatusResponse_Verdict) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Verdict.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Verdict) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 0}
+}
+
+func (x *StatusResponse_Verdict) GetLevel() string {
+	if x != nil {
+		return x.Level
+	}
+	return ""
+}
+
+func (x *StatusResponse_Verdict) GetHeadline() string {
+	if x != nil {
+		return x.Headline
+	}
+	return ""
+}
+
+func (x *StatusResponse_Verdict) GetProblems() []*StatusResponse_Problem {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
+type StatusResponse_Problem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The kind of problem, such as `process-down`.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// `critical` or `warning`.
+	Severity string `protobuf:"bytes,2,opt,name=severity,proto3" json:"severity,omitempty"`
+	What     string `protobuf:"bytes,3,opt,name=what,proto3" json:"what,omitempty"`
+	// What the problem means for clients.
+	Effect string `protobuf:"bytes,4,opt,name=effect,proto3" json:"effect,omitempty"`
+	// The command to run next.
+	Command string `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
+	// The name of a page in `docs/runbooks`.
+	Runbook       string   `protobuf:"bytes,6,opt,name=runbook,proto3" json:"runbook,omitempty"`
+	Groups        []uint64 `protobuf:"varint,7,rep,packed,name=groups,proto3" json:"groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Problem) Reset() {
+	*x = StatusResponse_Problem{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Problem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Problem) ProtoMessage() {}
+
+func (x *StatusResponse_Problem) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Problem.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Problem) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
+}
+
+func (x *StatusResponse_Problem) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetSeverity() string {
+	if x != nil {
+		return x.Severity
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetWhat() string {
+	if x != nil {
+		return x.What
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetEffect() string {
+	if x != nil {
+		return x.Effect
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetRunbook() string {
+	if x != nil {
+		return x.Runbook
+	}
+	return ""
+}
+
+func (x *StatusResponse_Problem) GetGroups() []uint64 {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+type StatusResponse_Router struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// The host name. It tells routers with the same address apart.
+	Host string `protobuf:"bytes,2,opt,name=host,proto3" json:"host,omitempty"`
+	Zone string `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
+	// The age of its last report, if that is above 6 s. The router is then down, or cut off from the nodes.
+	SilentMs *uint64 `protobuf:"varint,4,opt,name=silent_ms,json=silentMs,proto3,oneof" json:"silent_ms,omitempty"`
+	// Absent if the router is silent, or the response lacks `clients`.
+	RequestsPerSecond *uint64 `protobuf:"varint,5,opt,name=requests_per_second,json=requestsPerSecond,proto3,oneof" json:"requests_per_second,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Router) Reset() {
+	*x = StatusResponse_Router{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Router) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Router) ProtoMessage() {}
+
+func (x *StatusResponse_Router) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Router.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Router) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
+}
+
+func (x *StatusResponse_Router) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *StatusResponse_Router) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *StatusResponse_Router) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *StatusResponse_Router) GetSilentMs() uint64 {
+	if x != nil && x.SilentMs != nil {
+		return *x.SilentMs
+	}
+	return 0
+}
+
+func (x *StatusResponse_Router) GetRequestsPerSecond() uint64 {
+	if x != nil && x.RequestsPerSecond != nil {
+		return *x.RequestsPerSecond
+	}
+	return 0
+}
+
+// The senders of the most requests, busiest first. The rates are estimates from samples of about 20 s.
+type StatusResponse_Clients struct {
+	state         protoimpl.MessageState   `protogen:"open.v1"`
+	Tokens        []*StatusResponse_Client `protobuf:"bytes,1,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Addresses     []*StatusResponse_Client `protobuf:"bytes,2,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Clients) Reset() {
+	*x = StatusResponse_Clients{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Clients) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Clients) ProtoMessage() {}
+
+func (x *StatusResponse_Clients) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Clients.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Clients) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+}
+
+func (x *StatusResponse_Clients) GetTokens() []*StatusResponse_Client {
+	if x != nil {
+		return x.Tokens
+	}
+	return nil
+}
+
+func (x *StatusResponse_Clients) GetAddresses() []*StatusResponse_Client {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+type StatusResponse_Client struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of a token, or an IP address.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// A batch counts once for each key.
+	RequestsPerSecond uint64 `protobuf:"varint,2,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *StatusResponse_Client) Reset() {
+	*x = StatusResponse_Client{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_Client) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_Client) ProtoMessage() {}
+
+func (x *StatusResponse_Client) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_Client.ProtoReflect.Descriptor instead.
+func (*StatusResponse_Client) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+}
+
+func (x *StatusResponse_Client) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StatusResponse_Client) GetRequestsPerSecond() uint64 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
+type StatusResponse_HotKey struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Slot     uint32                 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
+	// At most the first 256 bytes.
+	Key         []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	IsTruncated bool   `protobuf:"varint,4,opt,name=is_truncated,json=isTruncated,proto3" json:"is_truncated,omitempty"`
+	// An estimate from samples.
+	RequestsPerSecond uint64 `protobuf:"varint,5,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *StatusResponse_HotKey) Reset() {
+	*x = StatusResponse_HotKey{}
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatusResponse_HotKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatusResponse_HotKey) ProtoMessage() {}
+
+func (x *StatusResponse_HotKey) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatusResponse_HotKey.ProtoReflect.Descriptor instead.
+func (*StatusResponse_HotKey) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+}
+
+func (x *StatusResponse_HotKey) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *StatusResponse_HotKey) GetSlot() uint32 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
+}
+
+func (x *StatusResponse_HotKey) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *StatusResponse_HotKey) GetIsTruncated() bool {
+	if x != nil {
+		return x.IsTruncated
+	}
+	return false
+}
+
+func (x *StatusResponse_HotKey) GetRequestsPerSecond() uint64 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
 type StatusResponse_MetadataMember struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -3027,7 +3496,7 @@ type StatusResponse_MetadataMember struct {
 
 func (x *StatusResponse_MetadataMember) Reset() {
 	*x = StatusResponse_MetadataMember{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3039,7 +3508,7 @@ func (x *StatusResponse_MetadataMember) String() string {
 func (*StatusResponse_MetadataMember) ProtoMessage() {}
 
 func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3052,7 +3521,7 @@ func (x *StatusResponse_MetadataMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_MetadataMember.ProtoReflect.Descriptor instead.
 func (*StatusResponse_MetadataMember) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
 }
 
 func (x *StatusResponse_MetadataMember) GetName() string {
@@ -3087,7 +3556,7 @@ type StatusResponse_Process struct {
 
 func (x *StatusResponse_Process) Reset() {
 	*x = StatusResponse_Process{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3099,7 +3568,7 @@ func (x *StatusResponse_Process) String() string {
 func (*StatusResponse_Process) ProtoMessage() {}
 
 func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[47]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,7 +3581,7 @@ func (x *StatusResponse_Process) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Process.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Process) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
 }
 
 func (x *StatusResponse_Process) GetName() string {
@@ -3140,7 +3609,7 @@ type StatusResponse_UnreadableKeyspace struct {
 
 func (x *StatusResponse_UnreadableKeyspace) Reset() {
 	*x = StatusResponse_UnreadableKeyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3152,7 +3621,7 @@ func (x *StatusResponse_UnreadableKeyspace) String() string {
 func (*StatusResponse_UnreadableKeyspace) ProtoMessage() {}
 
 func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[48]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3165,7 +3634,7 @@ func (x *StatusResponse_UnreadableKeyspace) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_UnreadableKeyspace.ProtoReflect.Descriptor instead.
 func (*StatusResponse_UnreadableKeyspace) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
 }
 
 func (x *StatusResponse_UnreadableKeyspace) GetName() string {
@@ -3215,7 +3684,7 @@ type StatusResponse_Placement struct {
 
 func (x *StatusResponse_Placement) Reset() {
 	*x = StatusResponse_Placement{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3227,7 +3696,7 @@ func (x *StatusResponse_Placement) String() string {
 func (*StatusResponse_Placement) ProtoMessage() {}
 
 func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[49]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3240,7 +3709,7 @@ func (x *StatusResponse_Placement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9}
 }
 
 func (x *StatusResponse_Placement) GetActing() uint64 {
@@ -3353,7 +3822,7 @@ type StatusResponse_DiskUse struct {
 
 func (x *StatusResponse_DiskUse) Reset() {
 	*x = StatusResponse_DiskUse{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3365,7 +3834,7 @@ func (x *StatusResponse_DiskUse) String() string {
 func (*StatusResponse_DiskUse) ProtoMessage() {}
 
 func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[50]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3378,7 +3847,7 @@ func (x *StatusResponse_DiskUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_DiskUse.ProtoReflect.Descriptor instead.
 func (*StatusResponse_DiskUse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 4}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 10}
 }
 
 func (x *StatusResponse_DiskUse) GetSurplusHistoryBytes() uint64 {
@@ -3461,7 +3930,7 @@ type StatusResponse_Node struct {
 
 func (x *StatusResponse_Node) Reset() {
 	*x = StatusResponse_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3473,7 +3942,7 @@ func (x *StatusResponse_Node) String() string {
 func (*StatusResponse_Node) ProtoMessage() {}
 
 func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[51]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3486,7 +3955,7 @@ func (x *StatusResponse_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Node.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Node) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 5}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 11}
 }
 
 func (x *StatusResponse_Node) GetId() uint64 {
@@ -3669,7 +4138,7 @@ type StatusResponse_Group struct {
 
 func (x *StatusResponse_Group) Reset() {
 	*x = StatusResponse_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3681,7 +4150,7 @@ func (x *StatusResponse_Group) String() string {
 func (*StatusResponse_Group) ProtoMessage() {}
 
 func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[52]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3694,7 +4163,7 @@ func (x *StatusResponse_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Group.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Group) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 6}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 12}
 }
 
 func (x *StatusResponse_Group) GetId() uint64 {
@@ -3860,7 +4329,7 @@ type StatusResponse_Replica struct {
 
 func (x *StatusResponse_Replica) Reset() {
 	*x = StatusResponse_Replica{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3872,7 +4341,7 @@ func (x *StatusResponse_Replica) String() string {
 func (*StatusResponse_Replica) ProtoMessage() {}
 
 func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[53]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3885,7 +4354,7 @@ func (x *StatusResponse_Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Replica.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Replica) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 7}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 13}
 }
 
 func (x *StatusResponse_Replica) GetNode() uint64 {
@@ -4033,7 +4502,7 @@ type StatusResponse_History struct {
 
 func (x *StatusResponse_History) Reset() {
 	*x = StatusResponse_History{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4045,7 +4514,7 @@ func (x *StatusResponse_History) String() string {
 func (*StatusResponse_History) ProtoMessage() {}
 
 func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[54]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4058,7 +4527,7 @@ func (x *StatusResponse_History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_History.ProtoReflect.Descriptor instead.
 func (*StatusResponse_History) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 8}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 14}
 }
 
 func (x *StatusResponse_History) GetKeptAfter() uint64 {
@@ -4110,7 +4579,7 @@ type StatusResponse_Placement_Scale struct {
 
 func (x *StatusResponse_Placement_Scale) Reset() {
 	*x = StatusResponse_Placement_Scale{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4122,7 +4591,7 @@ func (x *StatusResponse_Placement_Scale) String() string {
 func (*StatusResponse_Placement_Scale) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[55]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4135,7 +4604,7 @@ func (x *StatusResponse_Placement_Scale) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Scale.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Scale) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 0}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 0}
 }
 
 func (x *StatusResponse_Placement_Scale) GetKeyspace() string {
@@ -4176,7 +4645,7 @@ type StatusResponse_Placement_Rebuild struct {
 
 func (x *StatusResponse_Placement_Rebuild) Reset() {
 	*x = StatusResponse_Placement_Rebuild{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4188,7 +4657,7 @@ func (x *StatusResponse_Placement_Rebuild) String() string {
 func (*StatusResponse_Placement_Rebuild) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[56]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4201,7 +4670,7 @@ func (x *StatusResponse_Placement_Rebuild) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse_Placement_Rebuild.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Rebuild) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 1}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 1}
 }
 
 func (x *StatusResponse_Placement_Rebuild) GetGroup() uint64 {
@@ -4230,7 +4699,7 @@ type StatusResponse_Placement_Draining struct {
 
 func (x *StatusResponse_Placement_Draining) Reset() {
 	*x = StatusResponse_Placement_Draining{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4711,7 @@ func (x *StatusResponse_Placement_Draining) String() string {
 func (*StatusResponse_Placement_Draining) ProtoMessage() {}
 
 func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[57]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4724,7 @@ func (x *StatusResponse_Placement_Draining) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use StatusResponse_Placement_Draining.ProtoReflect.Descriptor instead.
 func (*StatusResponse_Placement_Draining) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 3, 2}
+	return file_fulcrum_v1_admin_proto_rawDescGZIP(), []int{12, 9, 2}
 }
 
 func (x *StatusResponse_Placement_Draining) GetNode() uint64 {
@@ -4290,7 +4759,7 @@ type Traffic_Slot struct {
 
 func (x *Traffic_Slot) Reset() {
 	*x = Traffic_Slot{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4302,7 +4771,7 @@ func (x *Traffic_Slot) String() string {
 func (*Traffic_Slot) ProtoMessage() {}
 
 func (x *Traffic_Slot) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[58]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4350,7 +4819,7 @@ type ClusterMap_Node struct {
 
 func (x *ClusterMap_Node) Reset() {
 	*x = ClusterMap_Node{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4362,7 +4831,7 @@ func (x *ClusterMap_Node) String() string {
 func (*ClusterMap_Node) ProtoMessage() {}
 
 func (x *ClusterMap_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[59]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4412,7 +4881,7 @@ type ClusterMap_Keyspace struct {
 
 func (x *ClusterMap_Keyspace) Reset() {
 	*x = ClusterMap_Keyspace{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4893,7 @@ func (x *ClusterMap_Keyspace) String() string {
 func (*ClusterMap_Keyspace) ProtoMessage() {}
 
 func (x *ClusterMap_Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[60]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4482,7 +4951,7 @@ type ClusterMap_Group struct {
 
 func (x *ClusterMap_Group) Reset() {
 	*x = ClusterMap_Group{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4494,7 +4963,7 @@ func (x *ClusterMap_Group) String() string {
 func (*ClusterMap_Group) ProtoMessage() {}
 
 func (x *ClusterMap_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[61]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4578,7 +5047,7 @@ type FailoverReportResponse_Certificate struct {
 
 func (x *FailoverReportResponse_Certificate) Reset() {
 	*x = FailoverReportResponse_Certificate{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4590,7 +5059,7 @@ func (x *FailoverReportResponse_Certificate) String() string {
 func (*FailoverReportResponse_Certificate) ProtoMessage() {}
 
 func (x *FailoverReportResponse_Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[62]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4719,7 +5188,7 @@ type FailoverReportResponse_LostEntry struct {
 
 func (x *FailoverReportResponse_LostEntry) Reset() {
 	*x = FailoverReportResponse_LostEntry{}
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4731,7 +5200,7 @@ func (x *FailoverReportResponse_LostEntry) String() string {
 func (*FailoverReportResponse_LostEntry) ProtoMessage() {}
 
 func (x *FailoverReportResponse_LostEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_admin_proto_msgTypes[63]
+	mi := &file_fulcrum_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4890,9 +5359,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x13DropKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
-	"\x14DropKeyspaceResponse\"+\n" +
+	"\x14DropKeyspaceResponse\"N\n" +
 	"\rStatusRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\xf2!\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12!\n" +
+	"\fwith_verdict\x18\x02 \x01(\bR\vwithVerdict\"\xd6*\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4908,7 +5378,44 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\tprocesses\x18\n" +
 	" \x03(\v2\".fulcrum.v1.StatusResponse.ProcessR\tprocesses\x12<\n" +
 	"\x0emetadata_space\x18\x0f \x01(\v2\x15.fulcrum.v1.DiskSpaceR\rmetadataSpace\x12T\n" +
-	"\x10metadata_members\x18\x10 \x03(\v2).fulcrum.v1.StatusResponse.MetadataMemberR\x0fmetadataMembers\x1ap\n" +
+	"\x10metadata_members\x18\x10 \x03(\v2).fulcrum.v1.StatusResponse.MetadataMemberR\x0fmetadataMembers\x12<\n" +
+	"\averdict\x18\x11 \x01(\v2\".fulcrum.v1.StatusResponse.VerdictR\averdict\x12;\n" +
+	"\arouters\x18\x12 \x03(\v2!.fulcrum.v1.StatusResponse.RouterR\arouters\x12<\n" +
+	"\aclients\x18\x13 \x01(\v2\".fulcrum.v1.StatusResponse.ClientsR\aclients\x12<\n" +
+	"\bhot_keys\x18\x14 \x03(\v2!.fulcrum.v1.StatusResponse.HotKeyR\ahotKeys\x1a{\n" +
+	"\aVerdict\x12\x14\n" +
+	"\x05level\x18\x01 \x01(\tR\x05level\x12\x1a\n" +
+	"\bheadline\x18\x02 \x01(\tR\bheadline\x12>\n" +
+	"\bproblems\x18\x03 \x03(\v2\".fulcrum.v1.StatusResponse.ProblemR\bproblems\x1a\xad\x01\n" +
+	"\aProblem\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
+	"\bseverity\x18\x02 \x01(\tR\bseverity\x12\x12\n" +
+	"\x04what\x18\x03 \x01(\tR\x04what\x12\x16\n" +
+	"\x06effect\x18\x04 \x01(\tR\x06effect\x12\x18\n" +
+	"\acommand\x18\x05 \x01(\tR\acommand\x12\x18\n" +
+	"\arunbook\x18\x06 \x01(\tR\arunbook\x12\x16\n" +
+	"\x06groups\x18\a \x03(\x04R\x06groups\x1a\xc7\x01\n" +
+	"\x06Router\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04host\x18\x02 \x01(\tR\x04host\x12\x12\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\x12 \n" +
+	"\tsilent_ms\x18\x04 \x01(\x04H\x00R\bsilentMs\x88\x01\x01\x123\n" +
+	"\x13requests_per_second\x18\x05 \x01(\x04H\x01R\x11requestsPerSecond\x88\x01\x01B\f\n" +
+	"\n" +
+	"_silent_msB\x16\n" +
+	"\x14_requests_per_second\x1a\x85\x01\n" +
+	"\aClients\x129\n" +
+	"\x06tokens\x18\x01 \x03(\v2!.fulcrum.v1.StatusResponse.ClientR\x06tokens\x12?\n" +
+	"\taddresses\x18\x02 \x03(\v2!.fulcrum.v1.StatusResponse.ClientR\taddresses\x1aL\n" +
+	"\x06Client\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
+	"\x13requests_per_second\x18\x02 \x01(\x04R\x11requestsPerSecond\x1a\x9d\x01\n" +
+	"\x06HotKey\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
+	"\x04slot\x18\x02 \x01(\rR\x04slot\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\fR\x03key\x12!\n" +
+	"\fis_truncated\x18\x04 \x01(\bR\visTruncated\x12.\n" +
+	"\x13requests_per_second\x18\x05 \x01(\x04R\x11requestsPerSecond\x1ap\n" +
 	"\x0eMetadataMember\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\bpeer_url\x18\x02 \x01(\tR\apeerUrl\x12!\n" +
@@ -5265,7 +5772,7 @@ func file_fulcrum_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_fulcrum_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(GroupState)(0),                            // 0: fulcrum.v1.GroupState
 	(*KeyspaceOptions)(nil),                    // 1: fulcrum.v1.KeyspaceOptions
@@ -5314,132 +5821,145 @@ var file_fulcrum_v1_admin_proto_goTypes = []any{
 	(*RevokeTokenResponse)(nil),                // 44: fulcrum.v1.RevokeTokenResponse
 	(*AdviseRequest)(nil),                      // 45: fulcrum.v1.AdviseRequest
 	(*AdviseResponse)(nil),                     // 46: fulcrum.v1.AdviseResponse
-	(*StatusResponse_MetadataMember)(nil),      // 47: fulcrum.v1.StatusResponse.MetadataMember
-	(*StatusResponse_Process)(nil),             // 48: fulcrum.v1.StatusResponse.Process
-	(*StatusResponse_UnreadableKeyspace)(nil),  // 49: fulcrum.v1.StatusResponse.UnreadableKeyspace
-	(*StatusResponse_Placement)(nil),           // 50: fulcrum.v1.StatusResponse.Placement
-	(*StatusResponse_DiskUse)(nil),             // 51: fulcrum.v1.StatusResponse.DiskUse
-	(*StatusResponse_Node)(nil),                // 52: fulcrum.v1.StatusResponse.Node
-	(*StatusResponse_Group)(nil),               // 53: fulcrum.v1.StatusResponse.Group
-	(*StatusResponse_Replica)(nil),             // 54: fulcrum.v1.StatusResponse.Replica
-	(*StatusResponse_History)(nil),             // 55: fulcrum.v1.StatusResponse.History
-	(*StatusResponse_Placement_Scale)(nil),     // 56: fulcrum.v1.StatusResponse.Placement.Scale
-	(*StatusResponse_Placement_Rebuild)(nil),   // 57: fulcrum.v1.StatusResponse.Placement.Rebuild
-	(*StatusResponse_Placement_Draining)(nil),  // 58: fulcrum.v1.StatusResponse.Placement.Draining
-	(*Traffic_Slot)(nil),                       // 59: fulcrum.v1.Traffic.Slot
-	(*ClusterMap_Node)(nil),                    // 60: fulcrum.v1.ClusterMap.Node
-	(*ClusterMap_Keyspace)(nil),                // 61: fulcrum.v1.ClusterMap.Keyspace
-	(*ClusterMap_Group)(nil),                   // 62: fulcrum.v1.ClusterMap.Group
-	(*FailoverReportResponse_Certificate)(nil), // 63: fulcrum.v1.FailoverReportResponse.Certificate
-	(*FailoverReportResponse_LostEntry)(nil),   // 64: fulcrum.v1.FailoverReportResponse.LostEntry
-	(Mode)(0),                                  // 65: fulcrum.v1.Mode
-	(*Consistency)(nil),                        // 66: fulcrum.v1.Consistency
-	(Fsync)(0),                                 // 67: fulcrum.v1.Fsync
-	(Conflicts)(0),                             // 68: fulcrum.v1.Conflicts
-	(*Failover)(nil),                           // 69: fulcrum.v1.Failover
-	(*DiskSpace)(nil),                          // 70: fulcrum.v1.DiskSpace
-	(Role)(0),                                  // 71: fulcrum.v1.Role
-	(*LogPosition)(nil),                        // 72: fulcrum.v1.LogPosition
-	(*Write)(nil),                              // 73: fulcrum.v1.Write
-	(*IdempotencyKey)(nil),                     // 74: fulcrum.v1.IdempotencyKey
+	(*StatusResponse_Verdict)(nil),             // 47: fulcrum.v1.StatusResponse.Verdict
+	(*StatusResponse_Problem)(nil),             // 48: fulcrum.v1.StatusResponse.Problem
+	(*StatusResponse_Router)(nil),              // 49: fulcrum.v1.StatusResponse.Router
+	(*StatusResponse_Clients)(nil),             // 50: fulcrum.v1.StatusResponse.Clients
+	(*StatusResponse_Client)(nil),              // 51: fulcrum.v1.StatusResponse.Client
+	(*StatusResponse_HotKey)(nil),              // 52: fulcrum.v1.StatusResponse.HotKey
+	(*StatusResponse_MetadataMember)(nil),      // 53: fulcrum.v1.StatusResponse.MetadataMember
+	(*StatusResponse_Process)(nil),             // 54: fulcrum.v1.StatusResponse.Process
+	(*StatusResponse_UnreadableKeyspace)(nil),  // 55: fulcrum.v1.StatusResponse.UnreadableKeyspace
+	(*StatusResponse_Placement)(nil),           // 56: fulcrum.v1.StatusResponse.Placement
+	(*StatusResponse_DiskUse)(nil),             // 57: fulcrum.v1.StatusResponse.DiskUse
+	(*StatusResponse_Node)(nil),                // 58: fulcrum.v1.StatusResponse.Node
+	(*StatusResponse_Group)(nil),               // 59: fulcrum.v1.StatusResponse.Group
+	(*StatusResponse_Replica)(nil),             // 60: fulcrum.v1.StatusResponse.Replica
+	(*StatusResponse_History)(nil),             // 61: fulcrum.v1.StatusResponse.History
+	(*StatusResponse_Placement_Scale)(nil),     // 62: fulcrum.v1.StatusResponse.Placement.Scale
+	(*StatusResponse_Placement_Rebuild)(nil),   // 63: fulcrum.v1.StatusResponse.Placement.Rebuild
+	(*StatusResponse_Placement_Draining)(nil),  // 64: fulcrum.v1.StatusResponse.Placement.Draining
+	(*Traffic_Slot)(nil),                       // 65: fulcrum.v1.Traffic.Slot
+	(*ClusterMap_Node)(nil),                    // 66: fulcrum.v1.ClusterMap.Node
+	(*ClusterMap_Keyspace)(nil),                // 67: fulcrum.v1.ClusterMap.Keyspace
+	(*ClusterMap_Group)(nil),                   // 68: fulcrum.v1.ClusterMap.Group
+	(*FailoverReportResponse_Certificate)(nil), // 69: fulcrum.v1.FailoverReportResponse.Certificate
+	(*FailoverReportResponse_LostEntry)(nil),   // 70: fulcrum.v1.FailoverReportResponse.LostEntry
+	(Mode)(0),                                  // 71: fulcrum.v1.Mode
+	(*Consistency)(nil),                        // 72: fulcrum.v1.Consistency
+	(Fsync)(0),                                 // 73: fulcrum.v1.Fsync
+	(Conflicts)(0),                             // 74: fulcrum.v1.Conflicts
+	(*Failover)(nil),                           // 75: fulcrum.v1.Failover
+	(*DiskSpace)(nil),                          // 76: fulcrum.v1.DiskSpace
+	(Role)(0),                                  // 77: fulcrum.v1.Role
+	(*LogPosition)(nil),                        // 78: fulcrum.v1.LogPosition
+	(*Write)(nil),                              // 79: fulcrum.v1.Write
+	(*IdempotencyKey)(nil),                     // 80: fulcrum.v1.IdempotencyKey
 }
 var file_fulcrum_v1_admin_proto_depIdxs = []int32{
-	65, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
-	66, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
-	67, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
-	68, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
+	71, // 0: fulcrum.v1.KeyspaceOptions.mode:type_name -> fulcrum.v1.Mode
+	72, // 1: fulcrum.v1.KeyspaceOptions.default_consistency:type_name -> fulcrum.v1.Consistency
+	73, // 2: fulcrum.v1.KeyspaceOptions.fsync:type_name -> fulcrum.v1.Fsync
+	74, // 3: fulcrum.v1.KeyspaceOptions.conflicts:type_name -> fulcrum.v1.Conflicts
 	1,  // 4: fulcrum.v1.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
 	1,  // 5: fulcrum.v1.Keyspace.becoming:type_name -> fulcrum.v1.KeyspaceOptions
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	52, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	53, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	50, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	69, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	49, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	48, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	70, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	47, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	59, // 17: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	60, // 18: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	61, // 19: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	62, // 20: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	63, // 21: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	37, // 22: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	37, // 23: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	36, // 24: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	36, // 25: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	37, // 26: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	23, // 27: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	57, // 28: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	58, // 29: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	56, // 30: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	70, // 31: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	51, // 32: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	23, // 33: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	65, // 34: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	54, // 35: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 36: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	71, // 37: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 38: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	55, // 39: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 40: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	72, // 41: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	64, // 42: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	72, // 43: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	72, // 44: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	73, // 45: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	74, // 46: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 47: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 48: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 49: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 50: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 51: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 52: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 53: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	45, // 54: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	26, // 55: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	28, // 56: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	30, // 57: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	32, // 58: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	34, // 59: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 60: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 61: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 62: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	21, // 63: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	24, // 64: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	38, // 65: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	40, // 66: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	42, // 67: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	43, // 68: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 69: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 70: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 71: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 72: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 73: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 74: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 75: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	46, // 76: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	27, // 77: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	29, // 78: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	31, // 79: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	33, // 80: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	35, // 81: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 82: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 83: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 84: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	22, // 85: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	25, // 86: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	39, // 87: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	41, // 88: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	36, // 89: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	44, // 90: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	69, // [69:91] is the sub-list for method output_type
-	47, // [47:69] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	58, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	59, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	56, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	75, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	55, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	54, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	76, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	53, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	47, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	49, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	50, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	52, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	65, // 21: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	66, // 22: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	67, // 23: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	68, // 24: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	69, // 25: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	37, // 26: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	37, // 27: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	36, // 28: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	36, // 29: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	37, // 30: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	48, // 31: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	51, // 32: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	51, // 33: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	23, // 34: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	63, // 35: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	64, // 36: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	62, // 37: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	76, // 38: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	57, // 39: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	23, // 40: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	71, // 41: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	60, // 42: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 43: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	77, // 44: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 45: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	61, // 46: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 47: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	78, // 48: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	70, // 49: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	78, // 50: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	78, // 51: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	79, // 52: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	80, // 53: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 54: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 55: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 56: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 57: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 58: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 59: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 60: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	45, // 61: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	26, // 62: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	28, // 63: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	30, // 64: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	32, // 65: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	34, // 66: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 67: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 68: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 69: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	21, // 70: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	24, // 71: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	38, // 72: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	40, // 73: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	42, // 74: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	43, // 75: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 76: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 77: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 78: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 79: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 80: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 81: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 82: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	46, // 83: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	27, // 84: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	29, // 85: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	31, // 86: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	33, // 87: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	35, // 88: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 89: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 90: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 91: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	22, // 92: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	25, // 93: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	39, // 94: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	41, // 95: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	36, // 96: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	44, // 97: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	76, // [76:98] is the sub-list for method output_type
+	54, // [54:76] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
@@ -5455,19 +5975,20 @@ func file_fulcrum_v1_admin_proto_init() {
 	file_fulcrum_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_fulcrum_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
 	file_fulcrum_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
+	file_fulcrum_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_admin_proto_rawDesc), len(file_fulcrum_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   64,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,13 +27,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 /// Interval between two updates of the distance in the latency goal.
 const DISTANCE_EVERY: Duration = Duration::from_secs(1);
+const FINAL_TASKS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a server provides to its services.
 pub struct ServerContext {
+    /// The address for client connections.
+    pub address: SocketAddr,
     /// The metrics that the server exports.
     pub metrics: Metrics,
     /// The metrics of the applications' calls.
@@ -58,6 +62,8 @@ pub struct ServerContext {
     pub audit: Audit,
     /// Tells long-lived streams when the server stops.
     pub lifecycle: Lifecycle,
+    /// Tasks with work to do when the server stops. A shutdown waits 500 ms for them.
+    pub final_tasks: TaskTracker,
     /// Encryption, if it is configured.
     pub tls: Option<Arc<Tls>>,
 }
@@ -112,12 +118,13 @@ impl<T: Send + 'static> Server<T> {
         clock: Arc<dyn Clock>,
         create: impl FnOnce(ServerContext) -> (Routes, T) + Send + 'static,
     ) -> Result<Self, StartError> {
-        let context = ServerContext::open(name, &config, store.clone(), clock).await?;
+        let mut context = ServerContext::open(name, &config, store.clone(), clock).await?;
 
         // Take the port now, so that a conflict fails the start before any thread runs.
         let cannot_bind = move |error| StartError::bind(&format!("the {name}"), config.listen, error);
         let reserved = ReservedPort::at(config.listen).map_err(cannot_bind)?;
         let address = reserved.address().map_err(cannot_bind)?;
+        context.address = address;
         let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &context.metrics);
 
         // The metrics server starts first, and reports "not ready" until the service is serving.
@@ -140,6 +147,7 @@ impl<T: Send + 'static> Server<T> {
 
             let cluster_clock = context.cluster_clock.clone();
             let lifecycle = context.lifecycle.clone();
+            let final_tasks = context.final_tasks.clone();
             context.spawn_background_tasks();
             let (routes, services) = create(context);
 
@@ -154,6 +162,11 @@ impl<T: Send + 'static> Server<T> {
                 };
 
                 lifecycle.stop();
+                final_tasks.close();
+                if !crashed.is_cancelled() {
+                    // The server stops even if a task has not finished.
+                    let _ = tokio::time::timeout(FINAL_TASKS_TIMEOUT, final_tasks.wait()).await;
+                }
                 served.map_err(|error| {
                     tracing::error!(%error, "the {name} stopped after an error");
                     format!("the {name}'s gRPC server failed: {error}; restart the {name}")
@@ -281,6 +294,8 @@ impl ServerContext {
         calls.set_zone(None);
 
         Ok(Self {
+            address: config.listen,
+            final_tasks: TaskTracker::new(),
             audit: Audit::open(&config.audit, clock.clone())?,
             cluster_clock: ClusterClock::new(clock.clone()),
             groups: Arc::new(StreamedGroupClient::new(table.clone(), backends.clone())),

@@ -28,6 +28,7 @@
 
 mod authentication_check;
 mod caller;
+mod client_meter;
 mod config;
 mod files;
 mod guard;
@@ -40,6 +41,7 @@ mod tests;
 
 pub use authentication_check::AuthenticationCheck;
 pub use caller::Caller;
+pub use client_meter::ClientMeter;
 pub use config::AuthConfig;
 pub use guard::Guard;
 pub use verbs::Verb;

@@ -30,3 +30,12 @@ fn kernel_value(linux_path: &str, macos_name: &str) -> io::Result<String> {
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
+
+/// Formats the address on which this process listens. The host name replaces an address such as `0.0.0.0`.
+#[must_use]
+pub fn shown_address(address: std::net::SocketAddr) -> String {
+    match host_name() {
+        Ok(host) if address.ip().is_unspecified() => format!("{host}:{}", address.port()),
+        _ => address.to_string(),
+    }
+}

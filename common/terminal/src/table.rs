@@ -72,6 +72,11 @@ impl Table {
         self.rows.push(cells.into_iter().map(one_line).collect());
     }
 
+    /// Keeps only the first `rows` rows. Returns the number of the others.
+    pub fn truncate(&mut self, rows: usize) -> usize {
+        self.rows.drain(rows.min(self.rows.len())..).count()
+    }
+
     /// Returns whether the table has no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -11,6 +11,7 @@
 //! - [`causal`] - causality and siblings in `leaderless` keyspaces.
 //! - [`data_size`] - amount of data in a replica.
 //! - [`traffic`] - request rates and hot slots.
+//! - [`heavy_hitters`] - the most frequent items of a stream.
 //! - [`write`](mod@write) - the write of one key, and versions.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
 //! - [`range`] - ranges of keys, and the direction of a scan.
@@ -41,6 +42,7 @@ pub mod cut;
 pub mod data_size;
 pub mod entry;
 pub mod error;
+pub mod heavy_hitters;
 pub mod in_doubt;
 pub mod mode;
 pub mod node_scan;

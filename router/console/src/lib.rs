@@ -6,6 +6,7 @@
 //!   poll creates one `model::Snapshot` for all pages.
 //! - `view` removes from a snapshot what a token may not see. `problems` derives the problems from the rest.
 //! - `events` sends a page its view, and then the differences.
+//! - [`Verdicts`] derives the same problems for `fulcrum status`.
 //!
 //! `server` starts the console, and `routes` has its paths. `security` checks each request. `browse` reads keys and
 //! lost entries.
@@ -37,4 +38,6 @@ mod testing;
 pub use inspector::Inspector;
 pub use options::{ConsoleOptions, Extension};
 pub use poll::slots::{HOT_REQUESTS, HOT_SHARE};
+pub use poll::verdicts::{VerdictInput, Verdicts};
+pub use problems::IN_DOUBT_WARNING_MS;
 pub use server::{Console, RunningConsole};

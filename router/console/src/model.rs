@@ -3,7 +3,7 @@
 //! Nodes, groups and certificates are messages of the API, with the fields that the console computes.
 //! Fields that end with `_ms` and name a moment are milliseconds since the Unix epoch, on the router's clock.
 
-use fulcrum_api::wire::v1::{failover_report_response, status_response};
+use fulcrum_api::wire::v1::{DiskSpace, failover_report_response, status_response};
 use fulcrum_types::DataSize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -19,11 +19,15 @@ pub(crate) struct Snapshot {
     pub(crate) cluster: Cluster,
     /// Says that the metadata store was restored to an older state. `None` if it was not.
     pub(crate) metadata_rollback: Option<String>,
+    /// The quota and the members of etcd. Only a verdict has them, because polls are too frequent to ask each member.
+    pub(crate) metadata_space: Option<DiskSpace>,
+    pub(crate) metadata_members: Vec<status_response::MetadataMember>,
     /// Whether the cluster lacks space that no relocation can provide.
     pub(crate) needs_disks: bool,
     /// The names of the keyspaces whose metadata cannot be decoded.
     pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,
+    pub(crate) routers: Vec<status_response::Router>,
     pub(crate) keyspaces: Vec<Keyspace>,
     pub(crate) groups: Vec<Group>,
     pub(crate) traffic: Traffic,

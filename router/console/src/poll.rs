@@ -11,6 +11,7 @@ pub(crate) mod history;
 mod probe;
 pub(crate) mod slots;
 mod traffic;
+pub(crate) mod verdicts;
 
 use crate::Inspector;
 use crate::model::{Cluster, InDoubt, Snapshot};
@@ -128,42 +129,58 @@ impl Poller {
         let answers = self.ask_nodes(inspector, map, until).await;
         self.await_other_sources(inspector, &answers, until).await;
 
-        // The trackers add what only a comparison with earlier polls can show.
         let mut status = inspector.merge(&view, &answers);
-        let metadata_answers = self.add_placement(inspector.as_ref(), &mut status, &answers);
-        let time_ms = inspector.wall_ms();
+        self.add_placement(inspector.as_ref(), &mut status, &answers);
         self.history.note_certificates(&inspector.certificates(map));
-        let certificates = self.history.certificates();
-        let groups = self.cluster.groups(map, &status, time_ms);
-        let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
-        self.slots.add(&mut keyspaces, &status, time_ms);
+        let described = self.describe(map, &status, inspector.wall_ms());
         let counters = Counters::read(&source.registry.gather(), &status.nodes);
         let in_doubt = self.in_doubt.last().and_then(Option::as_ref);
 
         self.number += 1;
         Snapshot {
             number: self.number,
-            time_ms,
             cluster: Cluster {
-                id: status.cluster_id.clone(),
-                map_version: status.map_version,
                 router: source.router.to_string(),
                 version: env!("CARGO_PKG_VERSION"),
                 interval_ms: millis(options.interval),
                 values: options.values,
-                metadata: metadata_answers,
+                ..described.cluster
             },
-            nodes: self.cluster.nodes(&status, time_ms),
-            keyspaces,
-            groups,
             traffic: self.traffic.measure(map, Instant::now(), counters),
-            failovers: self.history.failovers(map),
-            certificates,
             in_doubt: in_doubt.map(|list| old_transactions(map, list)).unwrap_or_default(),
             lab: options.extension.as_ref().map(|lab| lab.state()).unwrap_or_default(),
-            needs_disks: status.placement.is_some_and(|placement| placement.needs_disks()),
-            metadata_rollback: status.metadata_rollback,
-            unreadable: status.unreadable_keyspaces.into_iter().map(|keyspace| keyspace.name).collect(),
+            ..described
+        }
+    }
+
+    /// Returns the part of a snapshot that follows from a status. The trackers add what only a comparison with earlier
+    /// polls can show.
+    fn describe(&mut self, map: &ClusterMap, status: &v1::StatusResponse, time_ms: u64) -> Snapshot {
+        let certificates = self.history.certificates();
+        let groups = self.cluster.groups(map, status, time_ms);
+        let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
+        self.slots.add(&mut keyspaces, status, time_ms);
+
+        Snapshot {
+            time_ms,
+            cluster: Cluster {
+                id: status.cluster_id.clone(),
+                map_version: status.map_version,
+                metadata: status.placement.is_some(),
+                ..Cluster::default()
+            },
+            nodes: self.cluster.nodes(status, time_ms),
+            routers: status.routers.clone(),
+            keyspaces,
+            groups,
+            failovers: self.history.failovers(map),
+            certificates,
+            needs_disks: status.placement.as_ref().is_some_and(|placement| placement.needs_disks()),
+            metadata_rollback: status.metadata_rollback.clone(),
+            metadata_space: status.metadata_space,
+            metadata_members: status.metadata_members.clone(),
+            unreadable: status.unreadable_keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
+            ..Snapshot::default()
         }
     }
 
@@ -215,14 +232,13 @@ impl Poller {
         self.in_doubt.wait(until).await;
     }
 
-    /// Adds what the metadata store knows. Returns whether the store answers.
-    fn add_placement(&self, inspector: &dyn Inspector, status: &mut v1::StatusResponse, answers: &NodeAnswers) -> bool {
+    /// Adds what the metadata store knows, if it answers.
+    fn add_placement(&self, inspector: &dyn Inspector, status: &mut v1::StatusResponse, answers: &NodeAnswers) {
         if self.placement.is_overdue(scaled_by_groups(SILENCE_TIMEOUT, status.groups.len())) {
-            return false;
+            return;
         }
-        let Some(Some(view)) = self.placement.last() else { return false };
+        let Some(Some(view)) = self.placement.last() else { return };
         inspector.add_placement(status, view.clone(), answers);
-        true
     }
 }
 

@@ -11,8 +11,11 @@ mod requests;
 #[cfg(test)]
 mod tests;
 
+pub use data::IN_DOUBT_WARNING_MS;
+
 use crate::model::Group;
 use crate::view::View;
+use fulcrum_api::wire::v1::status_response as wire;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -27,6 +30,16 @@ pub(crate) enum Severity {
     Warning,
     /// Only the headline has this severity.
     Ok,
+}
+
+impl Severity {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Ok => "ok",
+        }
+    }
 }
 
 /// Something that is wrong, with its effect and the next step.
@@ -102,6 +115,9 @@ pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
     let mut problems = groups::unavailable(view);
     problems.extend(processes::nodes(view));
     problems.extend(processes::metadata(view));
+    problems.extend(processes::etcd(view));
+    problems.extend(processes::silent_routers(view));
+    problems.extend(groups::damaged(view));
     problems.extend(data::losses(view));
     problems.extend(data::in_doubt(view));
     problems.extend(groups::slow_replica(view));
@@ -153,6 +169,22 @@ pub(crate) fn headline(view: &View<'_>, problems: &[Problem]) -> Headline {
         replicas: view.groups.iter().map(|group| group.replicas.len()).sum(),
         in_sync: view.groups.iter().map(|group| group.live_in_sync()).sum(),
     }
+}
+
+/// The headline and the problems, for a status response.
+pub(crate) fn verdict(view: &View<'_>) -> wire::Verdict {
+    let problems = find(view);
+    let Headline { level, text, .. } = headline(view, &problems);
+    let problems = problems.into_iter().map(|problem| wire::Problem {
+        id: problem.id.to_owned(),
+        severity: problem.severity.name().to_owned(),
+        what: problem.what,
+        effect: problem.effect,
+        command: problem.command,
+        runbook: problem.runbook.to_owned(),
+        groups: problem.groups,
+    });
+    wire::Verdict { level: level.name().to_owned(), headline: text, problems: problems.collect() }
 }
 
 /// Names groups or nodes in a sentence: "g1", "g1 and g2", or "g1, g2, g3 and 9 more".

@@ -2,12 +2,13 @@
 //!
 //! Each node describes a group as its own replica sees it. In that report, only the node's replica is `reachable`.
 
-use fulcrum_api::wire::v1::status_response::{Group, Node, Replica, UnreadableKeyspace};
+use fulcrum_api::wire::v1::status_response::{Group, HotKey, Node, Replica, UnreadableKeyspace};
 use fulcrum_api::wire::{NodeAnswers, v1};
 use fulcrum_cluster::{Keyspace, NodeInfo, ShardGroup};
 use fulcrum_routing::RoutingView;
 use fulcrum_types::{GroupId, NodeId};
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Merges the reports of all nodes. `only` restricts the groups to one keyspace.
 pub(crate) fn status_response(
@@ -32,6 +33,7 @@ pub(crate) fn status_response(
 
     // The map determines which nodes and groups are listed. The caller adds what the metadata store knows.
     let groups = view.map.groups().iter().filter(|(_, group)| is_wanted(group));
+    let (routers, clients) = super::routers::merge(answers);
 
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
@@ -41,8 +43,28 @@ pub(crate) fn status_response(
         groups: groups.map(|(id, group)| merge_group(view, *id, group, answers)).collect(),
         failovers,
         unreadable_keyspaces,
+        routers,
+        clients: Some(clients),
+        hot_keys: merge_hot_keys(only, answers),
         ..Default::default()
     }
+}
+
+/// Adds up the rates of each key at all replicas, and keeps the hottest key of each slot.
+fn merge_hot_keys(only: Option<&Keyspace>, answers: &NodeAnswers) -> Vec<HotKey> {
+    let reported = answers.values().flatten().flat_map(|report| &report.hot_keys);
+    let mut sums = BTreeMap::new();
+    for hot in reported.filter(|hot| only.is_none_or(|only| only.name == hot.keyspace)) {
+        let entry = sums.entry((&hot.keyspace, hot.slot, &hot.key[..]));
+        let sum = entry.or_insert_with(|| HotKey { requests_per_second: 0, ..hot.clone() });
+        sum.requests_per_second = sum.requests_per_second.saturating_add(hot.requests_per_second);
+    }
+
+    let mut keys: Vec<HotKey> = sums.into_values().collect();
+    keys.sort_by_key(|hot| Reverse(hot.requests_per_second));
+    let mut slots = BTreeSet::new();
+    keys.retain(|hot| slots.insert((hot.keyspace.clone(), hot.slot)));
+    keys
 }
 
 /// Whether the node that sent this report of a group is its primary. A damaged primary reports no role, but can serve.

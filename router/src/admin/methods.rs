@@ -6,7 +6,7 @@
 use super::cluster_status::status_response;
 use super::drops::DropError;
 use super::placement::placement_status;
-use super::{AdminService, if_trusted, in_time, invalid, store_error, visible};
+use super::{AdminService, if_trusted, in_time, invalid, routers, store_error, visible};
 use crate::calls::deadline_of;
 use fulcrum_api::wire::{map, status, v1};
 use fulcrum_cluster::keyspace::KeyspaceSpec;
@@ -158,7 +158,7 @@ impl v1::admin_server::Admin for AdminService {
         let caller = visible::reader_of(&request)?;
 
         // An empty name means all keyspaces.
-        let name = request.into_inner().keyspace;
+        let v1::StatusRequest { keyspace: name, with_verdict } = request.into_inner();
         let only = if name.is_empty() {
             None
         } else {
@@ -185,8 +185,13 @@ impl v1::admin_server::Admin for AdminService {
         response.metadata_space = metadata_space;
         response.metadata_members = metadata_members;
         response.metadata_rollback = self.store.rollback();
+        routers::add_own(&mut response.routers, &self.router);
 
         visible::filter_status(&caller, &view.map, &mut response);
+        if with_verdict {
+            let sees = |keyspace: &str| caller.sees(keyspace) && (name.is_empty() || name == keyspace);
+            response.verdict = Some(self.verdict(&view.map, &response, &answers, sees).await);
+        }
         Ok(Response::new(response))
     }
 

@@ -66,7 +66,7 @@ impl AdminService {
         if let Some(node) = wanted
             && !view.map.replicas(group).contains(&node)
         {
-            return Err(invalid(format!("{node} has no replica of group {group}; see `fulcrum status`")));
+            return Err(invalid(format!("{node} has no replica of group {group}; see `fulcrum status -v`")));
         }
 
         // There is nothing to do if the requested node is already the primary.
@@ -159,7 +159,7 @@ impl AdminService {
     fn current_primary(&self, group: GroupId) -> Result<(Arc<RoutingView>, Primary), Status> {
         let view = self.dispatch.table.view();
         if !view.map.groups().contains_key(&group) {
-            return Err(invalid(format!("no group {group}; see `fulcrum status`")));
+            return Err(invalid(format!("no group {group}; see `fulcrum status -v`")));
         }
         if view.map.is_leaderless(group) {
             return Err(invalid(format!(

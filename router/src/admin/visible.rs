@@ -22,10 +22,17 @@ pub(crate) fn require_read(caller: &Caller, keyspace: &str) -> Result<(), Status
     caller.may(Right::Read, keyspace).map_err(|error| status::error_to_status(&error))
 }
 
-/// Removes the groups and failovers of keyspaces that the caller may not read.
+/// Removes the groups, keys and failovers of keyspaces that the caller may not read.
 pub(crate) fn filter_status(caller: &Caller, map: &ClusterMap, response: &mut v1::StatusResponse) {
     response.groups.retain(|group| caller.sees(&group.keyspace));
     response.unreadable_keyspaces.retain(|keyspace| caller.sees(&keyspace.name));
+    response.hot_keys.retain(|hot| caller.sees(&hot.keyspace));
+
+    // The clients and the load of the routers belong to all tenants.
+    if !caller.has(Right::Admin, Scope::ALL) {
+        response.clients = None;
+        response.routers.iter_mut().for_each(|router| router.requests_per_second = None);
+    }
 
     // A group of an unknown keyspace needs the right for all keyspaces.
     let is_visible = |group: u64| {

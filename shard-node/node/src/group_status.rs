@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use fulcrum_replication::{Status, leaderless};
 use fulcrum_types::{
-    ClusterVersion, DataId, DataSize, Epoch, GroupId, Index, KeyspaceId, Mode, NodeId, Traffic, VersionVector,
+    ClusterVersion, DataId, DataSize, Epoch, GroupId, Index, KeyspaceId, Mode, NodeId, Slot, Traffic, VersionVector,
 };
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub struct GroupStatus {
     pub history: HistoryStatus,
     /// The requests that the replica has served recently.
     pub traffic: Traffic,
+    /// The hottest key of each busy slot.
+    pub hot_keys: Vec<HotKey>,
     /// The group's transactions.
     pub transactions: TransactionsStatus,
     /// The cluster version as of the last entry applied. `None` for a leaderless replica.
@@ -95,4 +97,17 @@ pub struct ReplicaView {
     pub clock: VersionVector,
     /// The values that a leaderless replica has for the requested keys.
     pub values: Vec<(Bytes, Vec<leaderless::VisibleValue>)>,
+}
+
+/// The key with the most requests in a slot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HotKey {
+    /// The slot.
+    pub slot: Slot,
+    /// The key, or its beginning.
+    pub key: Bytes,
+    /// Whether the key is longer than `key`.
+    pub is_truncated: bool,
+    /// Estimated requests per second.
+    pub requests: u64,
 }

@@ -25,6 +25,6 @@ mod timers;
 
 pub use kv::state_machine;
 pub use node::{
-    Boot, Cores, DiskUse, GroupStatus, HistoryStatus, Node, NodeSettings, NodeStatus, ReplicaView, ScrubSettings,
-    TransactionsStatus, UnfinishedTransactions,
+    Boot, Cores, DiskUse, GroupStatus, HistoryStatus, HotKey, Node, NodeSettings, NodeStatus, ReplicaView,
+    ScrubSettings, TransactionsStatus, UnfinishedTransactions,
 };

@@ -41,7 +41,7 @@ mod tests;
 mod verification;
 
 pub use crate::context::{NodeSettings, ScrubSettings};
-pub use crate::group_status::{GroupStatus, HistoryStatus, ReplicaView, TransactionsStatus};
+pub use crate::group_status::{GroupStatus, HistoryStatus, HotKey, ReplicaView, TransactionsStatus};
 pub use disk_space::DiskUse;
 pub use status::{NodeStatus, UnfinishedTransactions};
 

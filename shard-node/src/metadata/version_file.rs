@@ -76,7 +76,7 @@ fn load(directory: &Path) -> Result<Option<ClusterVersion>, StartError> {
 
     let Some(version) = parse(&bytes) else {
         let reason =
-            format!("{} is damaged; write the cluster version that `fulcrum status` shows into it", path.display());
+            format!("{} is damaged; write the cluster version that `fulcrum status -v` shows into it", path.display());
         return Err(StartError::CorruptStore { reason });
     };
     Ok(Some(version))

@@ -320,6 +320,7 @@ impl SharedParts {
             default_deadline: self.config.times.default_deadline,
             budgets: RequestBudgets::new(self.memory.large_requests),
             measurements: Arc::new(Measurements::new(disk, self.table.clone(), self.backends())),
+            routers: Arc::default(),
         }
     }
 

@@ -94,7 +94,8 @@ impl internal::shard_server::Shard for ShardService {
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
 
         let metadata_problem = self.context.metadata.as_ref().and_then(|metadata| metadata.connection_problem());
-        Ok(Response::new(status_to_wire(&node, &groups, &health, &map, metadata_problem)))
+        let routers = self.context.routers.list();
+        Ok(Response::new(status_to_wire(&node, &groups, &health, &map, metadata_problem, routers)))
     }
 
     async fn probe(&self, _: Request<internal::ProbeRequest>) -> Result<Response<internal::ProbeResponse>, Status> {
@@ -154,6 +155,14 @@ impl internal::shard_server::Shard for ShardService {
     ) -> Result<Response<internal::ReportUsageResponse>, Status> {
         self.context.measurements.store(request.into_inner())?;
         Ok(Response::new(internal::ReportUsageResponse {}))
+    }
+
+    async fn report_router(
+        &self,
+        request: Request<internal::RouterReport>,
+    ) -> Result<Response<internal::ReportRouterResponse>, Status> {
+        self.context.routers.store(request.into_inner())?;
+        Ok(Response::new(internal::ReportRouterResponse {}))
     }
 
     async fn measure(

@@ -5,14 +5,16 @@ use crate::telemetry::failover_history::PastFailover;
 use fulcrum_api::wire::internal;
 use fulcrum_api::wire::types::{micros, millis};
 use fulcrum_api::wire::v1;
-use fulcrum_api::wire::v1::status_response::{DiskUse, Group, History, Node, Replica};
+use fulcrum_api::wire::v1::status_response::{DiskUse, Group, History, HotKey, Node, Replica};
 use fulcrum_cluster::ClusterMap;
 use fulcrum_node::{GroupStatus, HistoryStatus, NodeStatus};
 use fulcrum_types::{GroupId, Mono, NodeId, Release, Role, Traffic};
+use std::cmp::Reverse;
 use std::time::Duration;
 
 /// A normal seal is shorter. The alert `FulcrumSplitPausesLong` uses the same limit.
 const SEAL_OVERDUE: Duration = Duration::from_millis(500);
+const HOT_KEYS_MAX: usize = 256;
 
 /// Assembles the whole report of a node. `map` must not be newer than the sizes in `groups`.
 pub(super) fn status_to_wire(
@@ -21,6 +23,7 @@ pub(super) fn status_to_wire(
     health: &NodeHealth,
     map: &ClusterMap,
     metadata_problem: Option<String>,
+    routers: Vec<internal::RouterReport>,
 ) -> internal::NodeStatusResponse {
     let running = groups.iter().map(|group| Group {
         slots: map.keyspace(group.keyspace).map_or(0, |keyspace| keyspace.slots.set_of(group.group).len() as u32),
@@ -39,7 +42,22 @@ pub(super) fn status_to_wire(
         disk: disk_to_wire(health),
         oldest_cuts: groups.iter().filter_map(|group| Some((group.group.0, group.oldest_cut?.0))).collect(),
         in_doubt_ms: groups.iter().map(|group| millis(group.transactions.oldest)).max().unwrap_or(0),
+        routers,
+        hot_keys: hot_keys_to_wire(groups),
     }
+}
+
+fn hot_keys_to_wire(groups: &[GroupStatus]) -> Vec<HotKey> {
+    let mut keys: Vec<_> = groups.iter().flat_map(|group| group.hot_keys.iter().map(move |hot| (group, hot))).collect();
+    keys.sort_by_key(|(group, hot)| Reverse(group.traffic.of_slot(hot.slot).requests));
+    let busiest = keys.into_iter().take(HOT_KEYS_MAX).map(|(group, hot)| HotKey {
+        keyspace: group.name.clone(),
+        slot: hot.slot.0.into(),
+        key: hot.key.clone(),
+        is_truncated: hot.is_truncated,
+        requests_per_second: hot.requests,
+    });
+    busiest.collect()
 }
 
 fn disk_to_wire(health: &NodeHealth) -> Option<internal::node_status_response::Disk> {

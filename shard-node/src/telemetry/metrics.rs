@@ -363,6 +363,7 @@ mod tests {
             oldest_cut: None,
             history: Default::default(),
             traffic: fulcrum_types::Traffic::default(),
+            hot_keys: Vec::new(),
             transactions: TransactionsStatus::default(),
             cluster_version: None,
             leaderless: None,

@@ -85,7 +85,7 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             );
         }
         Observation::PinsReleased { group } => {
-            tracing::warn!(%group, keyspace, "released snapshots or backups for disk space; see `fulcrum status`");
+            tracing::warn!(%group, keyspace, "released snapshots or backups for disk space; see `fulcrum status -v`");
         }
         Observation::Damaged { group, reason } => tracing::error!(%group, keyspace, "{reason}"),
         Observation::HistoryDamaged { group } => {

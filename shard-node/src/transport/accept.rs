@@ -128,7 +128,7 @@ impl PeerService {
     fn count_unknown(&self, from: NodeId, error: Malformed) {
         let counter = self.metrics.peer_messages_unknown_total.with_label_values(&[from.to_string()]);
         if counter.get() == 0 {
-            tracing::warn!(%from, %error, "dropped an unknown message of a peer; compare the releases in `fulcrum status`");
+            tracing::warn!(%from, %error, "dropped an unknown message of a peer; compare the releases in `fulcrum status -v`");
         }
         counter.inc();
     }

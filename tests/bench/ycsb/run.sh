@@ -51,7 +51,7 @@ for n in 1 2 3; do
 done
 
 waited=0
-until [ "$("$programs/fulcrum" --router "$(address 0)" status 2>/dev/null | grep -c ' up *$')" -eq 3 ]; do
+until [ "$("$programs/fulcrum" --router "$(address 0)" status -v 2>/dev/null | grep -c ' up *$')" -eq 3 ]; do
   ((++waited < 120)) || { echo "error: the shard-nodes did not start" >&2; exit 1; }
   sleep 0.5
 done

@@ -3,6 +3,7 @@
 
 mod backups;
 mod read_locks;
+mod status;
 mod streams;
 mod world;
 
@@ -284,7 +285,7 @@ async fn a_keyspace_without_a_right_looks_like_a_missing_one() {
         assert_eq!(needs(calls.admin.clone().advise(advise).await).unwrap(), format!("{keyspace}:read"));
         let name = v1::GetKeyspaceRequest { name: keyspace.into() };
         assert_eq!(needs(calls.admin.clone().get_keyspace(name).await).unwrap(), format!("{keyspace}:read"));
-        let only = v1::StatusRequest { keyspace: keyspace.into() };
+        let only = v1::StatusRequest { keyspace: keyspace.into(), with_verdict: true };
         assert_eq!(needs(calls.admin.clone().status(only).await).unwrap(), format!("{keyspace}:read"));
     }
     let untouched = world.client(&world.root).await.keyspace("b").get("k").await.unwrap();

@@ -228,7 +228,16 @@ impl Admin {
     /// # Errors
     /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn status(&self, keyspace: Option<&str>) -> Result<ClusterStatus, Error> {
-        let request = v1::StatusRequest { keyspace: keyspace.unwrap_or_default().to_owned() };
+        let request = v1::StatusRequest { keyspace: keyspace.unwrap_or_default().to_owned(), with_verdict: false };
+        self.call(request).await
+    }
+
+    /// Like [`Admin::status`], with the headline and the problems that the web console shows.
+    ///
+    /// # Errors
+    /// No router can be reached.
+    pub async fn status_with_verdict(&self, keyspace: Option<&str>) -> Result<ClusterStatus, Error> {
+        let request = v1::StatusRequest { keyspace: keyspace.unwrap_or_default().to_owned(), with_verdict: true };
         self.call(request).await
     }
 

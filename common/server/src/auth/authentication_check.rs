@@ -4,6 +4,7 @@
 //! Each gRPC service is wrapped in its own check. The server setup code therefore shows which services are
 //! unauthenticated: only health checks and reflection.
 
+use super::ClientMeter;
 use super::caller::Caller;
 use super::guard::{Credentials, Guard};
 use crate::tls::ConnectionInfo;
@@ -31,6 +32,7 @@ pub struct AuthenticationCheck<S> {
     inner: S,
     guard: Arc<Guard>,
     accepts: AcceptedCallers,
+    meter: Option<Arc<ClientMeter>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,12 +44,18 @@ enum AcceptedCallers {
 impl<S> AuthenticationCheck<S> {
     /// Accepts clients with a valid token.
     pub fn for_clients(guard: &Arc<Guard>, inner: S) -> Self {
-        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Clients }
+        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Clients, meter: None }
     }
 
     /// Accepts only other services of the cluster.
     pub fn for_services(guard: &Arc<Guard>, inner: S) -> Self {
-        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Services }
+        Self { inner, guard: guard.clone(), accepts: AcceptedCallers::Services, meter: None }
+    }
+
+    /// Counts the requests of the accepted clients in `meter`.
+    #[must_use]
+    pub fn metered(self, meter: &Arc<ClientMeter>) -> Self {
+        Self { meter: Some(meter.clone()), ..self }
     }
 
     fn authenticate(&self, request: &http::Request<Body>) -> Result<Caller, RequestError> {
@@ -56,10 +64,14 @@ impl<S> AuthenticationCheck<S> {
             peer: peer(request.extensions()),
             path: request.uri().path(),
         };
-        match self.accepts {
-            AcceptedCallers::Clients => self.guard.client(&credentials),
-            AcceptedCallers::Services => self.guard.service(&credentials).map(|()| Caller::anyone()),
+        let mut caller = match self.accepts {
+            AcceptedCallers::Clients => self.guard.client(&credentials)?,
+            AcceptedCallers::Services => self.guard.service(&credentials).map(|()| Caller::anyone())?,
+        };
+        if let Some((meter, peer)) = self.meter.clone().zip(credentials.peer) {
+            caller.set_meter(meter, peer.ip());
         }
+        Ok(caller)
     }
 }
 

@@ -5,12 +5,14 @@
 //!
 //! All calls with one token share an [`ActiveToken`]. Ending it cancels them, for example after a revocation.
 
+use super::ClientMeter;
 use super::rejection_log::RejectionLog;
 use super::verbs::{Requirement, Verb};
 use fulcrum_api::secret::TokenId;
 use fulcrum_cluster::rights::{Grant, Scope, allows, authorize};
 use fulcrum_metadata::TokenRecord;
 use fulcrum_types::{RequestError, Right};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
@@ -49,7 +51,11 @@ impl ActiveToken {
 
 /// The authenticated caller of a request.
 #[derive(Clone, Debug)]
-pub struct Caller(CallerKind);
+pub struct Caller {
+    kind: CallerKind,
+    /// The meter of the service, if it has one, and the caller's address.
+    metered: Option<(Arc<ClientMeter>, IpAddr)>,
+}
 
 #[derive(Clone, Debug)]
 enum CallerKind {
@@ -65,15 +71,36 @@ impl Caller {
     /// An unauthenticated caller with all rights, for services that do not require tokens.
     #[must_use]
     pub const fn anyone() -> Self {
-        Self(CallerKind::Anyone)
+        Self { kind: CallerKind::Anyone, metered: None }
     }
 
     pub(super) const fn root() -> Self {
-        Self(CallerKind::Root)
+        Self { kind: CallerKind::Root, metered: None }
     }
 
     pub(super) fn with(token: Arc<ActiveToken>) -> Self {
-        Self(CallerKind::Token(token))
+        Self { kind: CallerKind::Token(token), metered: None }
+    }
+
+    pub(super) fn set_meter(&mut self, meter: Arc<ClientMeter>, address: IpAddr) {
+        self.metered = Some((meter, address));
+    }
+
+    /// Counts requests towards the busiest clients.
+    #[inline]
+    pub(super) fn count_requests(&self, requests: usize) {
+        if let Some((meter, address)) = &self.metered {
+            meter.count(self, *address, requests.max(1) as u32);
+        }
+    }
+
+    /// The name of the token. `None` for an unauthenticated caller.
+    pub(super) fn token_name(&self) -> Option<&str> {
+        match &self.kind {
+            CallerKind::Anyone => None,
+            CallerKind::Root => Some("root"),
+            CallerKind::Token(token) => Some(&token.record.name),
+        }
     }
 
     /// The caller of this request. The [`AuthenticationCheck`](super::AuthenticationCheck) in front of the service
@@ -97,7 +124,7 @@ impl Caller {
     }
 
     fn log_denial(&self, decision: Result<(), RequestError>) -> Result<(), RequestError> {
-        if let (Err(error), CallerKind::Token(token)) = (&decision, &self.0) {
+        if let (Err(error), CallerKind::Token(token)) = (&decision, &self.kind) {
             token.rejections.record_denied(token.id, &token.record.name, error);
         }
         decision
@@ -154,7 +181,7 @@ impl Caller {
     /// Id and name of the token, for the audit log.
     #[must_use]
     pub fn token(&self) -> (Option<String>, &str) {
-        match &self.0 {
+        match &self.kind {
             CallerKind::Anyone => (None, "anyone"),
             CallerKind::Root => (Some(fulcrum_api::secret::ROOT.to_owned()), "root"),
             CallerKind::Token(token) => (Some(token.id.to_string()), &token.record.name),
@@ -164,14 +191,14 @@ impl Caller {
     /// A number that tells most tokens apart.
     #[must_use]
     pub fn short_id(&self) -> u16 {
-        match &self.0 {
+        match &self.kind {
             CallerKind::Anyone | CallerKind::Root => 0,
             CallerKind::Token(token) => token.id.0 as u16,
         }
     }
 
     fn grants(&self) -> &[Grant] {
-        match &self.0 {
+        match &self.kind {
             CallerKind::Anyone | CallerKind::Root => ALL_RIGHTS,
             CallerKind::Token(token) => &token.record.grants,
         }
@@ -180,7 +207,7 @@ impl Caller {
     /// Returns a `CancellationToken` that fires when the caller's token becomes invalid or its rights change. `None`
     /// for the root token and for unauthenticated callers.
     pub(super) fn cancellation(&self) -> Option<&CancellationToken> {
-        match &self.0 {
+        match &self.kind {
             CallerKind::Anyone | CallerKind::Root => None,
             CallerKind::Token(token) => Some(&token.cancellation),
         }
@@ -197,7 +224,7 @@ impl Caller {
 
     /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
     pub(super) fn end_error(&self) -> RequestError {
-        match &self.0 {
+        match &self.kind {
             CallerKind::Token(token) if token.end_reason.get() == Some(&EndReason::Changed) => {
                 RequestError::Unknown { reason: "the rights of the caller's token have changed".to_owned() }
             }

@@ -1,5 +1,5 @@
 //! Checks the rights that each request of the public API needs, per keyspace. This check comes before any other
-//! processing.
+//! processing, so it also counts the requests of each client.
 //!
 //! A conditional write or an increment also requires the read right, because its outcome reveals data. Looking up the
 //! outcome of a write or transaction requires the write right. A write of a restore requires the admin right.
@@ -17,7 +17,21 @@ pub trait Needs {
     ///
     /// # Errors
     /// Names the first missing right.
-    fn check(&self, caller: &Caller) -> Result<(), RequestError>;
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError>;
+
+    /// How often the request counts towards the busiest clients: once for each key of a batch or transaction.
+    fn requests(&self) -> usize {
+        1
+    }
+
+    /// Counts the request for its caller, and checks the rights. A service calls this once per request.
+    ///
+    /// # Errors
+    /// Names the first missing right.
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.count_requests(self.requests());
+        self.check_rights(caller)
+    }
 }
 
 /// Returns the request if its caller has the required rights.
@@ -40,70 +54,78 @@ fn check_restore(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), 
 }
 
 impl Needs for v1::GetRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::BatchGetRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn requests(&self) -> usize {
+        self.keys.len()
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::ScanRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::BeginSnapshotRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         self.keyspaces.iter().try_for_each(|keyspace| caller.may(Right::Read, keyspace))
     }
 }
 
 impl Needs for v1::DeleteRangeRequest {
     /// The counts and the resume tokens reveal keys.
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::WatchRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Read, &self.keyspace)
     }
 }
 
 impl Needs for v1::AwaitLockRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::PutRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_restore(caller, &self.keyspace, &self.context)?;
         check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
 
 impl Needs for v1::DeleteRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_restore(caller, &self.keyspace, &self.context)?;
         check_write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
 
 impl Needs for v1::IncrementRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
     }
 }
 
 impl Needs for v1::BatchWriteRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn requests(&self) -> usize {
+        self.writes.len()
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         for entry in &self.writes {
             check_restore(caller, &self.keyspace, &entry.context)?;
         }
@@ -112,34 +134,50 @@ impl Needs for v1::BatchWriteRequest {
 }
 
 impl Needs for v1::GetOutcomeRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         caller.may(Right::Write, &self.keyspace)
     }
 }
 
 impl Needs for v1::pipeline_op::Op {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn requests(&self) -> usize {
         match self {
-            Self::Get(get) => get.check(caller),
-            Self::Put(put) => put.check(caller),
-            Self::Delete(delete) => delete.check(caller),
-            Self::Increment(increment) => increment.check(caller),
-            Self::BatchGet(batch) => batch.check(caller),
-            Self::BatchWrite(batch) => batch.check(caller),
-            Self::Scan(scan) => scan.check(caller),
+            Self::BatchGet(batch) => batch.requests(),
+            Self::BatchWrite(batch) => batch.requests(),
+            _ => 1,
+        }
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        match self {
+            Self::Get(get) => get.check_rights(caller),
+            Self::Put(put) => put.check_rights(caller),
+            Self::Delete(delete) => delete.check_rights(caller),
+            Self::Increment(increment) => increment.check_rights(caller),
+            Self::BatchGet(batch) => batch.check_rights(caller),
+            Self::BatchWrite(batch) => batch.check_rights(caller),
+            Self::Scan(scan) => scan.check_rights(caller),
         }
     }
 }
 
 impl Needs for v1::TransactionReadRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn requests(&self) -> usize {
+        self.keys.len() + self.ranges.len()
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         self.keys.iter().try_for_each(|key| caller.may(Right::Read, &key.keyspace))?;
         self.ranges.iter().try_for_each(|range| caller.may(Right::Read, &range.keyspace))
     }
 }
 
 impl Needs for v1::CommitRequest {
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn requests(&self) -> usize {
+        self.writes.len()
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         for read in &self.reads {
             caller.may(Right::Read, &read.keyspace)?;
         }
@@ -160,7 +198,7 @@ impl Needs for v1::CommitRequest {
 impl Needs for v1::TransactionOutcomeRequest {
     /// Without `first_written`, the home group is unknown and the lookup asks every group. Such a lookup requires the
     /// write right in all keyspaces.
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         let keyspace = self.first_written.as_ref().map(|key| key.keyspace.as_str());
         caller.may(Right::Write, keyspace.unwrap_or(Scope::ALL))
     }
@@ -168,7 +206,7 @@ impl Needs for v1::TransactionOutcomeRequest {
 
 impl Needs for v1::ListInDoubtRequest {
     /// A request without a keyspace needs no right, because the response lists only keyspaces that the caller can read.
-    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         match self.keyspace.as_str() {
             "" => Ok(()),
             keyspace => caller.may(Right::Read, keyspace),

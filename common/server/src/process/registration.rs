@@ -18,12 +18,9 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Names the process by its kind and address. The host name replaces an address such as `0.0.0.0`.
+    /// Names the process by its kind and address.
     pub fn new(store: ClusterStore, kind: &str, address: SocketAddr) -> Self {
-        let name = match crate::machine::host_name() {
-            Ok(host) if address.ip().is_unspecified() => format!("{kind} {host}:{}", address.port()),
-            _ => format!("{kind} {address}"),
-        };
+        let name = format!("{kind} {}", crate::machine::shown_address(address));
         Self { store, name, lease: None }
     }
 

@@ -7,5 +7,5 @@ $node "*) ;; *) return 1 ;; esac
 }
 
 # Exit code 6: no router answers yet.
-until status=$(fulcrum status || [ $? = 6 ]) || exit 1; all_registered "$status"; do sleep 2; done
+until status=$(fulcrum status -v || [ $? = 6 ]) || exit 1; all_registered "$status"; do sleep 2; done
 printf '%s' "$KEYSPACES" | fulcrum apply -f - --yes --no-wait

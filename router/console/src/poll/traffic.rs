@@ -47,10 +47,7 @@ pub(super) struct TrafficMeter {
 impl TrafficMeter {
     /// Adds a reading and returns the traffic up to it. A window is shorter if the polls began within it.
     pub(super) fn measure(&mut self, map: &ClusterMap, now: Instant, counters: Counters) -> Traffic {
-        let window = |length| self.window(now, length).unwrap_or(Window { seconds: 0.0, start: &counters });
-        let windows =
-            Windows { last_poll: window(Duration::ZERO), short: window(SHORT_WINDOW), long: window(LONG_WINDOW) };
-        let traffic = traffic_in(map, &windows, &counters);
+        let traffic = self.traffic_until(map, now, &counters);
 
         // Keep one reading from before the long window, as its start.
         self.readings.push_back((now, counters));
@@ -58,6 +55,14 @@ impl TrafficMeter {
             self.readings.pop_front();
         }
         traffic
+    }
+
+    /// Returns the traffic up to a reading, without keeping the reading.
+    pub(super) fn traffic_until(&self, map: &ClusterMap, now: Instant, counters: &Counters) -> Traffic {
+        let window = |length| self.window(now, length).unwrap_or(Window { seconds: 0.0, start: counters });
+        let windows =
+            Windows { last_poll: window(Duration::ZERO), short: window(SHORT_WINDOW), long: window(LONG_WINDOW) };
+        traffic_in(map, &windows, counters)
     }
 
     /// Returns the shortest window of at least `length`, or else the longest one. `None` before the first reading.

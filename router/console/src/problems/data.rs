@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 
 /// How long a failover whose loss is unknown stays a problem, unless its old primary is down.
 const UNKNOWN_SHOWN_MS: u64 = 15 * 60 * 1000;
-/// Age from which a transaction in doubt is a warning, and from which it is critical.
-const IN_DOUBT_WARNING_MS: u64 = 1_000;
+/// Age from which a transaction in doubt is a warning.
+pub const IN_DOUBT_WARNING_MS: u64 = 1_000;
+/// Age from which it is critical.
 const IN_DOUBT_CRITICAL_MS: u64 = 10_000;
 
 /// For each keyspace: the lost writes that no operator has closed, and the failovers whose loss is unknown.

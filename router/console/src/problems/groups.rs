@@ -7,7 +7,7 @@ use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
 use crate::model::{Group, Keyspace};
 use crate::view::View;
-use fulcrum_api::wire::v1::{GroupState, Mode};
+use fulcrum_api::wire::v1::{GroupState, Mode, Role};
 use fulcrum_types::GroupId;
 
 /// Lag from which a replica counts as behind.
@@ -133,6 +133,16 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
         "Writes continue, but one more failure can stop them."
     };
     Some(Problem::new("under-replicated", Warning, what, effect).about_groups(&groups))
+}
+
+/// Groups with a replica that reports no role, although its node answers.
+pub(super) fn damaged(view: &View<'_>) -> Option<Problem> {
+    let groups = groups_where(view, |group| {
+        group.replicas.iter().any(|replica| replica.status.reachable && replica.status.role() == Role::Unspecified)
+    })?;
+    let what = format!("{} a damaged or stopped replica.", groups_have(&groups));
+    let effect = "It cannot replace an intact replica. The log of its node has the reason.";
+    Some(Problem::new("data-damaged", Warning, what, effect).about_groups(&groups))
 }
 
 /// Nodes that answer, but whose replicas are more than 5 s behind.

@@ -1,4 +1,4 @@
-//! Problems of the nodes, of the metadata store, and of the router that serves the console.
+//! Problems of the nodes, of the metadata store, and of the routers.
 //!
 //! Each function checks one subject in a [`View`], and words its [`Problem`]s for the page: what is wrong, and the
 //! effect on clients.
@@ -20,12 +20,14 @@ const EXPIRY_CRITICAL_DAYS: u64 = 2;
 const HANDSHAKES_MAX: u64 = 6;
 const CALLS_MAX: u64 = 60;
 
-/// The problems of single nodes: no answer, a stalled disk, or an invalid abort.
+/// The problems of single nodes: no answer, isolation, a stalled disk, or an invalid abort.
 pub(super) fn nodes(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in &view.snapshot.nodes {
         if !node.reachable {
             problems.push(down(view, node).about_node(node.id));
+        } else if node.peer_problem.is_some() {
+            problems.push(isolated(node).about_node(node.id));
         }
         if node.disk_healthy == Some(false) {
             problems.push(stalled_disk(node).about_node(node.id));
@@ -40,10 +42,49 @@ pub(super) fn nodes(view: &View<'_>) -> Vec<Problem> {
 fn down(view: &View<'_>, node: &Node) -> Problem {
     let held = view.groups.iter().filter(|group| group.replica(node.id).is_some());
     let effect = match held.count() as u64 {
-        0 => "No group on this page has a replica there.".to_owned(),
+        0 => "It holds no replica of the listed keyspaces.".to_owned(),
         held => format!("It holds replicas of {}.", counted(held, "group")),
     };
     Problem::new("process-down", Critical, format!("n{} does not answer.", node.id), effect)
+}
+
+fn isolated(node: &Node) -> Problem {
+    let what = format!("n{} has no working connections with its peers.", node.id);
+    Problem::new("node-isolated", Warning, what, "It gets no replicas and no primaries.").runbook("under-replicated")
+}
+
+/// The routers that have stopped reporting without a shutdown. The lab's scenarios discard the routers that they crash.
+pub(super) fn silent_routers(view: &View<'_>) -> Option<Problem> {
+    let silent: Vec<_> = view.snapshot.routers.iter().filter(|router| router.silent_ms.is_some()).collect();
+    let what = match &silent[..] {
+        _ if !view.snapshot.lab.is_null() => return None,
+        [] => return None,
+        [router] => format!("The router {} is down or cut off.", router.address),
+        more => format!("{} routers are down or cut off.", more.len()),
+    };
+    let effect = "Clients continue only if they reach another router.";
+    Some(Problem::new("router-silent", Warning, what, effect).runbook("process-down"))
+}
+
+/// An etcd that answers, but is more than half full or lacks members.
+pub(super) fn etcd(view: &View<'_>) -> Vec<Problem> {
+    let snapshot = view.snapshot;
+    let mut problems = Vec::new();
+    if let Some(space) = snapshot.metadata_space.filter(|space| space.free_bytes < space.size_bytes / 2) {
+        let (severity, what) = match space.free_bytes {
+            0 => (Critical, "The metadata store is full."),
+            _ => (Warning, "The metadata store is more than half full."),
+        };
+        problems.push(Problem::new("metadata-fills-up", severity, what, "A full store blocks failovers."));
+    }
+
+    let silent = snapshot.metadata_members.iter().filter(|member| member.reachable == Some(false)).count();
+    if silent > 0 && snapshot.cluster.metadata {
+        let what = format!("The metadata store lacks {silent} of its {} members.", snapshot.metadata_members.len());
+        let problem = Problem::new("metadata-member-down", Warning, what, "It stops if it loses its majority.");
+        problems.push(problem.runbook("metadata-unreachable"));
+    }
+    problems
 }
 
 fn stalled_disk(node: &Node) -> Problem {
@@ -117,7 +158,7 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
 
     for name in &view.unreadable {
         let what = format!("The metadata of {name} is unreadable.");
-        let effect = "All its requests fail, and nodes keep its data. The command names the damaged key.";
+        let effect = "All its requests fail, and nodes keep its data. The status names the damaged key.";
         let problem = Problem::new("keyspace-unreadable", Critical, what, effect);
         problems.push(problem.runbook("request-errors").about_keyspace(name));
     }
@@ -135,7 +176,7 @@ fn disconnected(view: &View<'_>) -> Option<Problem> {
     }
 
     let what = format!("{} cannot reach the metadata store.", names('n', nodes.clone()));
-    let effect = "Groups fail over as usual while another node relays the calls. The command names the relay.";
+    let effect = "Groups fail over as usual while another node relays the calls. The status names the relay.";
     let problem = Problem::new("metadata-disconnected", Warning, what, effect).runbook("metadata-unreachable");
     Some(Problem { nodes, ..problem })
 }

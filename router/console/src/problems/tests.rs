@@ -40,6 +40,22 @@ fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_sto
 }
 
 #[test]
+fn faults_that_stop_no_group_yet_are_warnings() {
+    let mut recording = Recording::healthy();
+    recording.status.nodes[1].peer_problem = Some("n1 cannot reach n2".to_owned());
+    recording.status.groups[0].replicas[2].role = 0;
+    let snapshot = Snapshot {
+        routers: vec![wire::Router { silent_ms: Some(7_000), ..Default::default() }],
+        metadata_space: Some(fulcrum_api::wire::v1::DiskSpace { free_bytes: 49, size_bytes: 100 }),
+        metadata_members: vec![wire::MetadataMember { reachable: Some(false), ..Default::default() }],
+        ..recording.snapshot()
+    };
+    let expected = ["node-isolated", "metadata-fills-up", "metadata-member-down", "router-silent", "data-damaged"];
+    assert_eq!(ids(&snapshot), expected);
+    assert_eq!(verdict(&View::of(&snapshot, |_| true)).level, "warning");
+}
+
+#[test]
 fn a_relayed_node_is_a_problem_unless_the_store_is_down() {
     let mut recording = Recording::healthy();
     recording.status.nodes[1].metadata_problem = Some("no connection to etcd (relayed by 127.0.0.1:7401)".to_owned());

@@ -464,6 +464,13 @@ impl Shard for FixedReceiptShard {
         Err(Status::unimplemented("not used in this test"))
     }
 
+    async fn report_router(
+        &self,
+        _: Request<internal::RouterReport>,
+    ) -> Result<Response<internal::ReportRouterResponse>, Status> {
+        Err(Status::unimplemented("not used in this test"))
+    }
+
     async fn measure(
         &self,
         _: Request<internal::MeasureRequest>,

@@ -7,13 +7,17 @@
 //! The counters need no ticks, so they keep no group from becoming quiescent. Samples and status requests update the
 //! rates. A status request also frees the counters once all rates have decayed.
 
+mod keys;
+
 use super::read_table::{ReadKind, TransactionRead};
 use super::replica::LocalReplica;
+use crate::group_status::HotKey;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use fulcrum_types::{
     Answer, Mono, Mutation, Part, Query, Rate, Slot, Traffic, TransactionAnswer, VersionedValue, WriteRequest,
 };
+use keys::HotKeys;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -34,6 +38,7 @@ pub(crate) struct HotSlots {
     /// Number of keys to skip before the next sample.
     skip: Cell<u32>,
     counters: RefCell<Option<Box<Counters>>>,
+    keys: HotKeys,
 }
 
 #[derive(Debug, Default)]
@@ -92,6 +97,17 @@ impl HotSlots {
         }
     }
 
+    /// Counts a key in the search for the hottest key of its slot. The rows of scans take no part in that.
+    #[inline]
+    pub(crate) fn note_key(&self, key: &[u8], value_bytes: usize, slot: impl FnOnce() -> Slot) {
+        self.keys.count(key, value_bytes, slot);
+    }
+
+    /// The hottest key of each busy slot, as of the last update of the rates.
+    pub(crate) fn hot_keys(&self) -> Vec<HotKey> {
+        self.counters.borrow().as_ref().map(|counters| self.keys.hottest(&counters.traffic)).unwrap_or_default()
+    }
+
     /// Returns a meter for the requests of a replica with a log.
     pub(super) fn meter<'a>(&'a self, replica: &'a LocalReplica, now: Mono) -> RequestMeter<'a> {
         RequestMeter { hot_slots: self, replica, now }
@@ -100,7 +116,7 @@ impl HotSlots {
     fn sample(&self, now: Mono, (slot, bytes): (Option<Slot>, usize)) {
         let mut counters = self.counters.borrow_mut();
         let counters = counters.get_or_insert_with(|| Box::new(Counters { period_start: now, ..Counters::default() }));
-        counters.end_period_if_due(now);
+        counters.end_period_if_due(now, &self.keys);
 
         // The sample also stands for the keys that were skipped before it.
         let keys = (counters.skipped + 1) as f32;
@@ -120,7 +136,7 @@ impl HotSlots {
         let mut allocated = self.counters.borrow_mut();
         let Some(counters) = allocated.as_mut() else { return Traffic::default() };
 
-        counters.end_period_if_due(now);
+        counters.end_period_if_due(now, &self.keys);
         if counters.slots.is_empty() {
             *allocated = None;
             return Traffic::default();
@@ -131,7 +147,7 @@ impl HotSlots {
 
 impl Counters {
     /// Merges the counts of the period into the rates, if the period is over.
-    fn end_period_if_due(&mut self, now: Mono) {
+    fn end_period_if_due(&mut self, now: Mono, keys: &HotKeys) {
         let elapsed = now.since(self.period_start);
         if elapsed < PERIOD {
             return;
@@ -155,6 +171,7 @@ impl Counters {
         let slots = self.slots.iter().filter_map(|(slot, counter)| Some(((*slot)?, counter.rate())));
         let wide_scans = self.slots.get(&None).map(SlotCounter::rate).unwrap_or_default();
         self.traffic = Traffic { wide_scans, ..Traffic::new(total.rate(), slots) };
+        keys.end_period(&self.traffic, old_weight);
     }
 
     /// Returns the upper 16 bits of a linear congruential generator. Simulations need the same gaps in every run.
@@ -236,8 +253,9 @@ impl RequestMeter<'_> {
     }
 
     fn count_key(&self, key: &[u8], value_bytes: usize) {
-        let describe = || (self.replica.keyspace().slot_of(key), key.len() + value_bytes);
-        self.hot_slots.count(self.now, describe);
+        let slot = || self.replica.keyspace().slot_of(key);
+        self.hot_slots.count(self.now, || (slot(), key.len() + value_bytes));
+        self.hot_slots.note_key(key, value_bytes, slot);
     }
 }
 

@@ -37,6 +37,7 @@ impl KeyValueService {
             oldest_cut: self.cuts.oldest_written(),
             history: self.watched.history_status(replica, &self.backfill, now.mono),
             traffic: self.hot_slots.traffic(now.mono),
+            hot_keys: self.hot_slots.hot_keys(),
             transactions: self.transactions_status(now.mono),
             cluster_version: Some(replica.machine.cluster_version()),
             leaderless: None,

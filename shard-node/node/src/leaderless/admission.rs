@@ -268,6 +268,7 @@ impl LeaderlessService {
             self.check_slot(node, slot)?;
             let bytes = op.key.len() + op.mutation.value().map_or(0, Bytes::len);
             self.hot_slots.count(now, || (slot, bytes));
+            self.hot_slots.note_key(&op.key, bytes, || slot);
         }
         Ok(())
     }
@@ -297,6 +298,10 @@ impl LeaderlessService {
         let kind = match &mut request.query {
             Query::Get { keys, .. } => {
                 validate_keys(keys)?;
+                // The pending request does not keep its keys.
+                for key in keys.iter() {
+                    self.hot_slots.note_key(key, 0, || self.keyspace.slot_of(key));
+                }
                 RequestKind::Get(keys.iter().map(|key| (self.keyspace.slot_of(key), key.len())).collect())
             }
             Query::Scan(scan) => {

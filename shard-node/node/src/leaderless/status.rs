@@ -33,6 +33,7 @@ impl LeaderlessService {
             oldest_cut: None,
             history: Default::default(),
             traffic: self.hot_slots.traffic(now.mono),
+            hot_keys: self.hot_slots.hot_keys(),
             transactions: TransactionsStatus::default(),
             cluster_version: None,
             leaderless: Some(status),

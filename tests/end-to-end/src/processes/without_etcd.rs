@@ -3,6 +3,7 @@
 use crate::processes::support::{World, announced, probe};
 use crate::processes::tokens::{Tokens, started};
 use fulcrum_test_support::eventually;
+use fulcrum_test_support::process::Signal;
 use std::path::Path;
 
 const MODES: [&str; 3] = ["raft", "paxos", "leaderless"];
@@ -103,4 +104,25 @@ async fn no_node_of_a_sync_group_can_stop_without_etcd() {
     assert_eq!(tokens.fulcrum(Some(&root), &can_stop).status.code(), Some(4));
     let status = tokens.ok(&root, &["status", "sync"]);
     assert_eq!(status["groups"][0]["failover_risk"], "the metadata store is not responding");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn the_status_names_a_dead_node_and_router_without_etcd_but_no_stopped_router() {
+    let mut world = World::new();
+    world.start(3);
+    let killed = world.other_router();
+    let stopped = world.other_router();
+    let count_routers = |world: &World| world.ok(&["status"])["routers"].as_array().unwrap().len();
+    eventually!("all routers report", count_routers(&world) == 3);
+
+    world.etcd.stop();
+    world.kill_node(1);
+    killed.signal(Signal::KILL);
+    stopped.signal(Signal::TERM);
+    eventually!("the verdict names all faults", {
+        let verdict = world.ok(&["status"])["verdict"].to_string();
+        ["n1 does not answer", "metadata-unreachable", "router-silent"].iter().all(|fault| verdict.contains(fault))
+    });
+    assert_eq!(count_routers(&world), 2);
 }

@@ -1,0 +1,51 @@
+//! The first lines of `fulcrum status`: the headline and the problems. The router words them with the console's code.
+
+use super::summary::{columns, omitted};
+use crate::render::{Paint, visible, wrap};
+use fulcrum_client::ClusterStatus;
+use fulcrum_client::v1::status_response::Problem;
+use std::collections::BTreeMap;
+
+/// Width of the longest severity, with the space after it.
+const INDENT: usize = 10;
+
+/// Formats the headline, and at most `per_kind` problems of each kind. Many dead nodes thus hide no other problem.
+pub(super) fn render(status: &ClusterStatus, paint: Paint, per_kind: usize) -> String {
+    let Some(verdict) = &status.verdict else { return String::new() };
+    let level = coloured(&verdict.level, &verdict.level.to_uppercase(), paint);
+    let mut text = format!("{level}: {}\n", paint.bold(&verdict.headline));
+    if !verdict.problems.is_empty() {
+        text.push('\n');
+    }
+
+    let mut seen_by_kind: BTreeMap<&str, usize> = BTreeMap::new();
+    for problem in &verdict.problems {
+        let seen = seen_by_kind.entry(&problem.id).or_default();
+        *seen += 1;
+        if *seen <= per_kind {
+            text.push_str(&describe(problem, paint));
+        }
+    }
+    text + &omitted(seen_by_kind.values().map(|seen| seen.saturating_sub(per_kind)).sum(), paint)
+}
+
+/// Says what is wrong and what that means. The next steps follow on lines of their own.
+fn describe(problem: &Problem, paint: Paint) -> String {
+    let Problem { severity, what, effect, command, runbook, .. } = problem;
+    let severity = coloured(severity, &format!("{severity:INDENT$}"), paint);
+    let next = match command.as_str() {
+        "fulcrum status" => format!("See docs/runbooks/{runbook}.md"),
+        command => format!("Run `{command}`\n{:INDENT$}See docs/runbooks/{runbook}.md", ""),
+    };
+    let text =
+        format!("{severity}{} {effect}\n{:INDENT$}{}", paint.bold(&visible(what.as_bytes())), "", paint.dim(&next));
+    wrap(&text, columns(paint), INDENT) + "\n"
+}
+
+fn coloured(severity: &str, text: &str, paint: Paint) -> String {
+    match severity {
+        "ok" => paint.green(text),
+        "warning" => paint.yellow(text),
+        _ => paint.red(text),
+    }
+}

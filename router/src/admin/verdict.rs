@@ -1,0 +1,31 @@
+//! Gathers what the console's code needs to judge a status.
+
+use super::AdminService;
+use crate::inspector::list_in_doubt;
+use fulcrum_api::wire::v1::status_response::Verdict;
+use fulcrum_api::wire::{NodeAnswers, v1};
+use fulcrum_cluster::ClusterMap;
+use fulcrum_console::{IN_DOUBT_WARNING_MS, VerdictInput};
+use tonic::Response;
+
+impl AdminService {
+    /// Returns the verdict on the keyspaces for which `sees` is true.
+    pub(super) async fn verdict(
+        &self,
+        map: &ClusterMap,
+        status: &v1::StatusResponse,
+        answers: &NodeAnswers,
+        sees: impl Fn(&str) -> bool,
+    ) -> Verdict {
+        let is_in_doubt = answers.values().flatten().any(|status| status.in_doubt_ms >= IN_DOUBT_WARNING_MS);
+        let listed = if is_in_doubt { list_in_doubt(self.transactions.clone()).await.ok() } else { None };
+        let input = VerdictInput {
+            map,
+            status,
+            certificates: self.losses.known_certificates(map),
+            in_doubt: listed.map(Response::into_inner).unwrap_or_default(),
+            time_ms: self.clock.now().wall_ms,
+        };
+        self.verdicts.verdict(input, sees).await
+    }
+}
