@@ -2641,8 +2641,7 @@ type CallHistory struct {
 	// Time since the call began, in microseconds. For a later page, time since the application asked for that page.
 	ElapsedUs uint64            `protobuf:"varint,1,opt,name=elapsed_us,json=elapsedUs,proto3" json:"elapsed_us,omitempty"`
 	State     CallHistory_State `protobuf:"varint,2,opt,name=state,proto3,enum=fulcrum.v1.CallHistory_State" json:"state,omitempty"`
-	// Transactions: the number of the attempt that sends this request, from 1. 0 if one consistent read is the whole
-	// transaction.
+	// Transactions: the number of the attempt that sends this request, from 1.
 	TransactionAttempt uint32 `protobuf:"varint,3,opt,name=transaction_attempt,json=transactionAttempt,proto3" json:"transaction_attempt,omitempty"`
 	// Transactions: the first keyspace of the first request. The transaction counts in this keyspace.
 	Keyspace      string `protobuf:"bytes,4,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
