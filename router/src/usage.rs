@@ -146,7 +146,7 @@ impl Series<WeightedSample> {
         let per_second = self.count() as f64 / seconds;
         let total_weight: f64 = paths.values().sum();
         let rates = paths.into_iter().map(|(path, weight)| (path, per_second * weight / total_weight));
-        let measured_ms = if times.len() < SAMPLES_MIN { None } else { median(times.into_iter()) };
+        let measured_ms = if times.len() < SAMPLES_MIN { None } else { median(times) };
         (Demand { requests: self.count(), per_second, measured_ms }, rates.collect())
     }
 }
