@@ -142,7 +142,7 @@ fn the_reference_of_metrics_is_current() {
             let (field, kind) = metric[0].split_once(": ").unwrap();
             let name = [parts[1], field.rsplit(' ').next().unwrap()].concat();
             let labels = kind.split('(').next().unwrap().split(['[', ']']).nth(1).unwrap_or("");
-            rows.insert(metric_row(&name, kind.starts_with("Histogram"), labels, metric[1]));
+            rows.insert(metric_row(&name, kind.contains("Histogram"), labels, metric[1]));
         }
     }
     // A single metric reads `add("name", "help", &["label"])`, or takes its help from the preceding string.
