@@ -2,6 +2,9 @@
 
 from dataclasses import replace
 
+from grafana_foundation_sdk.builders.common import ScaleDistributionConfig
+from grafana_foundation_sdk.models.common import ScaleDistribution
+
 from .calls import HIGHEST_BUCKET, LOST_WRITES, READS, UNREPORTED_LOSSES, WEAK_READS, WRITES, Calls, lost_writes_by_mode
 from .layout import dashboard, keyspaces, selection
 from .panels import MODES, Style, graph, stat, table
@@ -133,10 +136,14 @@ FIRST_SCREEN = [
     ),
     graph(
         "Latency: median write, without the time between client and router",
-        f"Latency of the answered writes, including their earlier attempts. {UNSEEN}",
+        f"Latency of the answered writes, including their earlier attempts. The scale is logarithmic. {UNSEEN}",
         line_per_mode(lambda calls: calls.where(WRITE).latency(0.5)),
         "s",
-    ).span(12),
+    )
+    # On a linear scale, the peak after one outage would flatten the differences between the modes.
+    .scale_distribution(ScaleDistributionConfig().type(ScaleDistribution.LOG).log(10))
+    .axis_soft_min(None)
+    .span(12),
     graph(
         "Availability: answered calls, without those that reached no router",
         "A call counts as failed until one of its attempts is answered. If you select a zone, a call that recovered in "

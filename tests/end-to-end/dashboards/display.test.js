@@ -159,7 +159,9 @@ async function health(to) {
 test("Cluster says whether to act, and names what is down", async () => {
   const [stopped] = await query({ expr: 'count(up{service="shard-node"} == 0)' }, recording);
   const killed = stopped.times[0] / 1000;
-  assert.equal(await health(killed - 4), "No action needed (green)\nnone");
+  // The watch starts with the load. On a slow machine, that load later causes a page.
+  const [loaded] = await query({ expr: "sum(fulcrum_router_watches) > 0" }, recording);
+  assert.equal(await health(loaded.times[0] / 1000), "No action needed (green)\nnone");
   assert.match(await health(killed), /^Act now \(red\)\nNode is down, n2, now \(red\)/);
   assert.doesNotMatch(await health(recording.to), /is down|etcd/);
   assert.match(await health(recording.withoutEtcd), /^Act now \(red\)\netcd is unavailable/);
