@@ -345,3 +345,101 @@ tests:
         expr: *pages
         exp_samples:
           - { labels: '{alertname="FulcrumAcknowledgedWritesLost"}', value: 1 }
+
+  - name: the last calls of a dead node do not page for etcd
+    interval: 15s
+    input_series:
+      - series: up{cluster="c",service="shard-node",instance="n1"}
+        values: "1x7 0x72"
+      - series: up{cluster="c",service="shard-node",instance="n2"}
+        values: "1x80"
+      - series: fulcrum_shard_node_metadata_calls_total{cluster="c",instance="n1",outcome="unknown"}
+        values: "0x6 1 stale"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples:
+          - { labels: '{alertname="FulcrumProcessDown"}', value: 1 }
+
+  - name: timeouts of an overloaded node do not page for etcd
+    interval: 15s
+    input_series:
+      - series: fulcrum_shard_node_metadata_calls_total{cluster="c",instance="n1",outcome="unknown"}
+        values: "0+1x80"
+      - series: fulcrum_shard_node_metadata_calls_total{cluster="c",instance="n2",outcome="answered"}
+        values: "0+4x80"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples: []
+
+  - name: a page does not begin again after an outage in its incident
+    interval: 15s
+    input_series:
+      - series: fulcrum_metadata_disconnected{cluster="c",instance="n2"}
+        values: "0x7 1x72"
+      - series: fulcrum_shard_node_epoch{cluster="c",keyspace="users",group="u1"}
+        values: "1x80"
+      - series: fulcrum_shard_node_group_ready{cluster="c",keyspace="users",group="u1"}
+        values: "1x11 0x9 1x58"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples:
+          - { labels: '{alertname="FulcrumMetadataUnreachable"}', value: 1 }
+          - { labels: '{alertname="FulcrumGroupWithoutPrimary"}', value: 1 }
+
+  - name: an earlier failover does not divide an outage
+    interval: 15s
+    input_series:
+      - series: fulcrum_shard_node_epoch{cluster="c",keyspace="users",group="u1"}
+        values: "1x80"
+      - series: fulcrum_shard_node_group_ready{cluster="c",keyspace="users",group="u1"}
+        values: "1x7 0 1x3 0x67"
+      - series: fulcrum_shard_node_epoch{cluster="c",keyspace="feed",group="f1"}
+        values: "1x80"
+      - series: fulcrum_shard_node_group_ready{cluster="c",keyspace="feed",group="f1"}
+        values: "1x12 0x67"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples:
+          - { labels: '{alertname="FulcrumGroupWithoutPrimary"}', value: 1 }
+
+  - name: failed calls do not hide the loss of all nodes
+    interval: 15s
+    input_series:
+      - series: fulcrum_router_calls_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0x7 0+30x72"
+      - series: fulcrum_router_calls_recovered_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0x80"
+      - series: up{cluster="c",service="shard-node",instance="n1"}
+        values: "1x14 0x65"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples:
+          - { labels: '{alertname="FulcrumRequestErrors"}', value: 1 }
+          - { labels: '{alertname="FulcrumServiceDown"}', value: 1 }
+
+  - name: failed calls do not hide an outage
+    interval: 15s
+    input_series:
+      - series: fulcrum_router_calls_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0+300x80"
+      - series: fulcrum_router_calls_failed_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0x7 0+30x72"
+      - series: fulcrum_router_calls_recovered_total{cluster="c",instance="r1",keyspace="users"}
+        values: "0x80"
+      - series: fulcrum_shard_node_epoch{cluster="c",keyspace="users",group="u1"}
+        values: "1x80"
+      - series: fulcrum_shard_node_group_ready{cluster="c",keyspace="users",group="u1"}
+        values: "1x14 0x65"
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *pages
+        exp_samples:
+          - { labels: '{alertname="FulcrumRequestErrors"}', value: 1 }
+          - { labels: '{alertname="FulcrumGroupWithoutPrimary"}', value: 1 }

@@ -71,13 +71,19 @@ groups:
         expr: >-
           group by (cluster, instance) (fulcrum_shard_node_disk_healthy == 0 unless fulcrum_shard_node_disk_full == 1)
 
-      # No shard-node reaches etcd, or the calls of a connected one fail, or etcd has lost its leader.
+      # No shard-node reaches etcd, or etcd rejects calls, answers none, or has lost its leader. The `and` drops stopped
+      # nodes, whose last `irate` stays for 2 minutes.
       - record: kind:fulcrum_problem
         labels: { kind: metadata }
         expr: >-
           min by (cluster) (fulcrum_metadata_disconnected{service!~"router|coordinator"}) == 1
           or group by (cluster) (
-            irate(fulcrum_shard_node_metadata_calls_total{outcome!="answered"}[2m]) > 0
+            (
+              irate(fulcrum_shard_node_metadata_calls_total{outcome="failed"}[2m]) > 0
+              or irate(fulcrum_shard_node_metadata_calls_total{outcome="unknown"}[2m]) > 0
+              unless on (cluster) irate(fulcrum_shard_node_metadata_calls_total{outcome="answered"}[2m]) > 0
+            )
+            and fulcrum_shard_node_metadata_calls_total
             unless on (cluster, instance) fulcrum_metadata_disconnected == 1
           )
           or max by (cluster) (max_over_time(etcd_server_has_leader[1h])) == 1
@@ -123,7 +129,7 @@ groups:
         labels: { kind: in_doubt }
         expr: >-
           group by (cluster) (fulcrum_shard_node_transactions_in_doubt_oldest_seconds > 10)
-          unless on (cluster) group:fulcrum_outage_reason
+          unless on (cluster) (group:fulcrum_outage_reason or cluster:fulcrum_restarting)
 
       - record: kind:fulcrum_problem
         labels: { kind: slow_calls }
@@ -149,12 +155,20 @@ groups:
           )
 
       # Step 2: incidents. The value is the number of the incident. A problem keeps its number, also over a gap of
-      # 2 minutes. A new problem takes the number of one that began in the last 90 s, or else the next number.
+      # 2 minutes while the incident pages. A new problem takes the number of one that began in the last 90 s, or else
+      # the next number.
       - record: problem:fulcrum_incident
         expr: >-
-          last_over_time(problem:fulcrum_incident[2m]) and kind:fulcrum_problem
+          problem:fulcrum_incident and kind:fulcrum_problem
+          or last_over_time(problem:fulcrum_incident[2m]) and kind:fulcrum_problem
+          and ignoring (incident) (
+            last_over_time(incident:fulcrum_problem[2m]) and on (cluster, incident) ALERTS{alertstate="firing"}
+          )
           or 0 * kind:fulcrum_problem + on (cluster) group_left () (
-            max by (cluster) (problem:fulcrum_incident unless last_over_time(problem:fulcrum_incident[2m] offset 90s))
+            max by (cluster) (
+              problem:fulcrum_incident
+              unless problem:fulcrum_incident == last_over_time(problem:fulcrum_incident[2m] offset 90s)
+            )
             or max by (cluster) (max_over_time(problem:fulcrum_incident[10m])) + 1
             or group by (cluster) (kind:fulcrum_problem)
           )
@@ -163,7 +177,7 @@ groups:
         expr: count_values without () ("incident", problem:fulcrum_incident)
 
       # Step 3: pages. Each `unless` names the pages that can have the same cause. Its range gives the problem 2 minutes
-      # to end after them.
+      # to end after them. A page that already fires is exempt, because it would begin again later.
       - alert: FulcrumDiskFull
         expr: >-
           count by (cluster, kind, incident) (
@@ -197,8 +211,10 @@ groups:
       - alert: FulcrumDiskUnhealthy
         expr: >-
           count by (cluster, kind, incident) (incident:fulcrum_problem{kind="disk_hangs"})
-          unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~"outage|failed_calls"}[2m])
+          unless on (cluster, incident) (
+            last_over_time(ALERTS{alertstate="firing", kind=~"outage|failed_calls"}[2m])
+            unless on (cluster, incident) ALERTS{alertstate="firing", kind="disk_hangs"}
+          )
         for: 15s
         labels: { severity: page }
         annotations:
@@ -219,7 +235,7 @@ groups:
             )
           )
           unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~"service_down|failed_calls"}[2m])
+          last_over_time(ALERTS{alertstate="firing", kind=~"service_down"}[2m])
           unless on (cluster, incident) (
             last_over_time(ALERTS{alertstate="firing", kind=~"disk_.*"}[2m])
             unless on (cluster, incident) incident:fulcrum_problem{service="shard-node"}
@@ -260,7 +276,7 @@ groups:
       - alert: FulcrumServiceDown
         expr: >-
           count by (cluster, kind, incident) (incident:fulcrum_problem{kind="service_down"})
-          unless on (cluster, incident) ALERTS{alertstate="firing", kind=~"outage|failed_calls"}
+          unless on (cluster, incident) ALERTS{alertstate="firing", kind="outage"}
         for: 30s
         labels: { severity: page }
         annotations:
@@ -288,8 +304,10 @@ groups:
       - alert: FulcrumMetadataUnreachable
         expr: >-
           count by (cluster, kind, incident) (incident:fulcrum_problem{kind="metadata"})
-          unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~"service_down|outage|failed_calls"}[2m])
+          unless on (cluster, incident) (
+            last_over_time(ALERTS{alertstate="firing", kind=~"service_down|outage|failed_calls"}[2m])
+            unless on (cluster, incident) ALERTS{alertstate="firing", kind="metadata"}
+          )
         for: 1m
         labels: { severity: page }
         annotations:
@@ -314,8 +332,10 @@ groups:
       - alert: FulcrumTransactionInDoubt
         expr: >-
           count by (cluster, kind, incident) (incident:fulcrum_problem{kind="in_doubt"})
-          unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~".*_down|outage|disk_.*|failed_calls"}[2m])
+          unless on (cluster, incident) (
+            last_over_time(ALERTS{alertstate="firing", kind=~".*_down|outage|disk_.*|failed_calls"}[2m])
+            unless on (cluster, incident) ALERTS{alertstate="firing", kind="in_doubt"}
+          )
         for: 30s
         labels: { severity: page }
         annotations:
@@ -335,12 +355,14 @@ groups:
               and cluster:fulcrum_slow_calls:ratio_rate30m > 6 * 0.01
             )
             and cluster:fulcrum_answered_calls:rate5m > 1
-            and sum by (cluster) (irate(fulcrum_router_calls_slow_total[2m]))
+            and sum by (cluster) (irate(fulcrum_router_calls_slow_total[2m]) and fulcrum_router_calls_slow_total)
             > 6 * 0.01 * sum by (cluster) (irate(fulcrum_router_request_duration_seconds_count[2m]))
             or ALERTS{alertstate="firing", kind="slow_calls"}
           )
-          unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~".*_down|outage|disk_.*|failed_calls|in_doubt"}[2m])
+          unless on (cluster, incident) (
+            last_over_time(ALERTS{alertstate="firing", kind=~".*_down|outage|disk_.*|failed_calls|in_doubt"}[2m])
+            unless on (cluster, incident) ALERTS{alertstate="firing", kind="slow_calls"}
+          )
         for: 2m
         labels: { severity: page }
         annotations:
@@ -352,8 +374,10 @@ groups:
       - alert: FulcrumWatchFallsBehind
         expr: >-
           count by (cluster, kind, incident) (incident:fulcrum_problem{kind="watch_lag"})
-          unless on (cluster, incident)
-          last_over_time(ALERTS{alertstate="firing", kind=~"service_down|outage|failed_calls|watch_compacted"}[2m])
+          unless on (cluster, incident) (
+            last_over_time(ALERTS{alertstate="firing", kind=~"service_down|outage|failed_calls|watch_compacted"}[2m])
+            unless on (cluster, incident) ALERTS{alertstate="firing", kind="watch_lag"}
+          )
         labels: { severity: page }
         annotations:
           summary: "a watch of {{ $labels.cluster }} is behind by over half of the history"
