@@ -1,4 +1,4 @@
-//! `fulcrum status`: shows the router's [verdict], and then a [summary] or, with `-v`, the full tables of this file.
+//! `fulcrum status`: shows the router's verdict, and then a summary or, with `-v`, the full tables of this file.
 //!
 //! The full text has these sections, in order: problems of metadata and failovers, nodes, machines, routers, keyspaces,
 //! groups, change histories, uses of the disks, hot slots, clients, placement, running scales, and releases. Red marks
