@@ -125,7 +125,8 @@ FIRST_SCREEN = [
     .height(8),
     graph(
         "In-sync replicas",
-        "The fewest live in-sync replicas in a group of each keyspace. A group without a primary counts as 0.",
+        "The fewest live in-sync replicas in a group of each keyspace. A group without a primary counts as 0. "
+        "In raft and paxos, a voter counts while it answers the primary, even if it lags.",
         {"{{keyspace}}": in_sync_replicas()},
         "short",
     )

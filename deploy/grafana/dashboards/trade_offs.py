@@ -136,7 +136,8 @@ FIRST_SCREEN = [
     ),
     graph(
         "Latency: median write, without the time between client and router",
-        f"Latency of the answered writes, including their earlier attempts. The scale is logarithmic. {UNSEEN}",
+        "Latency of the answered writes, including their earlier attempts. The scale is logarithmic. The median of "
+        f"several zones can jump between their latencies, so select one zone to compare modes. {UNSEEN}",
         line_per_mode(lambda calls: calls.where(WRITE).latency(0.5)),
         "s",
     )
@@ -147,7 +148,7 @@ FIRST_SCREEN = [
     graph(
         "Availability: answered calls, without those that reached no router",
         "A call counts as failed until one of its attempts is answered. If you select a zone, a call that recovered in "
-        f"another zone stays failed. {UNSEEN}",
+        f"another zone stays failed. A waiting call appears only after an attempt has ended. {UNSEEN}",
         line_per_mode(Calls.available),
         "percentunit",
         alerts=["RequestErrors"],
