@@ -134,16 +134,7 @@ impl Dispatch {
         Permit::acquire(self, now, request)
     }
 
-    /// Like [`Self::submit`], but waits for the result.
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        request: RoutedRequest,
-        trace: Option<TraceContext>,
-    ) -> Result<Reply, RequestError> {
-        self.run_part(request, trace).await.result
-    }
-
-    /// Like [`Self::run`], for a request that the caller splits again after `WrongGroup`.
+    /// Like [`Self::submit`], but waits for the result. The caller can split the request again after `WrongGroup`.
     pub(crate) async fn run_part(self: &Arc<Self>, request: RoutedRequest, trace: Option<TraceContext>) -> PartResult {
         let (sender, receiver) = oneshot::channel();
         let kind = request.kind;
@@ -158,13 +149,13 @@ impl Dispatch {
         })
     }
 
-    /// Like [`Self::run`], but unboxes the response.
+    /// Like [`Self::run_part`], but returns only the response.
     pub(crate) async fn ask(
         self: &Arc<Self>,
         request: RoutedRequest,
         trace: Option<TraceContext>,
     ) -> Result<Answered, RequestError> {
-        Ok(*self.run(request, trace).await?)
+        Ok(*self.run_part(request, trace).await.result?)
     }
 
     /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.

@@ -66,6 +66,12 @@ pub use generated::fulcrum::v1;
 /// Encoded descriptors of all services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/fulcrum_descriptors.bin"));
 
+/// Finds a header by its name in lower case. A request has few headers, so this costs less than a lookup, which parses
+/// and hashes the name.
+fn find_header<'a>(headers: &'a http::HeaderMap, name: &str) -> Option<&'a http::HeaderValue> {
+    headers.iter().find_map(|(key, value)| (key.as_str() == name).then_some(value))
+}
+
 /// Error for an invalid message. Names the field and the reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: {0}")]

@@ -3,7 +3,7 @@
 use crate::calls::{deadline_of, read_map_version, session_map_version};
 use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
-use crate::kv::counting::{CallCounter, Counted, ItemErrors, progress_of};
+use crate::kv::counting::{CallCounter, Counted, progress_of};
 use crate::kv::delete_range::RangeDelete;
 use crate::kv::{KvService, batch, pipeline, scan, snapshot_gets};
 use fulcrum_api::trace::Span;
@@ -54,31 +54,27 @@ impl KvService {
         let span = begin_for(name, &request);
         let until = self.unary_deadline(&request);
         let (request, counter) = self.accept(request)?;
-        self.call(seen, until, span, counter, |view| RoutedRequest::single_write(view, request, until), write_response)
-            .await
+        let route = |view: &RoutingView| RoutedRequest::single_write(view, request, until);
+        let result = self.call(seen, until, &span, route, write_response).await;
+        counter.end(&result);
+        end(span, result)
     }
 
     /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response. `seen` is the
     /// newest cluster map that the client knows. The router first catches up with that version.
-    async fn call<T: ItemErrors>(
+    async fn call<T>(
         &self,
         seen: MapVersion,
         until: Instant,
-        span: Span,
-        counter: CallCounter,
+        span: &Span,
         route: impl FnOnce(&RoutingView) -> Result<RoutedRequest, RequestError>,
         answer: fn(Answered) -> Result<T, RequestError>,
-    ) -> Result<Response<T>, Status> {
-        let answered = async {
-            self.dispatch.catch_up(seen, until).await?;
-            let request = route(&self.dispatch.table.view())?;
-            let kind = request.kind;
-            let answered = self.dispatch.ask(request, span.context()).await.and_then(answer);
-            answered.map_err(|error| kind.final_error(error))
-        };
-        let result = answered.await;
-        counter.end(&result);
-        end(span, result)
+    ) -> Result<T, RequestError> {
+        self.dispatch.catch_up(seen, until).await?;
+        let request = route(&self.dispatch.table.view())?;
+        let kind = request.kind;
+        let reply = self.dispatch.run_part(request, span.context()).await.result;
+        reply.and_then(|reply| answer(*reply)).map_err(|error| kind.final_error(error))
     }
 }
 
@@ -98,13 +94,15 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Get", &request);
         let until = self.unary_deadline(&request);
         let (request, counter) = self.accept(request)?;
-        if names_snapshot(request.options.as_ref()) {
-            let result = snapshot_gets::get(&self.dispatch, request, until, span.context()).await;
-            counter.end(&result);
-            return end(span, result);
-        }
-        let seen = read_map_version(request.options.as_ref());
-        self.call(seen, until, span, counter, |view| RoutedRequest::get(view, request, until), get_response).await
+        let result = if names_snapshot(request.options.as_ref()) {
+            // Without the box, every get would copy this large future.
+            Box::pin(snapshot_gets::get(&self.dispatch, request, until, span.context())).await
+        } else {
+            let seen = read_map_version(request.options.as_ref());
+            self.call(seen, until, &span, |view| RoutedRequest::get(view, request, until), get_response).await
+        };
+        counter.end(&result);
+        end(span, result)
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
@@ -261,6 +259,8 @@ impl v1::kv_server::Kv for KvService {
         let until = self.unary_deadline(&request);
         let (request, counter) = self.accept(request)?;
         let route = |view: &RoutingView| RoutedRequest::outcome(view, request, until);
-        self.call(MapVersion::ZERO, until, span, counter, route, outcome_response).await
+        let result = self.call(MapVersion::ZERO, until, &span, route, outcome_response).await;
+        counter.end(&result);
+        end(span, result)
     }
 }

@@ -9,6 +9,8 @@ const HEADER: &str = "fulcrum-call-bin";
 /// Returns `None` also for a malformed header, because a request must not fail because of its metrics.
 #[must_use]
 pub fn from_metadata(metadata: &MetadataMap) -> Option<CallHistory> {
+    // Most requests are first attempts, which lack the header.
+    super::find_header(metadata.as_ref(), HEADER)?;
     CallHistory::decode(metadata.get_bin(HEADER)?.to_bytes().ok()?).ok()
 }
 

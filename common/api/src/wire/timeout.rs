@@ -16,13 +16,13 @@ pub const LONGEST_DEADLINE: Duration = Duration::from_secs(60);
 /// The client's `grpc-timeout`, if the request has a valid one.
 #[must_use]
 pub fn asked<T>(request: &Request<T>) -> Option<Duration> {
-    parse_timeout(request.metadata().get(HEADER)?.to_str().ok()?)
+    in_headers(request.metadata().as_ref())
 }
 
 /// The client's `grpc-timeout`, for a request that is not decoded yet.
 #[must_use]
 pub fn in_headers(headers: &HeaderMap) -> Option<Duration> {
-    parse_timeout(headers.get(HEADER)?.to_str().ok()?)
+    parse_timeout(super::find_header(headers, HEADER)?.to_str().ok()?)
 }
 
 /// The part of the client's timeout that a service may use, so that the response arrives in time.

@@ -35,7 +35,7 @@ pub fn from_metadata(metadata: &MetadataMap) -> Option<TraceContext> {
 /// The trace context in a caller's HTTP headers.
 #[must_use]
 pub fn from_headers(headers: &http::HeaderMap) -> Option<TraceContext> {
-    TraceContext::from_traceparent(headers.get(TRACEPARENT)?.to_str().ok()?)
+    TraceContext::from_traceparent(super::find_header(headers, TRACEPARENT)?.to_str().ok()?)
 }
 
 /// Adds the trace context, if any, to the metadata of a request or response.

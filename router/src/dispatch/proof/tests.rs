@@ -512,7 +512,7 @@ async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (R
         Metrics::for_test(&registry),
         9,
     ));
-    let result = dispatch.run(request, None).await;
+    let result = dispatch.run_part(request, None).await.result;
     let counted = prometheus::TextEncoder::new().encode_to_string(&registry.registry().gather());
     (result, counted.unwrap())
 }
