@@ -2,6 +2,7 @@
 
 use fulcrum_server::metrics::gauge;
 use fulcrum_two_phase::{Ending, Observation, Status};
+use fulcrum_types::AbortCause;
 
 /// Histogram buckets for the replication rounds of a commit.
 const ROUND_BUCKETS: &[f64] = &[0.0, 1.0, 2.0, 3.0, 4.0, 8.0];
@@ -31,6 +32,14 @@ fulcrum_server::declare_metrics! {
 }
 
 impl Metrics {
+    /// Begins the series of aborts at 0, so that the first aborts of a cause show as an increase.
+    pub(crate) fn with_zero_counts(self) -> Self {
+        for cause in AbortCause::NAMES {
+            self.aborts_total.with_label_values(&[cause]);
+        }
+        self
+    }
+
     /// Records an observation from the core in the metrics.
     pub(crate) fn observe(&self, observation: &Observation) {
         match observation {

@@ -78,7 +78,7 @@ impl TransactionsService {
             context.table.clone(),
             context.cluster_clock.clone(),
             transactions_max as usize,
-            Metrics::new(&context.metrics),
+            Metrics::new(&context.metrics).with_zero_counts(),
         );
 
         Self {

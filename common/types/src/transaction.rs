@@ -227,7 +227,7 @@ impl PrepareRequest {
 
 /// Why a transaction was aborted. Nothing of it was applied in any group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum AbortCause {
     /// The transaction requested a lock that an older transaction holds (wait-die).
@@ -282,6 +282,9 @@ pub enum AbortCause {
 }
 
 impl AbortCause {
+    /// The names of all causes.
+    pub const NAMES: &[&str] = <Self as strum::VariantNames>::VARIANTS;
+
     /// The cause's name in API and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
